@@ -33,6 +33,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     topic, now_ms = topics.read(name), milliseconds(database_now())
     from_ms, to_ms = window.resolve(now_ms)
     from_ms = max(from_ms, topic.created_at_ms)
+
     pruned = segments.sealed_since([topic.incarnation], to_datetime(min(from_ms, now_ms)))[topic.incarnation]
     oldest, _ = segments.list_pruned(topic.incarnation, limit=1, offset=MAX_PRUNED_SEGMENTS - 1)
     changes = annotations.layout_changes(chain(topic.layout.segments.values(), pruned))
@@ -40,6 +41,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     decisions = autoscale.list_decision_keys(topic.incarnation)
     windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
     problems = list_topic_periods(name, from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, limit=MAX_PROBLEMS)
+
     found = annotations.select(
         chain(
             annotations.group_dense(annotations.select(changes, from_ms, to_ms)),
@@ -52,6 +54,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
         from_ms,
         to_ms,
     )
+
     is_truncated = (
         max(len(found), len(windows)) >= MAX_ANNOTATIONS
         or len(problems) >= MAX_PROBLEMS
@@ -67,6 +70,7 @@ def _read_policies(topic: TopicRecord, from_ms: int, now_ms: int) -> list[Policy
     overrides = {"topic.policy": topic.auto_scale_policy, "namespace.policy": topic.namespace_policy}
     targets = [str(topic.name), f"{topic.name.tenant}/{topic.name.namespace}"]
     changes = audit.list_changes(targets, list(overrides), from_ms=from_ms, limit=MAX_CHANGES)
+
     periods, to_ms = [], now_ms
     with suppress(*MALFORMED_POLICY_ERRORS):  # The history ends at a corrupt policy.
         for change in changes:

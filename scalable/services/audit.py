@@ -55,8 +55,10 @@ def record(
     """
     context = log_context.current()
     actor = context.actor or actor or ANONYMOUS_ACTOR
+
     budgets.charge_change(actor, action, str(target), [before, after])
     idempotency.mark_done()
+
     audit_metadata.insert(
         actor=actor,
         action=action,
@@ -77,6 +79,7 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
     omitted = budgets.charge_denial(actor)
     if omitted is None:
         return
+
     try:
         with transaction.atomic():
             audit_metadata.insert(
@@ -183,8 +186,10 @@ class Budgets:
         """
         if action in ALWAYS_ALLOWED or actor in settings.SCALABLE_SUPERUSER_ROLES:
             return
+
         keys = _find_budgets(actor, action, target)
         size_bytes = ROW_BYTES + len(actor) + len(target) + len(json.dumps(values, default=dict))
+
         with self._lock:
             now, meters = monotonic(), [self._get_meter(*key) for key in keys]
             for (path, role), meter in zip(keys, meters, strict=True):
@@ -198,6 +203,7 @@ class Budgets:
                         limit=limit,
                         retry_after_seconds=seconds,
                     )
+
         transaction.on_commit(partial(self._spend, meters, size_bytes))
 
     def _spend(self, meters: list[Meter], size_bytes: int) -> None:
@@ -220,6 +226,7 @@ class Budgets:
                 denials.omitted += 1
                 self.refusals["denials"] += 1
                 return None
+
             denials.meter.add(1, now)
             omitted, denials.omitted = denials.omitted, 0
             return omitted
@@ -238,9 +245,11 @@ def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]
         return [("all transactions", actor)]
     if subject not in TENANT_SUBJECTS:  # The server limits logins, and only operators can do the rest.
         return []
+
     tenant, *rest = target.removeprefix(TOPIC_SCHEME).split("/")
     if subject == "silence" and not tenant:  # Only operators can silence the cluster's problems.
         return []
+
     is_tenant_grant = subject == "grant" and len(rest) == 2
     paths = limits.paths(tenant, rest[0] if rest and not is_tenant_grant else "")
     return [(paths[0], actor), *((path, "") for path in paths)]

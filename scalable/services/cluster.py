@@ -91,6 +91,7 @@ def record_start(kind: ProcessKind, name: str) -> None:
     """Mark this process as running. Count a restart if its predecessor failed."""
     was_running = cluster_metadata.lock_process(kind, name)
     cluster_metadata.set_running(kind, name, is_running=True)
+
     if was_running or settings.SCALABLE_PREVIOUS_FAILURE:
         record_restart(kind, name, error=settings.SCALABLE_PREVIOUS_FAILURE)
     else:
@@ -131,6 +132,7 @@ def enqueue_requested_runs() -> None:
     """Enqueue the requested runs again, in case the broker lost them."""
     if not is_alive("worker", now_ms=milliseconds(database_now())):
         return  # Without a worker, the tasks would pile up in the broker.
+
     for task in cluster_metadata.read_schedules():
         if task.run_requested:
             events.publish(events.ScheduleRunRequested(task.name))
@@ -149,6 +151,7 @@ def list_schedules() -> list[ScheduleRecord]:
 def _next_run_ms(task: ScheduleRecord, now_ms: int) -> int | None:
     if task.paused or task.next_run_at_ms is None:
         return None
+
     # Beat stores its schedule only periodically, so the stored time may be several runs out of date.
     return now_ms + round((task.next_run_at_ms - now_ms) % (task.interval_seconds * 1000))
 
@@ -281,11 +284,13 @@ def check_health() -> Health:
     """Check the components that the settings enable. Raises a database error if PostgreSQL is down."""
     tasks = {task.name: task for task in cluster_metadata.read_schedules()}
     autoscale = tasks.pop(AUTOSCALE_TASK, None)
+
     started_at = time.perf_counter()
     now_ms = milliseconds(database_now())
     postgres = Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at))
     if not cluster_metadata.are_commits_durable():
         postgres = replace(postgres, status="failing", detail=COMMITS_NOT_DURABLE)
+
     nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
     components = [
         postgres,
@@ -294,6 +299,7 @@ def check_health() -> Health:
         *_check_processes("worker", now_ms, "Runs splits, merges and periodic tasks."),
         *_check_processes("beat", now_ms, "Schedules the periodic tasks."),
     ]
+
     if settings.SCALABLE_TOPICS_ENABLED:
         components.append(_check_spark(now_ms))
         if not settings.SCALABLE_READ_ONLY:
@@ -302,6 +308,7 @@ def check_health() -> Health:
     components += _check_other_tasks(tasks.values())
     if storage.is_pulsar_used():
         components.append(_check_pulsar(now_ms))
+
     usages = [node.usage for node in nodes.nodes if node.usage and nodes.is_alive(node)]
     space = disk.measure() if disk.is_monitored() else None
     if space is not None and not space.available_bytes():
@@ -309,6 +316,7 @@ def check_health() -> Health:
     elif any(usage.is_disk_full for usage in usages):
         components.append(Component("disk", "Disk", "full", now_ms, DISK_EXHAUSTED))
     components += _check_clock(now_ms)
+
     return Health(
         [_reject_future(component, now_ms) for component in _excuse_starting(components, nodes, now_ms)],
         autoscale.last_run_at_ms if autoscale else None,
@@ -358,6 +366,7 @@ def _excuse_starting(components: list[Component], nodes: sessions.NodePage, now_
     silent = [each for each in components if each.kind in STARTUP_MS and each.status in {"down", "stalled"}]
     if not silent:
         return components
+
     # After an outage of the database, a new process may have missed the nodes that kept running.
     starts = [node.started_at_ms for node in nodes.nodes if nodes.is_alive(node)]
     since_ms = min(filter(None, [cluster_metadata.read_cluster_start_ms(), *starts]), default=0)
@@ -395,6 +404,7 @@ def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
 
 def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:
     seen = cluster_metadata.read_heartbeats(kind)
+    # If there is no process, one component with the kind's name reports that.
     for name in list(seen) or [kind]:
         yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail)
 
@@ -404,12 +414,14 @@ def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -
     name = kind.capitalize()
     if task is None:
         return Component(kind, name, "down", None, OUTAGES[kind])
+
     seen_ms = task.last_run_at_ms
     if task.paused:
         effect = OUTAGES[kind].partition(". ")[0]
         return Component(kind, name, "paused", seen_ms, f"{effect}. Resume the periodic task {task.name}.")
     if task.consecutive_failures >= FAILING_AFTER_RUNS:
         return Component(kind, name, "failing", seen_ms, task.last_error)
+
     cutoff_ms = now_ms - task.interval_seconds * 1000 - HEARTBEAT_TIMEOUT_MS
     detail = f"Checks the topics every {task.interval_seconds:g} s."
     return _check_age(kind, name, seen_ms, cutoff_ms=cutoff_ms, detail=detail)
@@ -429,6 +441,7 @@ def _check_spark(now_ms: int) -> Component:
     report = cluster_metadata.read_last_load_report()
     if report is None:
         return Component("spark", "Spark", "down", None, OUTAGES["spark"])
+
     seen_ms, watermark_ms = report
     detail = f"Load data is {max(0, now_ms - watermark_ms) // 1000:,} s old."
     if now_ms - watermark_ms > MIN_STALE_SECONDS * 1000:
@@ -445,6 +458,7 @@ def _check_valkey(now_ms: int) -> Component:
             client.ping()
     except (redis.RedisError, OSError):
         return Component("valkey", "Valkey", "down", None, OUTAGES["valkey"])
+
     return Component("valkey", "Valkey", "healthy", now_ms, _response_time(started_at))
 
 

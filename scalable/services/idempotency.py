@@ -85,6 +85,7 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
             seconds=RESERVATION_SECONDS,
             retention_seconds=RETENTION_SECONDS,
         )
+
         if row_id is not None:
             return row_id
         stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
@@ -104,6 +105,7 @@ def mark_done() -> None:
     request = _active_request.get()
     if request is None or request.finished:
         return
+
     if not idempotency_metadata.mark_done(request.row_id):
         raise IdempotencyKeyBusy(key=request.key)
 
@@ -150,6 +152,7 @@ def finish(row_id: int, *, status: int, body: str, headers: Mapping[str, str]) -
     if status >= SERVER_ERROR or len(body) > MAX_BODY_CHARACTERS:
         idempotency_metadata.release(row_id)
         return
+
     idempotency_metadata.finish(
         row_id, status=status, body=body, headers=json.dumps(dict(headers)), seconds=RETENTION_SECONDS
     )
@@ -175,9 +178,11 @@ def _enforce_quota(role: str) -> None:
     """
     if idempotency_metadata.count(role) < MAX_KEYS:
         return
+
     delete_expired_keys()
     if idempotency_metadata.count(role) < MAX_KEYS:
         return
+
     expiring_within_seconds = RETENTION_SECONDS - MIN_RETENTION_SECONDS
     if not idempotency_metadata.evict_completed(
         role, expiring_within_seconds=expiring_within_seconds, limit=EVICT_BATCH_SIZE

@@ -67,6 +67,7 @@ def start_job(
     if job is None:
         busy = job_metadata.unfinished(kind)
         raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
+
     audit.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
     events.publish(JobRequested(job.job_id))
     return job
@@ -88,6 +89,7 @@ def cancel_job(*, job_id: str, actor: str = "") -> JobRecord:
     job = job_metadata.read(job_id, lock=True)
     if job.state.is_finished:
         raise JobEnded(job_id=job.job_id, state=job.state.value)
+
     if job.state is JobState.QUEUED:
         job_metadata.force_finish(job_id, JobState.CANCELLED)
     job_metadata.request_cancel(job_id)
@@ -104,6 +106,7 @@ def claim_job(*, job_id: str, runner: str) -> JobRecord | None:
     if _cancel_if_revoked(job_metadata.read(job_id, lock=True)):
         _enqueue_next()
         return None
+
     return job_metadata.read(job_id) if job_metadata.claim(job_id, runner=runner) else None
 
 
@@ -119,6 +122,7 @@ def _cancel_if_revoked(job: JobRecord) -> bool:
     """Cancel a job whose subject has lost its access, and return whether this call did."""
     if job.subject is None or job.state.is_finished or job.cancel_requested:
         return False
+
     try:
         authorization.check_current(subject=job.subject, known=authorization.rules.refresh())
     except Unauthenticated:
@@ -131,6 +135,7 @@ def import_report(*, job_id: str, runner: str, result: Mapping[str, Any]) -> Non
     """Store a daily report if the worker still owns its job. Raises OSError or msgspec.DecodeError."""
     topics = locations.read_bytes(result["report"])
     verdicts = locations.read_bytes(result["advice"]) if "advice" in result else b""
+
     with suppress(JobNotFound, LeaseLost), transaction.atomic():
         # This locks the job, so its lease cannot expire during a long import.
         job_metadata.heartbeat(job_id, runner=runner, counts=job_metadata.read(job_id).counts)
@@ -153,6 +158,7 @@ def end_job(
     message = error[:MAX_ERROR_CHARACTERS].replace("\0", "")
     with suppress(LeaseLost):
         job_metadata.finish(job_id, state, runner=runner, result=_sanitize_json(result), error=message)
+
     job_metadata.delete_finished(keep=KEPT_JOBS)
     _enqueue_next()
 
@@ -176,6 +182,7 @@ def sweep_jobs() -> None:
             job_metadata.force_finish(job.job_id, JobState.FAILED, error=error)
         else:
             job_metadata.requeue(job.job_id)
+
     _enqueue_next()
 
 
@@ -204,6 +211,7 @@ def read_file(*, job_id: str, file: str) -> bytes:
     job = job_metadata.read(job_id)
     if file not in (job.result or {}).get("files", ()):
         raise JobFileNotFound(job_id=job.job_id, file=file[:100])
+
     try:
         return locations.read_bytes(f"{result_location(job.job_id)}/{file}")
     except FileNotFoundError:

@@ -56,6 +56,7 @@ def get_limits(*, tenant: str, namespace: str = "") -> list[LimitUse]:
         namespaces.read(tenant, namespace)
     else:
         access.read_tenant(tenant)
+
     path, (stored, _) = limits.paths(tenant, namespace)[0], limit_metadata.read(tenant, namespace)
     used = limit_metadata.count(limit_metadata.COUNTED, tenant=tenant)[path]
     if not namespace:
@@ -70,6 +71,7 @@ def list_fullest(count: int) -> list[LimitUse]:
         use[path] |= amounts
     for tenant in list_storage_limits(stored):
         use[tenant]["storageBytes"] = sum(measure_tenant(tenant).values())
+
     limited = (path for path in use if _is_limited(path.partition("/")[0]))
     found = [each for path in limited for each in _compare(stored, path, use[path]) if each.ratio]
     return sorted(found, key=lambda each: -each.ratio)[:count]
@@ -111,16 +113,19 @@ def set_limits(*, tenant: str, namespace: str = "", changes: Mapping[str, int | 
     """
     if tenant == SYSTEM_TENANT:
         raise TenantProtected(tenant=tenant)
+
     if namespace:
         namespaces.lock(tenant, namespace)
     else:
         access.lock_tenant(tenant)
+
     path = limits.paths(tenant, namespace)[0]
     before, after = limit_metadata.read(tenant, namespace)[0].own[path], {}
     if changes is not None:
         named = {name: UNLIMITED if value is None else value for name, value in changes.items()}
         merged = {**before, **limits.validate(named, limit_metadata.get_defaults(path))}
         after = {name: value for name, value in merged.items() if changes.get(name, value) is not None}
+
     limit_metadata.write(tenant, namespace, after)
     level = "namespace" if namespace else "tenant"
     audit.record(f"{level}.limits", path, before=_to_json(before), after=_to_json(after))
@@ -184,6 +189,7 @@ def check_topic(topic: TopicRecord, *, is_for_dead_letters: bool) -> None:
     except LimitExceeded:
         if not is_for_dead_letters or len(topic.layout.segments) > 1:
             raise
+
         taken, entitled = limit_metadata.count_reserve(name.tenant, name.namespace)
         if not entitled or taken >= entitled + RESERVE_TOPICS:
             raise
@@ -221,10 +227,12 @@ def count_free_cursors(incarnation: int) -> int:
     name = find_name(incarnation)
     if name is None or not _is_limited(name.tenant):
         return MAX_VALUE
+
     stored, _ = limit_metadata.read(name.tenant, name.namespace)
     allowed = {path: stored.get(path, "cursors") for path in limits.paths(name.tenant, name.namespace)}
     if min(allowed.values()) == MAX_VALUE:
         return MAX_VALUE
+
     use = limit_metadata.count(["cursors"], tenant=name.tenant)
     return max(0, min(limit - use[path].get("cursors", 0) for path, limit in allowed.items()))
 
@@ -282,8 +290,10 @@ def _count_clients(tenant: str, limit: Limit) -> Use:
 def _check_counts(tenant: str, namespace: str, *names: Limit, factor: int = 1) -> LimitSettings | None:
     if not _is_limited(tenant):
         return None
+
     stored, _ = limit_metadata.read(tenant, namespace, lock=True)
     paths = limits.paths(tenant, namespace)
+
     # Counting takes longest where an operator has lifted the limits, so skip it there.
     if limited := [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]:
         use = limit_metadata.count(limited, tenant=tenant)  # This statement sees what the lock waited for.

@@ -104,10 +104,12 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
     _check_report(reporter, watermark_ms)
     if watermark_ms < load_metadata.read_watermark_ms(reporter):
         return ReportOutcome(written=0, unchanged=len(reported), unknown=0)
+
     now, threshold = database_now(), settings.SCALABLE_LOAD_CHANGE_THRESHOLD
     as_of_ms = min(watermark_ms, milliseconds(now))
     names = load_metadata.topic_names({load.incarnation for load in reported})
     named = [load for load in reported if names.get(load.incarnation) == load.topic]
+
     # Compare before locking, so that an unchanged report never waits.
     known, changed = load_metadata.find_changes(named, as_of_ms=as_of_ms, threshold=threshold)
     written = 0
@@ -119,6 +121,7 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
             events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
         autoscale.schedule_for_loads(locked)
         written = sum(counts.values())
+
     return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
 
 
@@ -135,11 +138,13 @@ def report_load_history(*, entries: Sequence[Mapping[str, Any]]) -> ReportOutcom
     reported = {
         (rollup.incarnation, rollup.segment_id, rollup.minute_ms): rollup for rollup in parse_rollups(entries)
     }.values()
+
     names = load_metadata.topic_names({rollup.incarnation for rollup in reported}, block_deletion=True)
     known, written, incarnations = load_metadata.write_rollups(
         [rollup for rollup in reported if names.get(rollup.incarnation) == rollup.topic],
         oldest_ms=MINUTES.start_ms(milliseconds(database_now())),
     )
+
     autoscale.schedule_for_rollups(incarnations)
     return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
 
@@ -184,11 +189,13 @@ def get_load_history(
             raise InvalidParameter(
                 parameter=parameter, value=value, problem="it must be a Unix timestamp in milliseconds"
             )
+
     incarnation = find_policies(name).incarnation
     tiers = layers(milliseconds(database_now()))
     found = load_metadata.read_layers(
         incarnation, tiers, from_ms=from_ms, to_ms=to_ms, limit=MAX_ROLLUPS_READ, segment_id=segment_id
     )
+
     lifespans = load_metadata.read_active_periods(incarnation, {rollup.segment_id for rollup in found})
     return [
         until_sealed(rollup, *lifespans[rollup.segment_id]) if rollup.segment_id in lifespans else rollup
@@ -207,11 +214,13 @@ def until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> Rollu
     )
     if duration_ms == rollup.observed_ms:
         return rollup
+
     # Reports are not trusted to keep the mean below the peak.
     max_ratio = max(
         (min(1.0, mean / peak) for mean, peak in zip(rollup.mean, rollup.peak, strict=True) if peak > 0),
         default=0.0,
     )
+
     over_ms = min(rollup.observed_ms, max(duration_ms, ceil(rollup.observed_ms * max_ratio), 1))
     factor = rollup.observed_ms / over_ms
     return replace(
@@ -255,9 +264,11 @@ def recent_loads(
     selected = {topic.incarnation: topic for topic in topics if policies[topic.incarnation].uses_history}
     if not selected:
         return {}
+
     peak_seconds = {key: bounded_seconds(policies[key].merge_peak_seconds) for key in selected}
     minutes = _read_minutes(selected, peak_seconds, now_ms)
     past = _read_past_ranges(selected, minutes)
+
     return {
         key: summarize_recent_load(
             topic.layout,
@@ -282,6 +293,7 @@ def _read_minutes(
         ],
         parts_since=_clamped_datetime(now_ms - HEAT_MINUTES * MINUTE_MS),
     )
+
     minutes: dict[int, list[MinuteLoad]] = {key: [] for key in topics}
     for key, rollup in rollups:
         minutes[key].append(MinuteLoad(rollup.segment_id, rollup.minute_ms, rollup.mean, rollup.observed_ms))
@@ -302,6 +314,7 @@ def _read_past_ranges(
         for minute in minutes[key]
         if minute.segment_id not in topic.layout.segments
     }
+
     past: dict[int, dict[int, HashRange]] = {key: {} for key in topics}
     for (key, segment_id), hash_range in segments.pruned_ranges(missing).items():
         past[key][segment_id] = hash_range
@@ -336,6 +349,7 @@ def _roll_up_next(now_ms: int) -> bool:
     )
     if pending is None:
         return False
+
     block_ms, incarnations = pending
     for tier, finer in COARSER:
         load_metadata.roll_up(incarnations, at_ms=block_ms, tier=tier, finer=finer)
@@ -354,10 +368,12 @@ def report_pipeline_status(*, batch: ReportedStatus) -> None:
         to_ms = min(batch.watermark_ms or now_ms, now_ms)
         from_ms = min(load_metadata.read_query_watermark_ms(batch.query) or to_ms, to_ms)
         record_gap(from_ms=from_ms, to_ms=to_ms)
+
     if batch.batch_id is None:
         load_metadata.record_idle(batch.query, watermark_ms=batch.watermark_ms, now_ms=now_ms)
     else:
         load_metadata.record_batch(batch, now_ms=now_ms)
+
     if batch.query == "rates" and batch.watermark_ms is not None:
         reached = to_datetime(min(batch.watermark_ms, now_ms))
         outage = timedelta(seconds=MIN_STALE_SECONDS)

@@ -56,9 +56,11 @@ def _record(
             return
     except TopicNotFound:
         return
+
     known, is_open = losses.read(incarnation, timeline)
     if (merged := merge_lost_ranges([*known, *ranges])) == known:
         return
+
     logger.warning(
         "A database failover or restore lost confirmed messages of %s: at least %s, according to %s",
         name,

@@ -15,11 +15,13 @@ def sweep(*, seconds: float) -> None:
     """Close full tables, move payloads out of sparse ones for about `seconds`, and truncate unused ones."""
     if disk.is_tight():  # `reclaim` takes over.
         return
+
     deadline = time.monotonic() + seconds
     interval_seconds = settings.SCALABLE_RETENTION_SWEEP_SECONDS
     tables = payload_tables.read_all()
     tables = _rotate(tables, [table for table in tables if table.should_close(tables)])
     _release(tables)
+
     for table in filter(_is_draining, tables):
         if table.should_measure(interval_seconds=interval_seconds):
             live_bytes = payload_tables.count_live_bytes(table.number)
@@ -35,12 +37,14 @@ def reclaim() -> None:
     deadline = time.monotonic() + RECLAIM_MOVE_SECONDS
     tables = payload_tables.read_all()
     _release(tables)
+
     for table in tables:
         if table.state in {"open", "closed"} and table.size_bytes >= MIN_WASTE_BYTES:
             live_bytes = payload_tables.count_live_bytes(table.number)
             if table.is_sparse(live_bytes) and live_bytes <= disk.measure_room():
                 _rotate(payload_tables.read_all(), [table])
                 _move(table, live_bytes, deadline)
+
     disk.vacuum()
     if disk.measure().reclaim_bytes:
         _reuse_space()
@@ -73,6 +77,7 @@ def _move(table: PayloadTable, live_bytes: int, deadline: float) -> None:
     """Move at least one step's payloads out of a closed table, if the disk has room for all of them."""
     if live_bytes > disk.measure_room():
         return
+
     while payload_tables.move_some(table.number):
         if time.monotonic() >= deadline:
             return
@@ -87,6 +92,7 @@ def _reuse_space() -> None:
         for table in tables
         if table.is_referenced
     }
+
     best: int | None = max(space, key=space.__getitem__, default=None)
     outside_bytes = disk.measure_reusable(None)
     if max([outside_bytes, *space.values()]) < MIN_WASTE_BYTES:
@@ -95,6 +101,7 @@ def _reuse_space() -> None:
         best = None  # Without an open table, appends use the TOAST table of `segment_batch`.
     else:
         payload_tables.purge(best, size_bytes=2 * disk.measure().margin_bytes)
+
     current = _find_open(tables, APPENDED)
     payload_tables.switch(
         closed=current.number if current else None, opened=best, generation=APPENDED, limit_bytes=0

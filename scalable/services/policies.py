@@ -124,13 +124,16 @@ def _write_policy(
     stored = overrides.lock(scope, "auto_scale_policy")
     if isinstance(scope, TopicName) and expected_epoch is not None:
         topics.read(scope).check_epoch(expected_epoch)
+
     if override is not None:
         max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
         if limited and max_segments > _find_max_segments(stored):
             limits.check_max_segments(scope, max_segments)
         override = admit_windows(override, stored=stored.own, max_segments=max_segments)
+
     audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
     overrides.write(stored, override)
+
     if isinstance(scope, TopicName):
         autoscale.schedule(stored.key)
         events.publish(events.TopicChanged(stored.key, str(scope), topics.increment_revision(stored.key)))
@@ -214,10 +217,12 @@ def set_setting(*, scope: SettingScope, setting: Setting, seconds: float | None)
     """Override a setting. None inherits. Raises TopicNotFound, NamespaceNotFound or InvalidParameter."""
     if seconds is not None:
         setting.validate(seconds)
+
     stored = overrides.lock(scope, setting.column)
     before, after = {setting.field: stored.own}, {setting.field: seconds}
     audit.record(f"{stored.level}.{setting.name}", scope, before=before, after=after)
     overrides.write(stored, seconds)
+
     if setting is RETENTION and isinstance(scope, TopicName):
         retention.sweep_soon(stored.key)
 

@@ -37,15 +37,18 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
     layout = subscriptions.read_layout(incarnation, named_ids, with_active=True)
     hashes = _find_hashes(layout, applicant.segment_id)
     active_ids = {segment.segment_id for segment in layout.active}
+
     if place is None:
         producers.delete_abandoned(incarnation)
     elif not producers.renew(place.lease_id):
         raise ProducerFenced(problem="Another exclusive producer has taken over.")
+
     records = producers.lock_overlapping(incarnation, hashes)
     leases = [each for each in records if each.epoch is not None]
     queue = [each for each in records if each.epoch is None]
     ahead = takewhile(lambda each: place is None or each.lease_id != place.lease_id, queue)
     has_rivals = any(each.is_live for each in ahead) or _has_shared_producers(incarnation, leases, place)
+
     if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(layout, applicant):
         # A V5 producer asks for each new segment even after it was fenced, and would take the keys back.
         applicant = replace(applicant, mode=AccessMode.EXCLUSIVE)
@@ -63,6 +66,7 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
         _cut(
             incarnation, lease, hashes, is_live=lease.is_live and lease.is_inherited_by(applicant, active_ids)
         )
+
     get_storage().check_leases(incarnation=incarnation)
     if any(each.is_live for each in records):
         events.publish(events.ProducerLeaseEnded(incarnation))
@@ -74,8 +78,10 @@ def _has_shared_producers(incarnation: int, leases: Sequence[LeaseRecord], place
     end_ms = producers.find_last_expiry_ms(incarnation)
     if producers.find_last_connection_ms(incarnation) > end_ms:
         return True
+
     if place and place.queued_at_ms and place.queued_at_ms <= end_ms:
         return False  # A standby goes before them, however soon they retry.
+
     if not producers.find_last_connection_ms(incarnation, ignored=(each.name for each in leases)):
         return False
     return get_storage().has_appends_since(incarnation=incarnation, time_ms=end_ms)
@@ -92,6 +98,7 @@ def _find_hashes(layout: Layout, segment_id: int | None) -> HashRange:
 def _is_new_child(layout: Layout, applicant: Applicant) -> bool:
     if applicant.segment_id is None:
         return False
+
     segment = layout.get(applicant.segment_id)
     age_seconds = (milliseconds(database_now()) - segment.created_at_ms) / 1_000
     return bool(segment.parent_ids and 0 <= age_seconds < settings.SCALABLE_NODE_TIMEOUT_SECONDS)

@@ -37,15 +37,18 @@ def _compare_field(field: Any, written: Any) -> Iterator[str]:
     source = written.fields_by_number.get(field.number)
     if field.is_required and not (source and source.is_required):
         yield "is required, but is not always written"
+
     if (number := written.fields_by_name.get(field.name, field).number) != field.number:
         yield f"is written as number {number}, but read as number {field.number}"
     if source is None:
         return
+
     found, expected = _name_type(source), _name_type(field)
     if found != expected and not any({found, expected} <= each for each in _SAME_ENCODING):
         yield f"is written as {found}, but read as {expected}"
     if source.is_repeated and not field.is_repeated:
         yield "is written as repeated, but read as one value"
+
     if source.enum_type and field.enum_type:
         for symbol in source.enum_type.values:
             if field.enum_type.values_by_name.get(symbol.name, symbol).number != symbol.number:

@@ -102,11 +102,13 @@ def measure_topics(incarnations: Sequence[int]) -> dict[int, TopicUsage]:
     """Measure many topics with a constant number of queries."""
     if not incarnations:
         return {}
+
     storage = get_storage()
     holders: dict[int, list[str]] = {key: [] for key in incarnations}
     for record in subscriptions.list_for_topics(incarnations):
         if record.holds_pruning:
             holders[record.incarnation].append(record.name)
+
     usages = storage.usage_by_topic(incarnations=incarnations)
     cursors = storage.backlogs_by_topic(incarnations=incarnations)
     sizes = storage.topic_sizes(incarnations=incarnations)
@@ -121,15 +123,18 @@ def _to_usage(
 ) -> TopicUsage:
     sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
     ahead = {(row.segment_id, row.subscription, row.hashes): row for row in usages}
+
     for cursor in cursors:
         name, segment_id = cursor.subscription, cursor.segment_id
         row = ahead.get((segment_id, name, cursor.hashes))
         if row is None or name not in sizes:
             continue
+
         # Count the messages behind an open transaction too, or it would suspend the quota.
         messages = cursor.backlog + cursor.end_offset - cursor.stable_offset
         size_bytes = row.estimate_bytes(messages, end_offset=cursor.end_offset)
         sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
+
     return TopicUsage(storage_bytes, {name: sum(sizes[name].values()) for name in holders})
 
 
@@ -170,11 +175,13 @@ def get_quota(*, name: TopicName) -> TopicReport:
     """Raises TopicNotFound."""
     topic = quota_metadata.read(get_incarnation(name))
     usage = measure_topic(topic.incarnation)
+
     limits = usage.compare(topic.quota) if topic.quota.action == "reject" else []
     if (total_bytes := topic.namespace_limit_bytes) is not None:
         used_bytes = sum(measure_namespace(topic.namespace_id).values())
         limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
     limits += _compare_tenant(name.tenant, topic.tenant_limit_bytes)
+
     return TopicReport(
         topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(name.tenant, limits)
     )
@@ -187,6 +194,7 @@ def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
     used_bytes, total_bytes = sum(sizes.values()), Quota.resolve(None, override).total_storage_bytes
     limits = [] if total_bytes is None else [QuotaUsage("total_storage", used_bytes, total_bytes)]
     limits += _compare_tenant(tenant, limit_metadata.cache.latest.get_storage_bytes(tenant))
+
     largest = quota_metadata.read_many(list(sizes)[:LARGEST_TOPICS])
     largest.sort(key=lambda topic: -sizes[topic.incarnation])
     by_name = {str(topic.name): sizes[topic.incarnation] for topic in largest}
@@ -207,12 +215,14 @@ def set_quota(*, scope: SettingScope, changes: Changes, subject: Subject) -> Non
     before = stored.own or {}
     merged = {} if changes is None else {**before, **changes}
     after = {name: value for name, value in merged.items() if value is not None}
+
     for name, value in to_json(after).items():
         if value == 0:  # Other systems read 0 as unlimited. Here it would delete every message.
             raise InvalidParameter(parameter=name, value=0, problem="it must be positive, or -1 for no limit")
     if after.get("total_storage_bytes") != before.get("total_storage_bytes"):
         # This limit protects the other tenants, so the namespace's own administrators must not lift it.
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
+
     audit.record(f"{stored.level}.quota", scope, before=to_json(before), after=to_json(after))
     overrides.write(stored, after or None)
     transaction.on_commit(invalidate_credits)
@@ -313,14 +323,17 @@ def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int
     """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
     key = namespace_id(name.tenant, name.namespace)
     total_bytes = Quota.resolve(None, quota_metadata.read_namespace_override(key)).total_storage_bytes
+
     if total_bytes is not None:
         used_bytes = staged_bytes + sum(measure_namespace(key).values())
         _require_space(
             f"{name.tenant}/{name.namespace}", QuotaUsage("total_storage", used_bytes, total_bytes)
         )
+
     tenant_bytes = limit_metadata.read(name.tenant)[0].get_storage_bytes(name.tenant)
     for limit in _compare_tenant(name.tenant, tenant_bytes, staged_bytes=staged_bytes):
         _require_space(name.tenant, limit)
+
     if disk.is_monitored():
         for is_large in {len(batch) > disk.TOAST_THRESHOLD_BYTES for batch in batches}:
             _disk_space(is_large=is_large)
@@ -337,11 +350,13 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
     topic = _quotas.find(incarnation)
     if topic is None or _find_disk_refusal(topic.name.tenant, batches):
         return None
+
     with _lock:
         available = []
         for key, measure in _limits(topic, sizes):
             _active_limits[key] = measure
             available.append(_credits.get(key) or _Credit(-1))
+
         if any(credit.remaining_bytes < size_bytes for credit in available):
             return None
         for credit in available:
@@ -394,6 +409,7 @@ def renew_credits() -> None:
     with _lock:
         limits = {key: measure for key in _credits if (measure := _active_limits.get(key))}
         held = {key: (credit, credit.remaining_bytes) for key in limits if (credit := _credits.get(key))}
+
     for key, free_bytes in _measure_limits({key: limits[key] for key in held if held[key][1] > 0}, deadline):
         credit, before_bytes = held[key]
         with _lock:
@@ -417,6 +433,7 @@ def _measure_limits(
                 yield key, 0
 
     yield from measure_each(key for key in limits if not isinstance(key, _TopicLimit))
+
     own, large = [key for key in limits if isinstance(key, _TopicLimit)], []
     while own and time.monotonic() < deadline:
         page, own = own[:TOPICS_PER_QUERY], own[TOPICS_PER_QUERY:]
@@ -437,6 +454,7 @@ def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
             credit.remaining_bytes -= size_bytes
             if credit.remaining_bytes >= 0:
                 return size_bytes
+
     free_bytes = measure()
     with _lock:
         _credits[key] = _Credit(free_bytes // CREDIT_DIVISOR - size_bytes)
@@ -449,6 +467,7 @@ def _topic_space(topic: QuotaRecord, *, local_only: bool) -> int:
     if limit.is_reached and not connection.in_atomic_block:
         enforce_size(topic.incarnation, max_rounds=ADMISSION_EVICTION_ROUNDS, extra_steps=0)
         limit = _tightest_limit(topic, local_only=local_only)
+
     if topic.quota.action == "reject":
         _require_space(str(topic.name), limit)
     return limit.remaining_bytes
@@ -490,6 +509,7 @@ def _disk_space(*, is_large: bool) -> int:
     available_bytes = space.available_bytes(heap=not is_large, toast=is_large)
     if not available_bytes:
         raise DiskFull
+
     _kept_off_disk[is_large] = _find_largest_tenant() if available_bytes < space.shared_bytes else {}
     return min(available_bytes, 2 * space.max_wal_bytes)  # Check again before the WAL can fill its reserve.
 
@@ -500,6 +520,7 @@ def _find_largest_tenant() -> Mapping[str, int]:
     tenants = quota_metadata.read_local_tenants()
     if len(set(tenants.values())) < 2:
         return {}
+
     sizes: Counter[str] = Counter()
     for incarnation, size_bytes in get_storage().topic_sizes(incarnations=list(tenants)).items():
         sizes[tenants[incarnation]] += size_bytes
@@ -554,6 +575,7 @@ def enforce_size(
         return partial(_plan_size, search, backlog_search, usage=_measure_for_quota(topic))
 
     _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds, seconds=seconds)
+
     if search.has_skipped:
         quota = quota_metadata.read(incarnation).quota
         if _measure_size(incarnation, on_disk=False) < (quota.storage_bytes or math.inf):
@@ -581,10 +603,12 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
 def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batches:
     if topic.quota.message_ttl_seconds is None:
         return {}
+
     cutoff_ms = milliseconds(database_now()) - topic.quota.message_ttl_seconds * 1000
     ends = get_storage().offsets_at(
         incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True, segment_ids=among
     )
+
     queues = queue_names(subscriptions.list_for_topic(topic.incarnation))
     spare = Spare(queues=queues, due_after_ms=cutoff_ms)
     return _oldest(topic, _search(search, among, ends, spare), spare=spare)
@@ -623,6 +647,7 @@ def _oldest_in_backlog(
         incarnation=topic.incarnation, subscription=subscription, segment_ids=among
     ):
         positions[cursor.segment_id] = min(cursor.position, positions.get(cursor.segment_id, maxsize))
+
     batches = _oldest(topic, {key: [(start, maxsize)] for key, start in positions.items()}, size_bytes)
     spare = read_constraints(topic.incarnation, batches).spare
     earlier = _search(search, among, {key: positions[key] for key in batches}, spare)
@@ -646,13 +671,16 @@ def _oldest_acknowledged(
     constraints = read_constraints(topic.incarnation, among)
     if size_bytes <= 0 or (constraints.retention_seconds < 0 and not despite_forever):
         return {}
+
     if constraints.holders:
         unretained = replace(constraints, retention_seconds=0)
         segments = subscriptions.read_layout(topic.incarnation, among).segments
         ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
         return select(ends, Spare(holders=constraints.spare.holders))
+
     if topic.unsubscribed_at_ms is None:
         return select(constraints.expired_offsets, constraints.spare)
+
     # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
     # Later messages are kept for a future subscriber.
     unneeded = get_storage().offsets_at(
@@ -714,6 +742,7 @@ def _evict(
                 quota_metadata.increment(
                     incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
                 )
+
         if unacknowledged:
             logger.warning(
                 "Deleted %d unacknowledged messages of %s (%s)", unacknowledged, topic.name, counter
@@ -722,6 +751,7 @@ def _evict(
             has_dropped = True
         if time.monotonic() >= deadline:
             break
+
     if has_dropped:
         end_evicted_retry_delays(incarnation)
 
@@ -739,11 +769,13 @@ def _plan_subscription_expiry(quotas: Mapping[int, Quota]) -> Iterator[Step]:
     records = subscriptions.list_for_topics(list(quotas))
     keys = [record.subscription_id for record in records]
     idle_ms, consumers = subscriptions.read_idle_ms(keys), stats.count_consumers(keys, list(quotas))
+
     for key, subscription in zip(keys, records, strict=True):
         if is_reserved(subscription.name):
             continue
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
             continue  # This subscription keeps the next redrive from publishing duplicates.
+
         # The consumers of a replicated subscription may be on a peer.
         if subscription.replicated or subscription.pause or key in consumers:
             if key in idle_ms:
@@ -765,10 +797,12 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
     idle_ms = subscriptions.read_idle_ms([subscription.subscription_id]).get(subscription.subscription_id, 0)
     if not _is_overdue(idle_ms, quota_metadata.read(topic.incarnation).quota):
         return  # A consumer has just connected.
+
     target = f"{topic.name}/subscriptions/{subscription.name}"
     backlog = read_backlog(subscription, topic.layout).messages
     subscriptions.delete(subscription.subscription_id)
     delete_cursors(subscription, topic.layout)
+
     before = {"type": subscription.type.value, "backlogMessages": backlog}
     audit.record("subscription.expire", target, actor=EXPIRY_ACTOR, before=before)
     quota_metadata.increment(topic.incarnation, {"expired_subscriptions": 1})
@@ -789,6 +823,7 @@ def sweep_quotas(*, seconds: float) -> None:
     The order is random, so a slow or failing topic cannot starve the others.
     """
     deadline = time.monotonic() + seconds
+
     keys = quota_metadata.limited_topic_ids()
     random.shuffle(keys)
     steps: list[Step] = []
@@ -796,12 +831,15 @@ def sweep_quotas(*, seconds: float) -> None:
         page, keys = keys[:TOPICS_PER_QUERY], keys[TOPICS_PER_QUERY:]
         quotas = {topic.incarnation: topic.quota for topic in quota_metadata.read_many(page)}
         steps += _plan_sweep(quotas, seconds * TOPIC_SHARE)
+        # Leave half of the time for the steps.
         if time.monotonic() >= deadline - seconds / 2:
             break
+
     steps += [partial(_sweep_namespace, key, limit) for key, _, limit in quota_metadata.limited_namespaces()]
     steps += [
         partial(_sweep_tenant, *each) for each in list_storage_limits(limit_metadata.cache.refresh()).items()
     ]
+
     random.shuffle(steps)
     for step in steps:
         try:
@@ -826,6 +864,7 @@ def reclaim_disk_space() -> None:
     """If the disk is nearly full, recover the space of deleted messages, then trim acknowledged ones."""
     if not disk.is_tight():
         return
+
     payload_tables.reclaim()
     if size_bytes := disk.measure().reclaim_bytes:
         sizes = Counter(get_storage().topic_sizes()) - Counter(catalog.topic_sizes())
@@ -837,6 +876,7 @@ def _plan_sweep(quotas: Mapping[int, Quota], topic_seconds: float) -> Iterator[S
     """Find what these topics need, with a constant number of queries."""
     if expiring := {key: quota for key, quota in quotas.items() if quota.subscription_expiry_seconds}:
         yield from _plan_subscription_expiry(expiring)
+
     now_ms = milliseconds(database_now())
     cutoffs_ms = {
         key: max(0, now_ms - ttl * 1000) for key, each in quotas.items() if (ttl := each.message_ttl_seconds)

@@ -46,6 +46,7 @@ def _find_problem(schema: Schema) -> str | None:
     if schema.type is SchemaType.KEY_VALUE:
         problems = zip(("key", "value"), map(_find_problem, split_pair(schema)), strict=True)
         return next((f"in its {part}, {problem}" for part, problem in problems if problem), None)
+
     try:
         if schema.type in DEFINED_IN_AVRO:
             parse_avro(schema.data.decode())
@@ -63,6 +64,7 @@ def _explain(definition: bytes, error: BaseException) -> str:
     quoted = str(error)
     while isinstance(error.__context__, avro.errors.AvroException):
         error = error.__context__
+
     with suppress(ValueError, TypeError, KeyError, RecursionError):
         document = json.loads(definition)
         if isinstance(document, dict) and document.keys() & {"$schema", "$ref", "properties"}:
@@ -70,6 +72,7 @@ def _explain(definition: bytes, error: BaseException) -> str:
                 "this is a JSON Schema, but Pulsar's JSON type also takes Avro's notation. "
                 'Describe the values as {"type": "record", "name": ..., "fields": [...]}'
             )
+
         for record in reversed(list(find_records(document))):
             for field in record["fields"]:
                 if f'"{field["type"]}" not a valid' in quoted:
@@ -77,6 +80,7 @@ def _explain(definition: bytes, error: BaseException) -> str:
                         f"the field {record['name']}.{field['name']} has an invalid type, or one that "
                         f"must first be defined in the same file ({error})"
                     )
+
     return str(error) or type(error).__name__
 
 
@@ -112,6 +116,7 @@ class SchemaComparer:
         if reader.type is not writer.type:
             yield f"the type {reader.type.name} is not {writer.type.name}"
             return
+
         if reader.type in DEFINED_IN_AVRO:
             parsed = self._parse(reader.data.decode())
             result = _Checker().get_compatibility(parsed, self._parse(writer.data.decode()))  # type: ignore[no-untyped-call]
@@ -128,6 +133,7 @@ class SchemaComparer:
             expected, found = (json.loads(each.data)["rootMessageTypeName"] for each in (reader, writer))
             if expected != found:
                 yield f"the message type {expected} is not {found}"
+
         if strict:
             yield from self._compare_meaning(reader=reader, writer=writer)
 
@@ -138,6 +144,7 @@ class SchemaComparer:
             raise
         except Exception:  # No consumer of the SDK can have this schema, but Apache's clients may.
             return
+
         written = self._load(writer.type, writer.data)
         if reader.type is SchemaType.AVRO:
             resolution = Resolution(reader=expected, writer=written)
@@ -179,12 +186,15 @@ class _Checker(ReaderWriterCompatibilityChecker):
         if isinstance(writer, avro.schema.UnionSchema):  # The library would forget the location.
             results = (self.get_compatibility(reader, each, "branch", location) for each in writer.schemas)
             return reduce(merge, results, CompatibleResult)
+
         if isinstance(reader, avro.schema.UnionSchema) and isinstance(writer, avro.schema.RecordSchema):
             for branch in reader.schemas:  # A reader takes the branch of the same name, even if another fits.
                 if isinstance(branch, avro.schema.RecordSchema) and branch.fullname == writer.fullname:
                     return self.get_compatibility(branch, writer, "branch", location)
+
         if isinstance(reader, avro.schema.UnionSchema):
             alike = [each for each in reader.schemas if each.type == writer.type]
             if len(alike) == 1 and writer.type in {"record", "array", "map"}:  # No other branch can fit.
                 return self.get_compatibility(alike[0], writer, "branch", location)
+
         return super().calculate_compatibility(reader, writer, location)

@@ -74,6 +74,7 @@ def _find_used(incarnation: int, versions: set[int], start: Position) -> tuple[s
             break
         if budget.is_spent:
             return used, position
+
         budget.charge(payload)
         with suppress(BatchInvalid):  # No schema makes a corrupt batch readable.
             used |= versions & {decode_header(payload).attributes.schema_version}
@@ -86,6 +87,7 @@ def _read_batches(incarnation: int, start: Position) -> Iterator[tuple[Position,
     for segment_id, size_bytes in sorted(storage.sizes(incarnation=incarnation).items()):
         if segment_id < start.segment_id or not size_bytes:
             continue
+
         positions = {segment_id: start.offset if segment_id == start.segment_id else 0}
         while listed := storage.list_batches(
             incarnation=incarnation, positions=positions, backward=False, limit=PAGE_BATCHES

@@ -53,15 +53,19 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str, strict: bool
     """
     if schema.problem:
         return register_deleted_schema(topic=topic, schema=schema, role=role)
+
     rules.validate(schema)
     incarnation = get_incarnation(topic)
+
     # The comparison must not hold the topic's lock. It is repeated only if the versions change meanwhile.
     while (version := schemas.find_version(incarnation, schema)) is None:
         versions = _list_current(incarnation)
         if (version := _find_equivalent(schema, versions)) is not None:
             break
+
         _parse(schema)
         _check(schema, versions, get_strategy(scope=topic), strict=strict)
+
         with transaction.atomic():
             topics.lock_row(incarnation)
             if schemas.find(incarnation, None) == (versions[-1] if versions else None):
@@ -89,6 +93,7 @@ def register_deleted_schema(*, topic: TopicName, schema: Schema, role: str) -> i
     rules.validate(schema)
     if (version := _find_equivalent(schema, _list_current(get_incarnation(topic)))) is not None:
         return version
+
     _parse(schema)
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
@@ -108,6 +113,7 @@ def _find_equivalent(schema: Schema, versions: Sequence[SchemaVersion]) -> int |
 def _add(topic: TopicName, incarnation: int, schema: Schema, *, role: str, deleted: bool = False) -> int:
     usage = schemas.usage(incarnation, topic.tenant)
     rules.check_room(topic, schema, usage)
+
     version = usage.numbers
     if not deleted:  # No message may be stored between the version's time and its commit.
         get_storage().pause_appends(incarnation=incarnation)
@@ -154,6 +160,7 @@ def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> No
     current = {
         each.schema.digest: each.version for each in versions if not (each.is_deleted or each.schema.problem)
     }
+
     for each in versions:
         deleted = current.get(each.schema.digest) != each.version
         schemas.insert(
@@ -173,8 +180,10 @@ def import_history(*, topic: TopicName, versions: Sequence[SchemaVersion]) -> No
     """
     if [each.version for each in versions] != list(range(len(versions))):
         raise SchemaInvalid(problem="the versions of a history must count from 0")
+
     versions = _check_all(versions)
     check_import(topic=topic, versions=[each.schema for each in versions])
+
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
         if schemas.find(incarnation, 0):
@@ -198,6 +207,7 @@ def delete_schemas(*, topic: TopicName) -> int:
         incarnation = topics.lock(topic).incarnation
         if (latest := schemas.find(incarnation, None)) is None:
             raise SchemaNotFound(topic=str(topic), wanted="schema")
+
         get_storage().pause_appends(incarnation=incarnation)
         schemas.mark_deleted(incarnation)
         audit.record("schema.delete", topic, before={"version": latest.version})
@@ -214,6 +224,7 @@ def find_problem(schema: Schema) -> str | None:
         rules.validate(schema)
         if not schema.data:
             return None
+
         with LimitedProcess(build_parser, lambda: schema) as parser:
             # The system can also kill the child. That must not replace a valid schema with a placeholder.
             with suppress(LimitExceeded):
@@ -273,6 +284,7 @@ def find_incompatibility(*, topic: TopicName, schema: Schema) -> str | None:
     """Return why a producer may not use a schema, or None. Raises TopicNotFound or SchemaInvalid."""
     rules.validate(schema)
     versions = _list_current(get_incarnation(topic))
+
     try:
         if not schema.problem and _find_equivalent(schema, versions) is None:
             _parse(schema)
@@ -289,6 +301,7 @@ def admit_consumer(*, topic: TopicName, schema: Schema, role: str, may_register:
     """
     rules.validate(schema)
     incarnation = get_incarnation(topic)
+
     if latest := schemas.find(incarnation, None):
         strategy = get_strategy(scope=topic).for_consumers
         versions = _list_current(incarnation) if strategy.is_transitive else [latest]
@@ -307,8 +320,10 @@ def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy
     different = [each for each in compared if each.schema.content != content]
     if not different or strategy is Strategy.ALWAYS_COMPATIBLE:
         return
+
     if strategy is Strategy.ALWAYS_INCOMPATIBLE:
         raise SchemaIncompatible(strategy=strategy.value, problem="the schema must not change")
+
     try:
         problem = _compare(schema, different, strategy, strict)
     except LimitExceeded:

@@ -59,6 +59,7 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
             _subscription(topic, subscription)
         if not segment.is_active:
             get_storage().stats(_key(topic, segment))
+
         keys = [each.subscription_id for each in subscriptions.list_for_topic(topic.incarnation)]
         locked = subscriptions.lock_many(keys)
         create_stores(topic, [segment])
@@ -96,6 +97,7 @@ def delete_segment(*, name: SegmentName, force: bool = False) -> None:
         topic = topics.read(name.topic)
     except TopicNotFound:
         return
+
     if name.segment_id in topic.layout.segments:
         _check_range(topic.layout.segments[name.segment_id], name)
         retention.prune_segment(incarnation=topic.incarnation, segment_id=name.segment_id, force=force)
@@ -110,6 +112,7 @@ def _delete_leftover(incarnation: int, name: SegmentName) -> None:
         for operation in operations.unfinished([incarnation]):
             if segment_id in operation.plan.child_ids:
                 raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
+
         if segment_id not in topic.layout.segments:
             get_storage().delete(incarnation=incarnation, segment_ids=[segment_id])
             audit.record("segment.delete", _target(name))
@@ -123,6 +126,7 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
     with transaction.atomic():
         topic, segment = _lock(name)
         found = subscriptions.lock(_subscription(topic, subscription).subscription_id)
+
         try:
             get_storage().create_cursor(_key(topic, segment), subscription=found.name, position=None)
         except SegmentStoreMissing as error:
@@ -135,6 +139,7 @@ def _restore_key_ranges(locked: SubscriptionRecord, store: SegmentKey) -> None:
     """Give a recreated cursor, which is whole, the ranges and generations of the assignment."""
     storage, owned = get_storage(), subscriptions.ownerships(locked.subscription_id).owned
     keys = sorted(key for key in owned if key.segment_id == store.segment_id)
+
     if len(keys) > 1 and storage.cursor(store, subscription=locked.name):
         storage.divide_cursor(store, subscription=locked.name, parts=[key.hashes for key in keys])
         fences = [(key, locked.name, owned[key].generation) for key in keys]
@@ -151,6 +156,7 @@ def delete_cursor(*, name: SegmentName, subscription: str) -> None:
             topic, segment = _lock(name)
         except (TopicNotFound, SegmentNotFound):
             return
+
         if subscriptions.find(topic.incarnation, subscription) is not None:
             raise CursorInUse(subscription=subscription, segment_id=segment.segment_id)
         get_storage().delete_cursor(_key(topic, segment), subscription=subscription)
@@ -255,16 +261,19 @@ def skip_corrupt_batch(*, name: TopicName, segment_id: int, offset: int) -> Skip
     key = SegmentKey(subscriptions.get_incarnation(name), segment_id)
     if subscriptions.find_segment(key.incarnation, segment_id) is None:
         raise SegmentNotFound(segment_id=segment_id)
+
     batch = get_storage().find_batch(key, offset=offset)
     if batch is None:
         problem = f"segment {segment_id} has no committed message at this offset"
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
+
     skipped = SkippedBatch(segment_id, batch.base_offset, batch.count, _diagnose(segment_id, batch, offset))
     with transaction.atomic():
         unreadable = Unreadable(batch.base_offset, batch.count, batch.origin)
         if hide_batches(key, [unreadable], problem=skipped.problem):
             details = {"segmentId": segment_id, "offset": batch.base_offset, "count": batch.count}
             audit.record("topic.skip_corrupt_batch", name, before={**details, "problem": skipped.problem})
+
     reconcile_subscriptions(topic_id=key.incarnation)  # A sealed segment may now be drained.
     return skipped
 
@@ -275,6 +284,7 @@ def _diagnose(segment_id: int, batch: StoredBatch, offset: int) -> str:
         validate_batch(payloads.get_payload(segment_id, batch, entries))
     except (BatchInvalid, BatchTooLarge, StoredBatchLost) as error:
         return error.reason
+
     problem = f"the batch at this offset of segment {segment_id} is intact, so no messages were dropped"
     raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 

@@ -98,12 +98,14 @@ def is_pulsar_used() -> bool:
 def find_pulsar_problem() -> str | None:
     """Return a sentence that says why this process cannot use Pulsar safely, or None."""
     release_before_waiting()
+
     try:
         import_pulsar()
         with PulsarAdmin(PulsarConfig.from_settings(), timeout_seconds=HEALTH_TIMEOUT_SECONDS) as admin:
             unsafe = StorageNamespace(admin, settings.SCALABLE_PULSAR_NAMESPACE).find_unsafe_policies()
     except ScalableError as error:
         return error.reason
+
     # The admin API also responds while the bookies or the binary protocol fail.
     if problem := find_recent_problem():
         return f"Apache Pulsar is unavailable: {problem}."
@@ -125,6 +127,7 @@ def sweep_storage() -> None:
     """Restore the policies, look for losses and free what no backup needs. Raises Pulsar's errors."""
     if not is_pulsar_used():
         return
+
     release_before_waiting()
     with open_namespace() as namespace:
         namespace.prepare()

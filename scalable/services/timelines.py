@@ -24,6 +24,7 @@ def verify_counters(*, name: TopicName, timeline: int, incarnation: int, counter
         raise DatabaseRolledBack(topic=str(name), problem=f"timeline {timeline} is unknown")
     if get_incarnation(name) != incarnation:
         raise TopicDeleted(topic=str(name))
+
     if not end.recorded:
         return
     if not end.kept:

@@ -37,6 +37,7 @@ def require_usable_database() -> None:
             f"The database has been upgraded to version {release.version}, which version {VERSION} cannot"
             f" use. Install version {release.oldest_compatible_version} or later."
         )
+
     is_migrated = versions.is_applied(versions.find_last_migration())
     if (release and is_older(release.version, VERSION)) or not is_migrated:
         raise CommandError(
