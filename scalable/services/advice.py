@@ -53,9 +53,9 @@ def export_policies() -> PolicyExport:
 
 def list_verdicts(*, subject: Subject, selector: TopicSelector, report: ReportRecord) -> Verdicts:
     """Return the verdicts on the topics that the caller may look up, unless their policy has changed."""
-    found = Verdicts([], [])
+    verdicts = Verdicts([], [])
     if report.replayed_from_ms is None:  # Version 0.4 may have replaced a report that had verdicts.
-        return found
+        return verdicts
 
     topics = selector.select(authorization.visible_scopes(subject=subject))
     for has_advice in (True, False):
@@ -64,10 +64,10 @@ def list_verdicts(*, subject: Subject, selector: TopicSelector, report: ReportRe
             if not _still_applies(verdict, overrides):
                 continue
             if verdict.advice:
-                found.advice.append((verdict.topic, _hide_key(verdict.advice, verdict.topic, subject)))
+                verdicts.advice.append((verdict.topic, _hide_key(verdict.advice, verdict.topic, subject)))
             elif verdict.reason:
-                found.reasons.append((verdict.topic, verdict.reason))
-    return found
+                verdicts.reasons.append((verdict.topic, verdict.reason))
+    return verdicts
 
 
 def _still_applies(verdict: Verdict, overrides: Overrides) -> bool:
@@ -75,9 +75,9 @@ def _still_applies(verdict: Verdict, overrides: Overrides) -> bool:
     return policy is not None and identify_policy(policy) == verdict.policy_id
 
 
-def _hide_key(found: Advice, topic: str, subject: Subject) -> Advice:
-    is_visible = found.key is None or may_see_keys(subject, topic)
-    return found if is_visible else structs.replace(found, key=None)
+def _hide_key(topic_advice: Advice, topic: str, subject: Subject) -> Advice:
+    is_visible = topic_advice.key is None or may_see_keys(subject, topic)
+    return topic_advice if is_visible else structs.replace(topic_advice, key=None)
 
 
 def _resolve(overrides: Overrides) -> AutoScalePolicy | None:

@@ -30,19 +30,20 @@ class Annotations(NamedTuple):
 
 def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     """Return a topic's annotations in a time range. Raises TopicNotFound."""
-    topic, now_ms = topics.read(name), milliseconds(database_now())
+    topic = topics.read(name)
+    now_ms = milliseconds(database_now())
     from_ms, to_ms = window.resolve(now_ms)
     from_ms = max(from_ms, topic.created_at_ms)
 
     pruned = segments.sealed_since([topic.incarnation], to_datetime(min(from_ms, now_ms)))[topic.incarnation]
-    oldest, _ = segments.list_pruned(topic.incarnation, limit=1, offset=MAX_PRUNED_SEGMENTS - 1)
+    oldest_retained, _ = segments.list_pruned(topic.incarnation, limit=1, offset=MAX_PRUNED_SEGMENTS - 1)
     changes = annotations.layout_changes(chain(topic.layout.segments.values(), pruned))
     periods = _read_policies(topic, from_ms, now_ms)
     decisions = autoscale.list_decision_keys(topic.incarnation)
     windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
     problems = list_topic_periods(name, from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, limit=MAX_PROBLEMS)
 
-    found = annotations.select(
+    selected = annotations.select(
         chain(
             annotations.group_dense(annotations.select(changes, from_ms, to_ms)),
             annotations.policy_changes(periods),
@@ -55,14 +56,16 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
         to_ms,
     )
 
-    is_truncated = (
-        max(len(found), len(windows)) >= MAX_ANNOTATIONS
-        or len(problems) >= MAX_PROBLEMS
-        or (not periods or periods[0].from_ms > from_ms)
-        or any(each.pruned_at_ms > from_ms for each in oldest)
-        or (len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC and decisions[0][0] > from_ms)
-    )
-    return Annotations(found[-MAX_ANNOTATIONS:], is_truncated)
+    lacks_policies = not periods or periods[0].from_ms > from_ms
+    lacks_segments = any(segment.pruned_at_ms > from_ms for segment in oldest_retained)
+    lacks_decisions = False
+    if len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC:
+        oldest_decision_ms, *_ = decisions[0]
+        lacks_decisions = oldest_decision_ms > from_ms
+    is_at_limit = max(len(selected), len(windows)) >= MAX_ANNOTATIONS or len(problems) >= MAX_PROBLEMS
+
+    is_truncated = is_at_limit or lacks_policies or lacks_segments or lacks_decisions
+    return Annotations(selected[-MAX_ANNOTATIONS:], is_truncated)
 
 
 def _read_policies(topic: TopicRecord, from_ms: int, now_ms: int) -> list[PolicyPeriod]:
@@ -71,17 +74,20 @@ def _read_policies(topic: TopicRecord, from_ms: int, now_ms: int) -> list[Policy
     targets = [str(topic.name), f"{topic.name.tenant}/{topic.name.namespace}"]
     changes = audit.list_changes(targets, list(overrides), from_ms=from_ms, limit=MAX_CHANGES)
 
-    periods, to_ms = [], now_ms
+    periods = []
+    to_ms = now_ms
     with suppress(*MALFORMED_POLICY_ERRORS):  # The history ends at a corrupt policy.
         for change in changes:
-            periods.append(
-                PolicyPeriod(change.at_ms, to_ms, resolve_auto_scale_policy(*overrides.values()).policy)
-            )
-            overrides[change.action], to_ms = change.before, change.at_ms
-        if len(changes) < MAX_CHANGES:
-            periods.append(
-                PolicyPeriod(from_ms, to_ms, resolve_auto_scale_policy(*overrides.values()).policy)
-            )
+            policy = resolve_auto_scale_policy(*overrides.values()).policy
+            periods.append(PolicyPeriod(change.at_ms, to_ms, policy))
+            overrides[change.action] = change.before
+            to_ms = change.at_ms
+
+        has_all_changes = len(changes) < MAX_CHANGES
+        if has_all_changes:
+            policy = resolve_auto_scale_policy(*overrides.values()).policy
+            periods.append(PolicyPeriod(from_ms, to_ms, policy))
+
     return periods[::-1]
 
 

@@ -76,8 +76,8 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
     """Record a denied request, unless its actor has had too many. A database error is logged, not raised."""
     context = log_context.current()
     actor = context.actor or actor or ANONYMOUS_ACTOR
-    omitted = budgets.charge_denial(actor)
-    if omitted is None:
+    omitted_count = budgets.charge_denial(actor)
+    if omitted_count is None:
         return
 
     try:
@@ -87,7 +87,7 @@ def record_denied(*, action: str, target: str, outcome: str, actor: str = "") ->
                 action=action,
                 target=target,
                 before=None,
-                after={"omittedDenials": omitted} if omitted else None,
+                after={"omittedDenials": omitted_count} if omitted_count else None,
                 request_id=context.request_id,
                 outcome=outcome,
                 address=context.address,
@@ -191,17 +191,16 @@ class Budgets:
         size_bytes = ROW_BYTES + len(actor) + len(target) + len(json.dumps(values, default=dict))
 
         with self._lock:
-            now, meters = monotonic(), [self._get_meter(*key) for key in keys]
+            now = monotonic()
+            meters = [self._get_meter(path, role) for path, role in keys]
             for (path, role), meter in zip(keys, meters, strict=True):
-                if seconds := meter.wait_seconds(now):
+                if wait_seconds := meter.wait_seconds(now):
                     self.refusals["changes"] += 1
-                    resource = f"role {role} in {path}" if role else path
-                    limit = int(meter.capacity)
                     raise Throttled(
-                        resource=resource,
+                        resource=f"role {role} in {path}" if role else path,
                         limit_name="auditBytesPerDay",
-                        limit=limit,
-                        retry_after_seconds=seconds,
+                        limit=int(meter.capacity),
+                        retry_after_seconds=wait_seconds,
                     )
 
         transaction.on_commit(partial(self._spend, meters, size_bytes))
@@ -212,8 +211,9 @@ class Budgets:
                 meter.add(size_bytes, monotonic())
 
     def _get_meter(self, path: str, role: str) -> Meter:
-        # Storing a meter again postpones its expiry.
-        meter = self._changes[path, role] = self._changes.get((path, role)) or Meter(1, DAY_SECONDS)
+        meter = self._changes.get((path, role)) or Meter(1, DAY_SECONDS)
+        self._changes[path, role] = meter  # Storing a meter again postpones its expiry.
+
         limit = limit_metadata.cache.latest.get(path, "auditBytesPerDay")
         meter.capacity = limit / 2 if role else limit
         return meter
@@ -221,15 +221,19 @@ class Budgets:
     def charge_denial(self, actor: str) -> int | None:
         """Return the number of denials omitted since the actor's last event, or None to omit this one."""
         with self._lock:
-            denials = self._denials[actor] = self._denials.get(actor) or _Denials()
-            if denials.meter.wait_seconds(now := monotonic()):
+            denials = self._denials.get(actor) or _Denials()
+            self._denials[actor] = denials
+
+            now = monotonic()
+            if denials.meter.wait_seconds(now):
                 denials.omitted += 1
                 self.refusals["denials"] += 1
                 return None
 
             denials.meter.add(1, now)
-            omitted, denials.omitted = denials.omitted, 0
-            return omitted
+            omitted_count = denials.omitted
+            denials.omitted = 0
+            return omitted_count
 
     def measure(self) -> dict[str, int]:
         """Return the used bytes of each tenant's and namespace's budget."""
@@ -240,7 +244,8 @@ class Budgets:
 
 
 def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]:
-    subject = action.partition(".")[0]
+    """Return the (tenant or namespace, role) of the budgets that pay for an event."""
+    subject, _, _ = action.partition(".")
     if subject == "transaction":  # It belongs to no tenant, so its role has a budget of the default size.
         return [("all transactions", actor)]
     if subject not in TENANT_SUBJECTS:  # The server limits logins, and only operators can do the rest.
@@ -251,8 +256,12 @@ def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]
         return []
 
     is_tenant_grant = subject == "grant" and len(rest) == 2
-    paths = limits.paths(tenant, rest[0] if rest and not is_tenant_grant else "")
-    return [(paths[0], actor), *((path, "") for path in paths)]
+    namespace = rest[0] if rest and not is_tenant_grant else ""
+    paths = limits.paths(tenant, namespace)
+
+    role_budget = paths[0], actor
+    shared_budgets = [(path, "") for path in paths]
+    return [role_budget, *shared_budgets]
 
 
 budgets = Budgets()

@@ -51,10 +51,8 @@ def delete_heartbeat(kind: HeartbeatKind, name: str) -> None:
 
 def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
     """Return whether any process of this kind has a recent heartbeat."""
-    return any(
-        now_ms - seen_ms <= HEARTBEAT_TIMEOUT_MS
-        for seen_ms in cluster_metadata.read_heartbeats(kind).values()
-    )
+    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
+    return any(now_ms - seen_ms <= HEARTBEAT_TIMEOUT_MS for seen_ms in heartbeats_ms.values())
 
 
 # Restarts
@@ -73,17 +71,16 @@ UNKNOWN_RESTART_CAUSE = "The process did not stop cleanly. Check its log, and wh
 def detect_cluster_start() -> None:
     """Call this before a process's first heartbeat. The cluster starts now if nothing else is running."""
     nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
-    if not (any(map(nodes.is_alive, nodes.nodes)) or _is_running("worker") or _is_running("beat")):
+    has_live_node = any(nodes.is_alive(node) for node in nodes.nodes)
+    if not (has_live_node or _is_running("worker") or _is_running("beat")):
         cluster_metadata.write_cluster_start()
 
 
 def _is_running(kind: HeartbeatKind) -> bool:
-    """A recent heartbeat can be that of a process which has since been stopped."""
-    seen, cutoff_ms = (
-        cluster_metadata.read_heartbeats(kind),
-        milliseconds(database_now()) - HEARTBEAT_TIMEOUT_MS,
-    )
-    return any(seen.get(name, 0) >= cutoff_ms for name in cluster_metadata.list_running(kind))
+    """Unlike `is_alive`, ignore the recent heartbeat of a process that has since been stopped."""
+    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
+    cutoff_ms = milliseconds(database_now()) - HEARTBEAT_TIMEOUT_MS
+    return any(heartbeats_ms.get(name, 0) >= cutoff_ms for name in cluster_metadata.list_running(kind))
 
 
 @transaction.atomic
@@ -107,9 +104,8 @@ def record_stop(kind: ProcessKind, name: str) -> None:
 def record_restart(kind: ProcessKind, name: str, *, error: str) -> None:
     """Count a restart. An empty `error` means that the cause is unknown."""
     cluster_metadata.lock_process(kind, name)
-    cluster_metadata.add_restart(
-        kind, name, error=error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_RESTART_CAUSE
-    )
+    cause = error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_RESTART_CAUSE
+    cluster_metadata.add_restart(kind, name, error=cause)
     cluster_metadata.trim_processes(keep=MAX_PROCESSES)
 
 
@@ -277,13 +273,15 @@ class Health:
     def status(self) -> Literal["healthy", "starting", "degraded"]:
         if any(component.has_failed for component in self.components):
             return "degraded"
-        return "starting" if any(each.status == "starting" for each in self.components) else "healthy"
+        if any(component.status == "starting" for component in self.components):
+            return "starting"
+        return "healthy"
 
 
 def check_health() -> Health:
     """Check the components that the settings enable. Raises a database error if PostgreSQL is down."""
     tasks = {task.name: task for task in cluster_metadata.read_schedules()}
-    autoscale = tasks.pop(AUTOSCALE_TASK, None)
+    autoscale_task = tasks.pop(AUTOSCALE_TASK, None)
 
     started_at = time.perf_counter()
     now_ms = milliseconds(database_now())
@@ -303,7 +301,7 @@ def check_health() -> Health:
     if settings.SCALABLE_TOPICS_ENABLED:
         components.append(_check_spark(now_ms))
         if not settings.SCALABLE_READ_ONLY:
-            components.append(_check_task("autoscaler", autoscale, now_ms))
+            components.append(_check_task("autoscaler", autoscale_task, now_ms))
         components.append(_check_task("diagnosis", tasks.pop(DIAGNOSIS_TASK, None), now_ms))
     components += _check_other_tasks(tasks.values())
     if storage.is_pulsar_used():
@@ -317,24 +315,25 @@ def check_health() -> Health:
         components.append(Component("disk", "Disk", "full", now_ms, DISK_EXHAUSTED))
     components += _check_clock(now_ms)
 
+    components = _excuse_starting(components, nodes, now_ms)
     return Health(
-        [_reject_future(component, now_ms) for component in _excuse_starting(components, nodes, now_ms)],
-        autoscale.last_run_at_ms if autoscale else None,
-        space,
-        next((usage.database for usage in usages if usage.database), None),
-        read_queries(now_ms=now_ms),
-        list_restarts(),
-        now_ms,
+        components=[_reject_future(component, now_ms) for component in components],
+        autoscaler_last_run_ms=autoscale_task.last_run_at_ms if autoscale_task else None,
+        disk=space,
+        database=next((usage.database for usage in usages if usage.database), None),
+        pipeline=read_queries(now_ms=now_ms),
+        restarts=list_restarts(),
+        checked_at_ms=now_ms,
     )
 
 
 def is_diagnosis_current() -> bool:
     """Return whether the task that diagnoses topics is healthy."""
-    found = cluster_metadata.find_schedule(DIAGNOSIS_TASK)
-    if found is None:
+    schedule = cluster_metadata.find_schedule(DIAGNOSIS_TASK)
+    if schedule is None:
         return False
 
-    task, now_ms = found
+    task, now_ms = schedule
     return _reject_future(_check_task("diagnosis", task, now_ms), now_ms).status == "healthy"
 
 
@@ -363,23 +362,26 @@ def _check_clock(now_ms: int) -> Iterator[Component]:
 
 def _excuse_starting(components: list[Component], nodes: sessions.NodePage, now_ms: int) -> list[Component]:
     """Mark the components that have had no time to report since the cluster started."""
-    silent = [each for each in components if each.kind in STARTUP_MS and each.status in {"down", "stalled"}]
+    silent = [
+        component
+        for component in components
+        if component.kind in STARTUP_MS and component.status in {"down", "stalled"}
+    ]
     if not silent:
         return components
 
     # After an outage of the database, a new process may have missed the nodes that kept running.
-    starts = [node.started_at_ms for node in nodes.nodes if nodes.is_alive(node)]
-    since_ms = min(filter(None, [cluster_metadata.read_cluster_start_ms(), *starts]), default=0)
+    node_starts_ms = [node.started_at_ms for node in nodes.nodes if nodes.is_alive(node)]
+    starts_ms = [cluster_metadata.read_cluster_start_ms(), *node_starts_ms]
+    since_ms = min((start_ms for start_ms in starts_ms if start_ms), default=0)
 
-    def is_starting(component: Component) -> bool:
-        return (component.last_seen_at_ms or 0) < since_ms and now_ms - since_ms < STARTUP_MS[component.kind]
-
-    return [
-        replace(each, status="starting", detail="Waiting for its first report.")
-        if each in silent and is_starting(each)
-        else each
-        for each in components
-    ]
+    excused = []
+    for component in components:
+        has_reported = (component.last_seen_at_ms or 0) >= since_ms
+        if component in silent and not has_reported and now_ms - since_ms < STARTUP_MS[component.kind]:
+            component = replace(component, status="starting", detail="Waiting for its first report.")
+        excused.append(component)
+    return excused
 
 
 def _check_age(
@@ -403,10 +405,12 @@ def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
 
 
 def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:
-    seen = cluster_metadata.read_heartbeats(kind)
+    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
     # If there is no process, one component with the kind's name reports that.
-    for name in list(seen) or [kind]:
-        yield _check_age(kind, name, seen.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail)
+    for name in list(heartbeats_ms) or [kind]:
+        yield _check_age(
+            kind, name, heartbeats_ms.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail
+        )
 
 
 def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -> Component:
@@ -417,7 +421,7 @@ def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -
 
     seen_ms = task.last_run_at_ms
     if task.paused:
-        effect = OUTAGES[kind].partition(". ")[0]
+        effect, _, _ = OUTAGES[kind].partition(". ")
         return Component(kind, name, "paused", seen_ms, f"{effect}. Resume the periodic task {task.name}.")
     if task.consecutive_failures >= FAILING_AFTER_RUNS:
         return Component(kind, name, "failing", seen_ms, task.last_error)

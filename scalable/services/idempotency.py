@@ -184,9 +184,10 @@ def _enforce_quota(role: str) -> None:
         return
 
     expiring_within_seconds = RETENTION_SECONDS - MIN_RETENTION_SECONDS
-    if not idempotency_metadata.evict_completed(
+    has_evicted = idempotency_metadata.evict_completed(
         role, expiring_within_seconds=expiring_within_seconds, limit=EVICT_BATCH_SIZE
-    ):
+    )
+    if not has_evicted:
         raise IdempotencyKeysFull(limit=MAX_KEYS)
 
 

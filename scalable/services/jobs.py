@@ -62,13 +62,13 @@ def start_job(
 
     Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
-    checked = check_options(kind, options, today=reports.today())
-    job = job_metadata.insert(kind, checked, actor=actor, subject=subject)
+    checked_options = check_options(kind, options, today=reports.today())
+    job = job_metadata.insert(kind, checked_options, actor=actor, subject=subject)
     if job is None:
-        busy = job_metadata.unfinished(kind)
-        raise JobBusy(kind=kind.value, job_id=busy.job_id if busy else "")
+        unfinished_job = job_metadata.unfinished(kind)
+        raise JobBusy(kind=kind.value, job_id=unfinished_job.job_id if unfinished_job else "")
 
-    audit.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked})
+    audit.record("job.start", f"job://{kind}/{job.job_id}", actor=actor, after={"options": checked_options})
     events.publish(JobRequested(job.job_id))
     return job
 
@@ -200,8 +200,8 @@ def result_location(job_id: str) -> str:
 
 def delete_orphaned_results() -> None:
     """Delete the output of the jobs that are no longer retained. Raises OSError."""
-    stored = locations.list_names(result_location(""))
-    for job_id in set(stored) - job_metadata.ids():  # Query last, to include new jobs.
+    folder_names = locations.list_names(result_location(""))
+    for job_id in set(folder_names) - job_metadata.ids():  # Query last, to include new jobs.
         if _JOB_ID.fullmatch(job_id):  # The operator may have chosen a folder that holds other files.
             locations.delete_tree(result_location(job_id))
 
@@ -237,6 +237,6 @@ def _sanitize_json(value: Any) -> Any:
 
 
 def _enqueue_next() -> None:
-    waiting = job_metadata.next_queued()
-    if waiting is not None:
-        events.publish(JobRequested(waiting))
+    job_id = job_metadata.next_queued()
+    if job_id is not None:
+        events.publish(JobRequested(job_id))

@@ -57,7 +57,8 @@ def get_limits(*, tenant: str, namespace: str = "") -> list[LimitUse]:
     else:
         access.read_tenant(tenant)
 
-    path, (stored, _) = limits.paths(tenant, namespace)[0], limit_metadata.read(tenant, namespace)
+    path = limits.paths(tenant, namespace)[0]
+    stored, _ = limit_metadata.read(tenant, namespace)
     used = limit_metadata.count(limit_metadata.COUNTED, tenant=tenant)[path]
     if not namespace:
         used["storageBytes"] = sum(measure_tenant(tenant).values())
@@ -66,22 +67,29 @@ def get_limits(*, tenant: str, namespace: str = "") -> list[LimitUse]:
 
 def list_fullest(count: int) -> list[LimitUse]:
     """Return the limits in the installation that are closest to being reached."""
-    stored, use = limit_metadata.cache.refresh(), limit_metadata.count(limit_metadata.COUNTED, tenant=None)
+    stored = limit_metadata.cache.refresh()
+    use = limit_metadata.count(limit_metadata.COUNTED, tenant=None)
     for path, amounts in limit_metadata.read_node_use().items():
         use[path] |= amounts
     for tenant in list_storage_limits(stored):
         use[tenant]["storageBytes"] = sum(measure_tenant(tenant).values())
 
-    limited = (path for path in use if _is_limited(path.partition("/")[0]))
-    found = [each for path in limited for each in _compare(stored, path, use[path]) if each.ratio]
-    return sorted(found, key=lambda each: -each.ratio)[:count]
+    used_limits = []
+    for path, amounts in use.items():
+        if _is_limited(_get_tenant(path)):
+            used_limits += [limit for limit in _compare(stored, path, amounts) if limit.ratio]
+    return sorted(used_limits, key=lambda limit: -limit.ratio)[:count]
 
 
 def list_split_limits(*, min_ratio: float) -> list[LimitUse]:
     """Return the limits that can refuse a split and are at least this full, fullest first."""
-    stored, use = limit_metadata.cache.refresh(), limit_metadata.count(SPLIT_LIMITS, tenant=None)
-    found = [each for path in use for each in _compare(stored, path, use[path]) if each.ratio >= min_ratio]
-    return sorted(found, key=lambda each: (-each.ratio, each.path))
+    stored = limit_metadata.cache.refresh()
+    use = limit_metadata.count(SPLIT_LIMITS, tenant=None)
+
+    full_limits = []
+    for path, amounts in use.items():
+        full_limits += [limit for limit in _compare(stored, path, amounts) if limit.ratio >= min_ratio]
+    return sorted(full_limits, key=lambda limit: (-limit.ratio, limit.path))
 
 
 def list_storage_limits(stored: LimitSettings) -> dict[str, int]:
@@ -96,13 +104,27 @@ def measure_tenant(tenant: str) -> Mapping[int, int]:
 
 
 def _compare(stored: LimitSettings, path: str, used: limits.Values) -> list[LimitUse]:
-    own, found = stored.own.get(path, {}), []
+    """Return each limit of a tenant or namespace, together with its use."""
+    overrides = stored.own.get(path, {})
+    is_limited = _is_limited(_get_tenant(path))
+
+    uses = []
     for name in limit_metadata.get_defaults(path):
-        limit = stored.get(path, name) if _is_limited(path.partition("/")[0]) else MAX_VALUE
-        found.append(
-            LimitUse(path, name, limit if limit < MAX_VALUE else None, used.get(name, 0), name not in own)
+        limit = stored.get(path, name) if is_limited else MAX_VALUE
+        uses.append(
+            LimitUse(
+                path=path,
+                name=name,
+                limit=limit if limit < MAX_VALUE else None,
+                used=used.get(name, 0),
+                is_default=name not in overrides,
+            )
         )
-    return found
+    return uses
+
+
+def _get_tenant(path: str) -> str:
+    return path.partition("/")[0]
 
 
 @transaction.atomic
@@ -120,11 +142,15 @@ def set_limits(*, tenant: str, namespace: str = "", changes: Mapping[str, int | 
         access.lock_tenant(tenant)
 
     path = limits.paths(tenant, namespace)[0]
-    before, after = limit_metadata.read(tenant, namespace)[0].own[path], {}
+    stored, _ = limit_metadata.read(tenant, namespace)
+    before = stored.own[path]
+    after = {}
     if changes is not None:
+        # A limit that is reset gets a placeholder, so that its name is validated too.
         named = {name: UNLIMITED if value is None else value for name, value in changes.items()}
         merged = {**before, **limits.validate(named, limit_metadata.get_defaults(path))}
-        after = {name: value for name, value in merged.items() if changes.get(name, value) is not None}
+        reset_names = {name for name, value in changes.items() if value is None}
+        after = {name: value for name, value in merged.items() if name not in reset_names}
 
     limit_metadata.write(tenant, namespace, after)
     level = "namespace" if namespace else "tenant"
@@ -161,7 +187,7 @@ def check_namespace(tenant: str) -> None:
 
 
 def check_new_topic(name: TopicName, *, segments: int, properties: Mapping[str, str]) -> None:
-    """Raise LimitExceeded if one topic may not start with these. This takes no lock."""
+    """Raise LimitExceeded if a new topic has too many segments or property bytes. This takes no lock."""
     if (segments > 1 or properties) and _is_limited(name.tenant):
         stored, policy = limit_metadata.read(name.tenant, name.namespace)
         _check_property_bytes(stored, name, properties)
@@ -190,8 +216,8 @@ def check_topic(topic: TopicRecord, *, is_for_dead_letters: bool) -> None:
         if not is_for_dead_letters or len(topic.layout.segments) > 1:
             raise
 
-        taken, entitled = limit_metadata.count_reserve(name.tenant, name.namespace)
-        if not entitled or taken >= entitled + RESERVE_TOPICS:
+        taken_count, entitled_count = limit_metadata.count_reserve(name.tenant, name.namespace)
+        if not entitled_count or taken_count >= entitled_count + RESERVE_TOPICS:
             raise
         limit_metadata.mark_reserve(topic.incarnation)
 
@@ -214,7 +240,11 @@ def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
     """
     name = topic.name
     stored = _check_counts(name.tenant, name.namespace, *SPLIT_LIMITS)
-    if stored and active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, 0)):
+    if stored is None:
+        return
+
+    # An operation that adds no segments is always allowed, even if the topic is above the limit.
+    if active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, max_segments=0)):
         max_segments = _resolve_max_segments(topic.auto_scale_policy, topic.namespace_policy)
         _check(name, "segmentsPerTopic", active_segments, _get_segment_limit(stored, name, max_segments))
 
@@ -243,26 +273,29 @@ def check_grant(scope: Scope, *, free: int) -> None:
         stored, _ = limit_metadata.read(scope.tenant, scope.namespace, lock=True)
         use = limit_metadata.count(["grants"], tenant=scope.tenant)
         for path in limits.paths(scope.tenant, scope.namespace):
-            _check(path, "grants", use[path].get("grants", 0) + 1, share(stored.get(path, "grants"), free))
+            needed = use[path].get("grants", 0) + 1
+            _check(path, "grants", needed, share(stored.get(path, "grants"), free))
 
 
 def share(limit: int, free: int) -> int:
-    """Lower a limit as something that all tenants share runs out, unless an operator has lifted it."""
+    """Lower a limit when a resource that all tenants share runs out. A lifted limit stays lifted."""
     return limit if limit == MAX_VALUE else min(limit, limits.SHARED_LIMIT_FACTOR * free)
 
 
 def check_properties(topic: TopicRecord, properties: Mapping[str, str]) -> None:
     """Raise LimitExceeded if a topic's properties would grow beyond the limit."""
     name = topic.name
-    if _measure_properties(properties) > _measure_properties(topic.properties) and _is_limited(name.tenant):
-        _check_property_bytes(limit_metadata.read(name.tenant, name.namespace)[0], name, properties)
+    has_grown = _measure_properties(properties) > _measure_properties(topic.properties)
+    if has_grown and _is_limited(name.tenant):
+        stored, _ = limit_metadata.read(name.tenant, name.namespace)
+        _check_property_bytes(stored, name, properties)
 
 
 def check_max_segments(scope: SettingScope, max_segments: int) -> None:
     """Raise LimitExceeded if only an operator may raise `maxSegments` this far."""
     if _is_limited(scope.tenant):
         stored, _ = limit_metadata.read(scope.tenant, scope.namespace)
-        _check(scope, "segmentsPerTopic", max_segments, _get_segment_limit(stored, scope, 0))
+        _check(scope, "segmentsPerTopic", max_segments, _get_segment_limit(stored, scope, max_segments=0))
 
 
 def check_client(name: TopicName, limit: Limit) -> None:
@@ -276,7 +309,8 @@ def check_client(name: TopicName, limit: Limit) -> None:
             allowed = limit_metadata.cache.latest.get(path, limit)
             if limit == "producerNames" and dead_letters.is_dead_letter_topic(name):
                 allowed = limits.with_reserve(allowed)
-            _check(path, limit, use.get(path, {}).get(limit, 0) + 1, allowed)
+            needed = use.get(path, {}).get(limit, 0) + 1
+            _check(path, limit, needed, allowed)
 
 
 client_counts: TTLCache[Any, Use] = TTLCache(1_000, RECOUNT_SECONDS)
@@ -295,26 +329,28 @@ def _check_counts(tenant: str, namespace: str, *names: Limit, factor: int = 1) -
     paths = limits.paths(tenant, namespace)
 
     # Counting takes longest where an operator has lifted the limits, so skip it there.
-    if limited := [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]:
-        use = limit_metadata.count(limited, tenant=tenant)  # This statement sees what the lock waited for.
-        for name, path in product(limited, paths):
+    limited_names = [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]
+    if limited_names:
+        use = limit_metadata.count(
+            limited_names, tenant=tenant
+        )  # This statement sees what the lock waited for.
+        for name, path in product(limited_names, paths):
             _check(path, name, use[path].get(name, 0), stored.get(path, name) * factor)
     return stored
 
 
 def _get_segment_limit(stored: LimitSettings, scope: TopicName | NamespaceName, max_segments: int) -> int:
     """Return `segmentsPerTopic`. Its default yields to a higher `max_segments`, which an operator has set."""
-    of_namespace, of_tenant = limits.paths(scope.tenant, scope.namespace)
-    limit = stored.get(of_namespace, "segmentsPerTopic")
-    if stored.find_chosen(of_namespace, "segmentsPerTopic") is None:
+    namespace_path, tenant_path = limits.paths(scope.tenant, scope.namespace)
+    limit = stored.get(namespace_path, "segmentsPerTopic")
+    if stored.find_chosen(namespace_path, "segmentsPerTopic") is None:
         limit = max(limit, max_segments)
-    return min(limit, stored.get(of_tenant, "segmentsPerTopic"))
+    return min(limit, stored.get(tenant_path, "segmentsPerTopic"))
 
 
 def _resolve_max_segments(topic: Mapping[str, Any] | None, namespace: Mapping[str, Any] | None) -> int:
-    return policy_rules.resolve(
-        topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS
-    ).policy.max_segments
+    effective = policy_rules.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
+    return effective.policy.max_segments
 
 
 def _check_property_bytes(stored: LimitSettings, name: TopicName, properties: Mapping[str, str]) -> None:

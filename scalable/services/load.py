@@ -100,29 +100,35 @@ def report_loads(*, reporter: str, watermark_ms: int, loads: Sequence[Mapping[st
 
     Raises MalformedLoadReport.
     """
-    reported = {(load.incarnation, load.segment_id): load for load in parse_loads(loads)}.values()
+    by_segment = {(load.incarnation, load.segment_id): load for load in parse_loads(loads)}
+    reported = by_segment.values()
     _check_report(reporter, watermark_ms)
     if watermark_ms < load_metadata.read_watermark_ms(reporter):
         return ReportOutcome(written=0, unchanged=len(reported), unknown=0)
 
-    now, threshold = database_now(), settings.SCALABLE_LOAD_CHANGE_THRESHOLD
+    now = database_now()
+    threshold = settings.SCALABLE_LOAD_CHANGE_THRESHOLD
     as_of_ms = min(watermark_ms, milliseconds(now))
     names = load_metadata.topic_names({load.incarnation for load in reported})
-    named = [load for load in reported if names.get(load.incarnation) == load.topic]
+    current_loads = [load for load in reported if names.get(load.incarnation) == load.topic]
 
     # Compare before locking, so that an unchanged report never waits.
-    known, changed = load_metadata.find_changes(named, as_of_ms=as_of_ms, threshold=threshold)
-    written = 0
-    if changed:
-        locked = load_metadata.lock_topics(changed)
-        selected = [load for load in named if load.incarnation in locked]
+    known_count, changed_topics = load_metadata.find_changes(
+        current_loads, as_of_ms=as_of_ms, threshold=threshold
+    )
+    written_count = 0
+    if changed_topics:
+        locked_topics = load_metadata.lock_topics(changed_topics)
+        selected = [load for load in current_loads if load.incarnation in locked_topics]
         counts = load_metadata.write_loads(selected, as_of_ms=as_of_ms, threshold=threshold, now=now)
         for incarnation, revision in load_metadata.refresh_topics(counts).items():
             events.publish(events.TopicChanged(incarnation, names[incarnation], revision))
-        autoscale.schedule_for_loads(locked)
-        written = sum(counts.values())
+        autoscale.schedule_for_loads(locked_topics)
+        written_count = sum(counts.values())
 
-    return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
+    return ReportOutcome(
+        written=written_count, unchanged=known_count - written_count, unknown=len(reported) - known_count
+    )
 
 
 @transaction.atomic
@@ -135,18 +141,21 @@ def report_load_history(*, entries: Sequence[Mapping[str, Any]]) -> ReportOutcom
 
     Raises MalformedLoadReport.
     """
-    reported = {
+    by_minute = {
         (rollup.incarnation, rollup.segment_id, rollup.minute_ms): rollup for rollup in parse_rollups(entries)
-    }.values()
+    }
+    reported = by_minute.values()
 
     names = load_metadata.topic_names({rollup.incarnation for rollup in reported}, block_deletion=True)
-    known, written, incarnations = load_metadata.write_rollups(
-        [rollup for rollup in reported if names.get(rollup.incarnation) == rollup.topic],
-        oldest_ms=MINUTES.start_ms(milliseconds(database_now())),
+    current_rollups = [rollup for rollup in reported if names.get(rollup.incarnation) == rollup.topic]
+    known_count, written_count, incarnations = load_metadata.write_rollups(
+        current_rollups, oldest_ms=MINUTES.start_ms(milliseconds(database_now()))
     )
 
     autoscale.schedule_for_rollups(incarnations)
-    return ReportOutcome(written=written, unchanged=known - written, unknown=len(reported) - known)
+    return ReportOutcome(
+        written=written_count, unchanged=known_count - written_count, unknown=len(reported) - known_count
+    )
 
 
 def loads_for_decision(*, incarnation: int, rate_window_seconds: float, now_ms: int) -> TopicLoads:
@@ -165,10 +174,10 @@ def topic_loads(*, name: TopicName) -> TopicLoads:
 
     Raises TopicNotFound.
     """
-    found = find_policies(name)
-    policy = resolve_auto_scale_policy(topic=found.topic, namespace=found.namespace).policy
+    policies = find_policies(name)
+    policy = resolve_auto_scale_policy(topic=policies.topic, namespace=policies.namespace).policy
     return loads_for_decision(
-        incarnation=found.incarnation,
+        incarnation=policies.incarnation,
         rate_window_seconds=policy.rate_window_seconds,
         now_ms=milliseconds(database_now()),
     )
@@ -192,14 +201,14 @@ def get_load_history(
 
     incarnation = find_policies(name).incarnation
     tiers = layers(milliseconds(database_now()))
-    found = load_metadata.read_layers(
+    rollups = load_metadata.read_layers(
         incarnation, tiers, from_ms=from_ms, to_ms=to_ms, limit=MAX_ROLLUPS_READ, segment_id=segment_id
     )
 
-    lifespans = load_metadata.read_active_periods(incarnation, {rollup.segment_id for rollup in found})
+    lifespans = load_metadata.read_active_periods(incarnation, {rollup.segment_id for rollup in rollups})
     return [
         until_sealed(rollup, *lifespans[rollup.segment_id]) if rollup.segment_id in lifespans else rollup
-        for rollup in found
+        for rollup in rollups
     ]
 
 
@@ -216,12 +225,12 @@ def until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> Rollu
         return rollup
 
     # Reports are not trusted to keep the mean below the peak.
-    max_ratio = max(
-        (min(1.0, mean / peak) for mean, peak in zip(rollup.mean, rollup.peak, strict=True) if peak > 0),
-        default=0.0,
-    )
+    mean_to_peak = [
+        min(1.0, mean / peak) for mean, peak in zip(rollup.mean, rollup.peak, strict=True) if peak > 0
+    ]
+    shortest_ms = ceil(rollup.observed_ms * max(mean_to_peak, default=0.0))  # Then a mean equals its peak.
+    over_ms = min(rollup.observed_ms, max(duration_ms, shortest_ms, 1))
 
-    over_ms = min(rollup.observed_ms, max(duration_ms, ceil(rollup.observed_ms * max_ratio), 1))
     factor = rollup.observed_ms / over_ms
     return replace(
         rollup,
@@ -233,10 +242,10 @@ def until_sealed(rollup: RollupRecord, created_ms: int, sealed_ms: int) -> Rollu
 
 def find_policies(name: TopicName) -> TopicPolicies:
     """Return a topic's incarnation and policy overrides. Raises TopicNotFound."""
-    found = load_metadata.find_topic(name)
-    if found is None:
+    policies = load_metadata.find_topic(name)
+    if policies is None:
         raise TopicNotFound(topic=str(name))
-    return found
+    return policies
 
 
 def _check_report(reporter: object, watermark_ms: object) -> None:
@@ -265,38 +274,44 @@ def recent_loads(
     if not selected:
         return {}
 
-    peak_seconds = {key: bounded_seconds(policies[key].merge_peak_seconds) for key in selected}
+    peak_seconds = {
+        incarnation: bounded_seconds(policies[incarnation].merge_peak_seconds) for incarnation in selected
+    }
     minutes = _read_minutes(selected, peak_seconds, now_ms)
     past = _read_past_ranges(selected, minutes)
 
     return {
-        key: summarize_recent_load(
+        incarnation: summarize_recent_load(
             topic.layout,
-            minutes[key],
-            loads[key],
-            past=past[key],
+            minutes[incarnation],
+            loads[incarnation],
+            past=past[incarnation],
             now_ms=now_ms,
-            peak_seconds=peak_seconds[key],
-            idle_share=policies[key].merge_idle_share,
+            peak_seconds=peak_seconds[incarnation],
+            idle_share=policies[incarnation].merge_idle_share,
         )
-        for key, topic in selected.items()
+        for incarnation, topic in selected.items()
     }
 
 
 def _read_minutes(
     topics: Mapping[int, TopicRecord], peak_seconds: Mapping[int, float], now_ms: int
 ) -> dict[int, list[MinuteLoad]]:
+    since = {}
+    active_segments = []
+    for incarnation, topic in topics.items():
+        since[incarnation] = _clamped_datetime(history_start_ms(now_ms, peak_seconds[incarnation]))
+        active_segments += [(incarnation, segment.segment_id) for segment in topic.layout.active]
+
     rollups = load_metadata.recent_rollups(
-        {key: _clamped_datetime(history_start_ms(now_ms, peak_seconds[key])) for key in topics},
-        active=[
-            (key, segment.segment_id) for key, topic in topics.items() for segment in topic.layout.active
-        ],
-        parts_since=_clamped_datetime(now_ms - HEAT_MINUTES * MINUTE_MS),
+        since, active=active_segments, parts_since=_clamped_datetime(now_ms - HEAT_MINUTES * MINUTE_MS)
     )
 
-    minutes: dict[int, list[MinuteLoad]] = {key: [] for key in topics}
-    for key, rollup in rollups:
-        minutes[key].append(MinuteLoad(rollup.segment_id, rollup.minute_ms, rollup.mean, rollup.observed_ms))
+    minutes: dict[int, list[MinuteLoad]] = {incarnation: [] for incarnation in topics}
+    for incarnation, rollup in rollups:
+        minutes[incarnation].append(
+            MinuteLoad(rollup.segment_id, rollup.minute_ms, rollup.mean, rollup.observed_ms)
+        )
     return minutes
 
 
@@ -308,16 +323,15 @@ def _read_past_ranges(
     topics: Mapping[int, TopicRecord], minutes: Mapping[int, list[MinuteLoad]]
 ) -> dict[int, dict[int, HashRange]]:
     """Return the hash ranges of the pruned segments that appear in the history."""
-    missing = {
-        (key, minute.segment_id)
-        for key, topic in topics.items()
-        for minute in minutes[key]
-        if minute.segment_id not in topic.layout.segments
-    }
+    pruned_segments = set()
+    for incarnation, topic in topics.items():
+        for minute in minutes[incarnation]:
+            if minute.segment_id not in topic.layout.segments:
+                pruned_segments.add((incarnation, minute.segment_id))
 
-    past: dict[int, dict[int, HashRange]] = {key: {} for key in topics}
-    for (key, segment_id), hash_range in segments.pruned_ranges(missing).items():
-        past[key][segment_id] = hash_range
+    past: dict[int, dict[int, HashRange]] = {incarnation: {} for incarnation in topics}
+    for (incarnation, segment_id), hash_range in segments.pruned_ranges(pruned_segments).items():
+        past[incarnation][segment_id] = hash_range
     return past
 
 
@@ -375,9 +389,9 @@ def report_pipeline_status(*, batch: ReportedStatus) -> None:
         load_metadata.record_batch(batch, now_ms=now_ms)
 
     if batch.query == "rates" and batch.watermark_ms is not None:
-        reached = to_datetime(min(batch.watermark_ms, now_ms))
+        reached_at = to_datetime(min(batch.watermark_ms, now_ms))
         outage = timedelta(seconds=MIN_STALE_SECONDS)
-        load_metadata.mark_resumed(batch.reporter, at=reached, if_before=reached - outage)
+        load_metadata.mark_resumed(batch.reporter, at=reached_at, if_before=reached_at - outage)
         advance_watermark(reporter=batch.reporter, watermark_ms=batch.watermark_ms)
 
 

@@ -36,15 +36,21 @@ def report(*, subject: Subject, name: TopicName, timeline: int, incarnation: int
     """
     scope = Scope(name.tenant, name.namespace, name.name)
     may_report = any(
-        has_permission(subject=subject, permission=each, scope=scope) for each in REPORTING_PERMISSIONS
+        has_permission(subject=subject, permission=permission, scope=scope)
+        for permission in REPORTING_PERMISSIONS
     )
     if not may_report or name.tenant == SYSTEM_TENANT or timeline >= current_timeline():
         return
-    if (common := find_common_timeline(timeline)) is None:
+
+    common_timeline = find_common_timeline(timeline)
+    if common_timeline is None:
         return
-    end = read_end(common, incarnation)
-    if end and end.recorded and (ranges := find_lost_ranges(counters, kept=end.kept)):
-        _record(subject, name, incarnation, common, ranges)
+    end = read_end(common_timeline, incarnation)
+    if not (end and end.recorded):
+        return
+
+    if ranges := find_lost_ranges(counters, kept=end.kept):
+        _record(subject, name, incarnation, common_timeline, ranges)
 
 
 @transaction.atomic
@@ -57,8 +63,9 @@ def _record(
     except TopicNotFound:
         return
 
-    known, is_open = losses.read(incarnation, timeline)
-    if (merged := merge_lost_ranges([*known, *ranges])) == known:
+    known_ranges, is_open = losses.read(incarnation, timeline)
+    merged = merge_lost_ranges([*known_ranges, *ranges])
+    if merged == known_ranges:
         return
 
     logger.warning(
@@ -69,7 +76,7 @@ def _record(
     )
     losses.write(incarnation, timeline, merged)
     if not is_open:  # One event per acknowledgement, so that a client cannot fill the log.
-        after = {"ranges": [each.to_json() for each in merged]}
+        after = {"ranges": [lost_range.to_json() for lost_range in merged]}
         audit.record("topic.loss", name, actor=subject.role, after=after)
 
 
@@ -79,4 +86,6 @@ def acknowledge(*, name: TopicName) -> None:
     incarnation = topics.lock(name).incarnation
     if ranges := losses.read_unacknowledged(incarnation).get(incarnation):
         losses.acknowledge(incarnation)
-        audit.record("topic.acknowledge_loss", name, before={"ranges": [each.to_json() for each in ranges]})
+        audit.record(
+            "topic.acknowledge_loss", name, before={"ranges": [lost_range.to_json() for lost_range in ranges]}
+        )

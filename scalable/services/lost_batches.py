@@ -60,23 +60,23 @@ def _visit_segments(
     incarnation: int, from_segment_id: int, visit: Callable[[_Segment, float], _Result]
 ) -> Page:
     pulsar_topics = catalog.list_segment_topics(incarnation, from_segment_id, limit=MAX_PAGE_SEGMENTS + 1)
-    found: dict[int, Loss] = {}
+    segment_losses: dict[int, Loss] = {}
     if not pulsar_topics:
-        return Page(found, None)
+        return Page(segment_losses, None)
 
     deadline = monotonic() + PAGE_SECONDS
     with storage.open_namespace() as namespace:
         for index, (segment_id, pulsar_topic) in enumerate(pulsar_topics.items()):
             if index == MAX_PAGE_SEGMENTS or (index and monotonic() >= deadline):
-                return Page(found, segment_id)
+                return Page(segment_losses, segment_id)
 
             gaps = _find_gaps(namespace, pulsar_topic)
             result = visit(_Segment(SegmentKey(incarnation, segment_id), pulsar_topic, gaps), deadline)
             if result.loss:
-                found[segment_id] = result.loss
+                segment_losses[segment_id] = result.loss
             if not result.is_finished:
-                return Page(found, segment_id)
-    return Page(found, None)
+                return Page(segment_losses, segment_id)
+    return Page(segment_losses, None)
 
 
 def _find_gaps(namespace: StorageNamespace, pulsar_topic: str) -> list[Gap]:

@@ -52,14 +52,16 @@ def reclaim() -> None:
 
 def _rotate(tables: list[PayloadTable], finished: Collection[PayloadTable]) -> list[PayloadTable]:
     """Close the finished tables, and open free ones for the generations that have none. Return all tables."""
-    numbers = {table.number for table in finished}
+    finished_numbers = {table.number for table in finished}
     for generation in (APPENDED, MOVED):
         current = _find_open(tables, generation)
-        free = next((table.number for table in tables if table.state == "free"), None)
-        if (current and current.number in numbers) or (current is None and free is not None):
+        free_number = next((table.number for table in tables if table.state == "free"), None)
+
+        needs_switch = current.number in finished_numbers if current else free_number is not None
+        if needs_switch:
             payload_tables.switch(
                 closed=current.number if current else None,
-                opened=free,
+                opened=free_number,
                 generation=generation,
                 limit_bytes=limit_bytes(tables),
             )
@@ -87,24 +89,25 @@ def _move(table: PayloadTable, live_bytes: int, deadline: float) -> None:
 def _reuse_space() -> None:
     """Let appends fill the gaps of the table with the most unused space, because it cannot be truncated."""
     tables = payload_tables.read_all()
-    space = {
+    reusable_bytes = {
         table.number: disk.measure_reusable(table.number) + payload_tables.count_unused_bytes(table.number)
         for table in tables
         if table.is_referenced
     }
 
-    best: int | None = max(space, key=space.__getitem__, default=None)
     outside_bytes = disk.measure_reusable(None)
-    if max([outside_bytes, *space.values()]) < MIN_WASTE_BYTES:
+    if max([outside_bytes, *reusable_bytes.values()]) < MIN_WASTE_BYTES:
         return
-    if best is None or space[best] < outside_bytes:
-        best = None  # Without an open table, appends use the TOAST table of `segment_batch`.
+
+    best_number: int | None = max(reusable_bytes, key=lambda number: reusable_bytes[number], default=None)
+    if best_number is None or reusable_bytes[best_number] < outside_bytes:
+        best_number = None  # Without an open table, appends use the TOAST table of `segment_batch`.
     else:
-        payload_tables.purge(best, size_bytes=2 * disk.measure().margin_bytes)
+        payload_tables.purge(best_number, size_bytes=2 * disk.measure().margin_bytes)
 
     current = _find_open(tables, APPENDED)
     payload_tables.switch(
-        closed=current.number if current else None, opened=best, generation=APPENDED, limit_bytes=0
+        closed=current.number if current else None, opened=best_number, generation=APPENDED, limit_bytes=0
     )
 
 

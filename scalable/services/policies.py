@@ -89,10 +89,11 @@ def admit_windows(
         previous = ()
 
     now_ms = milliseconds(database_now())
-    kept = admit_one_time_schedules(schedules, stored=previous, max_segments=max_segments, now_ms=now_ms)
-    if not set(kept) <= set(previous):
+    admitted = admit_one_time_schedules(schedules, stored=previous, max_segments=max_segments, now_ms=now_ms)
+    has_new_schedule = not set(admitted) <= set(previous)
+    if has_new_schedule:
         require_upgraded("0.5.0", feature="A scaling window for one date")
-    return {**other_fields, "oneTimeSchedules": msgspec.to_builtins(kept)}
+    return {**other_fields, "oneTimeSchedules": msgspec.to_builtins(admitted)}
 
 
 def set_auto_scale_policy(
@@ -136,7 +137,8 @@ def _write_policy(
 
     if isinstance(scope, TopicName):
         autoscale.schedule(stored.key)
-        events.publish(events.TopicChanged(stored.key, str(scope), topics.increment_revision(stored.key)))
+        revision = topics.increment_revision(stored.key)
+        events.publish(events.TopicChanged(stored.key, str(scope), revision))
     else:
         autoscale.schedule_namespace(stored.key)
         events.publish(events.NamespacePolicyChanged(scope.tenant, scope.namespace))
@@ -179,9 +181,8 @@ class Setting:
         return resolve(stored.topic, stored.namespace, getattr(settings, self.default))
 
     def validate(self, seconds: float) -> None:
-        if not (
-            0 <= seconds <= MAX_SECONDS or (self.allows_forever and seconds == INFINITE_RETENTION_SECONDS)
-        ):
+        is_forever = self.allows_forever and seconds == INFINITE_RETENTION_SECONDS
+        if not (is_forever or 0 <= seconds <= MAX_SECONDS):
             forever = "-1 (forever) or " if self.allows_forever else ""
             problem = f"it must be {forever}between 0 and {MAX_SECONDS}"
             raise InvalidParameter(parameter=self.field, value=seconds, problem=problem)
@@ -219,7 +220,8 @@ def set_setting(*, scope: SettingScope, setting: Setting, seconds: float | None)
         setting.validate(seconds)
 
     stored = overrides.lock(scope, setting.column)
-    before, after = {setting.field: stored.own}, {setting.field: seconds}
+    before = {setting.field: stored.own}
+    after = {setting.field: seconds}
     audit.record(f"{stored.level}.{setting.name}", scope, before=before, after=after)
     overrides.write(stored, seconds)
 

@@ -46,5 +46,11 @@ def read_nodes(_: Sequence[str]) -> Sequence[object]:
 
 
 def _split_pairs(ids: Sequence[str]) -> tuple[list[int], list[int]]:
-    numbers = [int(number) for each in ids for number in each.split(":")]
-    return numbers[::2], numbers[1::2]
+    """Split ids of the form `12:3` into the first numbers and the second numbers."""
+    first_numbers = []
+    second_numbers = []
+    for pair in ids:
+        first, second = pair.split(":")
+        first_numbers.append(int(first))
+        second_numbers.append(int(second))
+    return first_numbers, second_numbers

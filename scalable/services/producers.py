@@ -44,53 +44,63 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
         raise ProducerFenced(problem="Another exclusive producer has taken over.")
 
     records = producers.lock_overlapping(incarnation, hashes)
-    leases = [each for each in records if each.epoch is not None]
-    queue = [each for each in records if each.epoch is None]
-    ahead = takewhile(lambda each: place is None or each.lease_id != place.lease_id, queue)
-    has_rivals = any(each.is_live for each in ahead) or _has_shared_producers(incarnation, leases, place)
+    leases = [record for record in records if record.epoch is not None]
+    queue = [record for record in records if record.epoch is None]
+    queued_ahead = takewhile(lambda record: place is None or record.lease_id != place.lease_id, queue)
+    has_rivals = any(record.is_live for record in queued_ahead) or _has_shared_producers(
+        incarnation, leases, place
+    )
 
     if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(layout, applicant):
         # A V5 producer asks for each new segment even after it was fenced, and would take the keys back.
         applicant = replace(applicant, mode=AccessMode.EXCLUSIVE)
     epoch = choose_epoch(applicant, leases, active_ids=active_ids, has_rivals=has_rivals)
     if epoch is None:
-        return place or Ticket(
-            producers.insert(incarnation, hashes, applicant, None), None, milliseconds(database_now())
-        )
+        return place or _enqueue(incarnation, hashes, applicant)
 
     if place is not None:
         producers.delete([place.lease_id])
     elif applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and applicant.epoch is None:
-        producers.delete(each.lease_id for each in queue)
+        producers.delete(record.lease_id for record in queue)
     for lease in leases:
-        _cut(
-            incarnation, lease, hashes, is_live=lease.is_live and lease.is_inherited_by(applicant, active_ids)
-        )
+        keeps_rest = lease.is_live and lease.is_inherited_by(applicant, active_ids)
+        _cut(incarnation, lease, hashes, is_live=keeps_rest)
 
     get_storage().check_leases(incarnation=incarnation)
-    if any(each.is_live for each in records):
+    if any(record.is_live for record in records):
         events.publish(events.ProducerLeaseEnded(incarnation))
     return Ticket(producers.insert(incarnation, hashes, applicant, epoch), epoch)
 
 
+def _enqueue(incarnation: int, hashes: HashRange, applicant: Applicant) -> Ticket:
+    lease_id = producers.insert(incarnation, hashes, applicant, None)
+    return Ticket(lease_id, epoch=None, queued_at_ms=milliseconds(database_now()))
+
+
 def _has_shared_producers(incarnation: int, leases: Sequence[LeaseRecord], place: Ticket | None) -> bool:
-    """The producers that a lease has locked out stay connected. They count again once sends have resumed."""
-    end_ms = producers.find_last_expiry_ms(incarnation)
-    if producers.find_last_connection_ms(incarnation) > end_ms:
+    """Return whether producers without a lease are using the topic.
+
+    The producers that a lease has locked out stay connected. They count again only once a message has been
+    appended after the last lease ended.
+    """
+    lease_end_ms = producers.find_last_expiry_ms(incarnation)
+    if producers.find_last_connection_ms(incarnation) > lease_end_ms:
         return True
 
-    if place and place.queued_at_ms and place.queued_at_ms <= end_ms:
+    if place and place.queued_at_ms and place.queued_at_ms <= lease_end_ms:
         return False  # A standby goes before them, however soon they retry.
 
-    if not producers.find_last_connection_ms(incarnation, ignored=(each.name for each in leases)):
+    if not producers.find_last_connection_ms(incarnation, ignored=(lease.name for lease in leases)):
         return False
-    return get_storage().has_appends_since(incarnation=incarnation, time_ms=end_ms)
+    return get_storage().has_appends_since(incarnation=incarnation, time_ms=lease_end_ms)
 
 
 def _find_hashes(layout: Layout, segment_id: int | None) -> HashRange:
     if segment_id is None:
         return FULL_RANGE
-    if not (segment := layout.get(segment_id)).is_active:
+
+    segment = layout.get(segment_id)
+    if not segment.is_active:
         raise SegmentTerminated(segment_id=segment_id, epoch=layout.epoch)
     return segment.hash_range
 
@@ -107,13 +117,15 @@ def _is_new_child(layout: Layout, applicant: Applicant) -> bool:
 def _cut(incarnation: int, lease: LeaseRecord, taken: HashRange, *, is_live: bool) -> None:
     """Replace a lease with its parts outside `taken`."""
     producers.delete([lease.lease_id])
-    for start, end in ((lease.hashes.start, taken.start - 1), (taken.end + 1, lease.hashes.end)):
+    part_below = lease.hashes.start, taken.start - 1
+    part_above = taken.end + 1, lease.hashes.end
+    for start, end in (part_below, part_above):
         if start <= end:
             producers.insert(incarnation, HashRange(start, end), lease, lease.epoch, is_live=is_live)
 
 
 def release(*, incarnation: int, segment_id: int | None, ticket: Ticket) -> None:
-    """Leave the queue, or end a lease. That of a sealed segment stays, until its holder has the children."""
+    """Leave the queue, or end a lease. A sealed segment's lease stays, until its holder has the children."""
     if ticket.epoch is None:
         producers.delete([ticket.lease_id])
     elif segment_id is None or _is_active(incarnation, segment_id):
@@ -122,5 +134,5 @@ def release(*, incarnation: int, segment_id: int | None, ticket: Ticket) -> None
 
 
 def _is_active(incarnation: int, segment_id: int) -> bool:
-    found = subscriptions.find_segment(incarnation, segment_id)
-    return found is not None and found.segment.is_active
+    record = subscriptions.find_segment(incarnation, segment_id)
+    return record is not None and record.segment.is_active

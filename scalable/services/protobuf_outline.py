@@ -58,10 +58,12 @@ def _format_fields(message: DescriptorProto) -> Iterator[str]:
 
     for field in message.field:
         default = f" [default = {field.default_value}]" if field.HasField("default_value") else ""
-        entry = maps.get(field.type_name.rpartition(".")[2])
-        kind = (
-            f"map<{', '.join(map(_name_type, entry.field))}>" if entry else _label(field) + _name_type(field)
-        )
+        map_entry = maps.get(field.type_name.rpartition(".")[2])
+        if map_entry:
+            key_and_value = ", ".join(map(_name_type, map_entry.field))
+            kind = f"map<{key_and_value}>"
+        else:
+            kind = _label(field) + _name_type(field)
         line = f"{kind} {field.name} = {field.number}{default};"
 
         if field.HasField("oneof_index") and not field.proto3_optional:

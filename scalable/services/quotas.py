@@ -89,13 +89,16 @@ def measure_topic(incarnation: int, *, local_only: bool = False) -> TopicUsage:
     `local_only` leaves out the backlogs that wait for a peer or for its consumers.
     """
     storage = get_storage()
-    holders = [
-        record.name
-        for record in subscriptions.list_for_topic(incarnation)
-        if record.holds_pruning and not (local_only and (record.replicated or is_reserved(record.name)))
-    ]
-    usages, cursors = storage.usage(incarnation=incarnation), storage.backlogs(incarnation=incarnation)
-    return _to_usage(sum(storage.sizes(incarnation=incarnation).values()), holders, usages, cursors)
+    holders = []
+    for record in subscriptions.list_for_topic(incarnation):
+        waits_for_peer = record.replicated or is_reserved(record.name)
+        if record.holds_pruning and not (local_only and waits_for_peer):
+            holders.append(record.name)
+
+    usages = storage.usage(incarnation=incarnation)
+    cursors = storage.backlogs(incarnation=incarnation)
+    storage_bytes = sum(storage.sizes(incarnation=incarnation).values())
+    return _to_usage(storage_bytes, holders, usages, cursors)
 
 
 def measure_topics(incarnations: Sequence[int]) -> dict[int, TopicUsage]:
@@ -104,7 +107,7 @@ def measure_topics(incarnations: Sequence[int]) -> dict[int, TopicUsage]:
         return {}
 
     storage = get_storage()
-    holders: dict[int, list[str]] = {key: [] for key in incarnations}
+    holders: dict[int, list[str]] = {incarnation: [] for incarnation in incarnations}
     for record in subscriptions.list_for_topics(incarnations):
         if record.holds_pruning:
             holders[record.incarnation].append(record.name)
@@ -112,7 +115,10 @@ def measure_topics(incarnations: Sequence[int]) -> dict[int, TopicUsage]:
     usages = storage.usage_by_topic(incarnations=incarnations)
     cursors = storage.backlogs_by_topic(incarnations=incarnations)
     sizes = storage.topic_sizes(incarnations=incarnations)
-    return {key: _to_usage(size, holders[key], usages[key], cursors[key]) for key, size in sizes.items()}
+    return {
+        incarnation: _to_usage(size_bytes, holders[incarnation], usages[incarnation], cursors[incarnation])
+        for incarnation, size_bytes in sizes.items()
+    }
 
 
 def _to_usage(
@@ -121,21 +127,22 @@ def _to_usage(
     usages: Iterable[CursorUsage],
     cursors: Iterable[CursorBacklog],
 ) -> TopicUsage:
-    sizes: dict[str, dict[int, int]] = {name: {} for name in holders}
-    ahead = {(row.segment_id, row.subscription, row.hashes): row for row in usages}
+    backlog_bytes: dict[str, dict[int, int]] = {name: {} for name in holders}
+    usage_by_cursor = {(row.segment_id, row.subscription, row.hashes): row for row in usages}
 
     for cursor in cursors:
-        name, segment_id = cursor.subscription, cursor.segment_id
-        row = ahead.get((segment_id, name, cursor.hashes))
-        if row is None or name not in sizes:
+        name = cursor.subscription
+        segment_id = cursor.segment_id
+        usage = usage_by_cursor.get((segment_id, name, cursor.hashes))
+        if usage is None or name not in backlog_bytes:
             continue
 
         # Count the messages behind an open transaction too, or it would suspend the quota.
         messages = cursor.backlog + cursor.end_offset - cursor.stable_offset
-        size_bytes = row.estimate_bytes(messages, end_offset=cursor.end_offset)
-        sizes[name][segment_id] = max(size_bytes, sizes[name].get(segment_id, 0))
+        size_bytes = usage.estimate_bytes(messages, end_offset=cursor.end_offset)
+        backlog_bytes[name][segment_id] = max(size_bytes, backlog_bytes[name].get(segment_id, 0))
 
-    return TopicUsage(storage_bytes, {name: sum(sizes[name].values()) for name in holders})
+    return TopicUsage(storage_bytes, {name: sum(backlog_bytes[name].values()) for name in holders})
 
 
 def measure_namespace(namespace_id: int) -> Mapping[int, int]:
@@ -182,16 +189,18 @@ def get_quota(*, name: TopicName) -> TopicReport:
         limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
     limits += _compare_tenant(name.tenant, topic.tenant_limit_bytes)
 
-    return TopicReport(
-        topic, usage, quota_metadata.read_missed(topic.incarnation), _blocked_by(name.tenant, limits)
-    )
+    missed_messages = quota_metadata.read_missed(topic.incarnation)
+    return TopicReport(topic, usage, missed_messages, _blocked_by(name.tenant, limits))
 
 
 def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
     """Raises NamespaceNotFound."""
     namespace_id = topics.namespace_id(tenant, namespace)
-    override, sizes = quota_metadata.read_namespace_override(namespace_id), measure_namespace(namespace_id)
-    used_bytes, total_bytes = sum(sizes.values()), Quota.resolve(None, override).total_storage_bytes
+    override = quota_metadata.read_namespace_override(namespace_id)
+    sizes = measure_namespace(namespace_id)
+
+    used_bytes = sum(sizes.values())
+    total_bytes = Quota.resolve(None, override).total_storage_bytes
     limits = [] if total_bytes is None else [QuotaUsage("total_storage", used_bytes, total_bytes)]
     limits += _compare_tenant(tenant, limit_metadata.cache.latest.get_storage_bytes(tenant))
 
@@ -238,7 +247,8 @@ def _blocked_by(tenant: str, limits: list[QuotaUsage]) -> list[QuotaLimit]:
     if disk.is_monitored():
         space = disk.measure()
         available_bytes = space.available_bytes()
-        if not available_bytes or (available_bytes < space.shared_bytes and tenant in _find_largest_tenant()):
+        is_in_last_space = available_bytes < space.shared_bytes
+        if not available_bytes or (is_in_last_space and tenant in _find_largest_tenant()):
             reached.append("disk")
     return reached
 
@@ -290,6 +300,7 @@ _lock = threading.Lock()
 _quotas = QuotaCache(max_age_seconds=CREDIT_SECONDS)
 _credits: TTLCache[Hashable, _Credit] = TTLCache(MAX_CACHED_TOPICS, CREDIT_SECONDS)
 _active_limits: TTLCache[Hashable, Callable[[], int]] = TTLCache(MAX_CACHED_TOPICS, ACTIVE_SECONDS)
+"""The function that measures the free bytes of each recently used limit, by the key of its credit."""
 _kept_off_disk: dict[bool, Mapping[str, int]] = {False: {}, True: {}}
 """For small and for large batches, the tenant that the last measurement of the disk refuses, and its size."""
 
@@ -321,16 +332,19 @@ def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False
 @_count_rejection()
 def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
     """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
-    key = namespace_id(name.tenant, name.namespace)
-    total_bytes = Quota.resolve(None, quota_metadata.read_namespace_override(key)).total_storage_bytes
+    namespace_key = namespace_id(name.tenant, name.namespace)
+    total_bytes = Quota.resolve(
+        None, quota_metadata.read_namespace_override(namespace_key)
+    ).total_storage_bytes
 
     if total_bytes is not None:
-        used_bytes = staged_bytes + sum(measure_namespace(key).values())
+        used_bytes = staged_bytes + sum(measure_namespace(namespace_key).values())
         _require_space(
             f"{name.tenant}/{name.namespace}", QuotaUsage("total_storage", used_bytes, total_bytes)
         )
 
-    tenant_bytes = limit_metadata.read(name.tenant)[0].get_storage_bytes(name.tenant)
+    stored_limits, _ = limit_metadata.read(name.tenant)
+    tenant_bytes = stored_limits.get_storage_bytes(name.tenant)
     for limit in _compare_tenant(name.tenant, tenant_bytes, staged_bytes=staged_bytes):
         _require_space(name.tenant, limit)
 
@@ -352,14 +366,14 @@ def admit_from_memory(incarnation: int, batches: Sequence[bytes]) -> StorageBack
         return None
 
     with _lock:
-        available = []
+        limit_credits = []
         for key, measure in _limits(topic, sizes):
             _active_limits[key] = measure
-            available.append(_credits.get(key) or _Credit(-1))
+            limit_credits.append(_credits.get(key) or _Credit(-1))  # A missing credit admits nothing.
 
-        if any(credit.remaining_bytes < size_bytes for credit in available):
+        if any(credit.remaining_bytes < size_bytes for credit in limit_credits):
             return None
-        for credit in available:
+        for credit in limit_credits:
             credit.remaining_bytes -= size_bytes
     return topic.storage.backend
 
@@ -406,14 +420,16 @@ def renew_credits() -> None:
     """
     _quotas.confirm()
     deadline = time.monotonic() + RENEWAL_BUDGET_SECONDS
+
     with _lock:
         limits = {key: measure for key in _credits if (measure := _active_limits.get(key))}
-        held = {key: (credit, credit.remaining_bytes) for key in limits if (credit := _credits.get(key))}
+        snapshots = {key: (credit, credit.remaining_bytes) for key in limits if (credit := _credits.get(key))}
+    renewable = {key: limits[key] for key, (_, before_bytes) in snapshots.items() if before_bytes > 0}
 
-    for key, free_bytes in _measure_limits({key: limits[key] for key in held if held[key][1] > 0}, deadline):
-        credit, before_bytes = held[key]
+    for key, free_bytes in _measure_limits(renewable, deadline):
+        credit, before_bytes = snapshots[key]
         with _lock:
-            if _credits.get(key) is credit:
+            if _credits.get(key) is credit:  # Otherwise it has expired, or an append has measured again.
                 spent_bytes = before_bytes - credit.remaining_bytes  # The measurement may have missed these.
                 _credits[key] = _Credit(free_bytes // CREDIT_DIVISOR - spent_bytes)
 
@@ -421,7 +437,11 @@ def renew_credits() -> None:
 def _measure_limits(
     limits: Mapping[Hashable, Callable[[], int]], deadline: float
 ) -> Iterator[tuple[Hashable, int]]:
-    """Yield the free bytes of limits. Those that topics share come first, and the slowest last."""
+    """Yield each limit's key and free bytes, until the deadline.
+
+    The limits that topics share come first. Topics that use at most half of their smallest limit follow,
+    because one query measures many of them. The fuller topics need a slow measurement each, and come last.
+    """
 
     def measure_each(keys: Iterable[Hashable]) -> Iterator[tuple[Hashable, int]]:
         for key in keys:
@@ -434,20 +454,25 @@ def _measure_limits(
 
     yield from measure_each(key for key in limits if not isinstance(key, _TopicLimit))
 
-    own, large = [key for key in limits if isinstance(key, _TopicLimit)], []
-    while own and time.monotonic() < deadline:
-        page, own = own[:TOPICS_PER_QUERY], own[TOPICS_PER_QUERY:]
+    topic_keys = [key for key in limits if isinstance(key, _TopicLimit)]
+    fuller_keys = []
+    while topic_keys and time.monotonic() < deadline:
+        page = topic_keys[:TOPICS_PER_QUERY]
+        topic_keys = topic_keys[TOPICS_PER_QUERY:]
         sizes = get_storage().topic_sizes(incarnations=[key.incarnation for key in page])
         for key in page:
-            size_bytes, limit_bytes = sizes.get(key.incarnation, 0), key.quota.smallest_limit_bytes
+            size_bytes = sizes.get(key.incarnation, 0)
+            limit_bytes = key.quota.smallest_limit_bytes
             if size_bytes <= limit_bytes // 2:
                 yield key, limit_bytes - size_bytes
             else:
-                large.append(key)
-    yield from measure_each(large)
+                fuller_keys.append(key)
+
+    yield from measure_each(fuller_keys)
 
 
 def _spend(key: Hashable, size_bytes: int, measure: Callable[[], int]) -> int:
+    """Charge an append to a limit's credit, and return how many bytes fit. Without enough credit, measure."""
     with _lock:
         _active_limits[key] = measure
         if credit := _credits.get(key):
@@ -524,7 +549,8 @@ def _find_largest_tenant() -> Mapping[str, int]:
     sizes: Counter[str] = Counter()
     for incarnation, size_bytes in get_storage().topic_sizes(incarnations=list(tenants)).items():
         sizes[tenants[incarnation]] += size_bytes
-    return dict((+sizes).most_common(1))
+    nonempty_sizes = +sizes
+    return dict(nonempty_sizes.most_common(1))
 
 
 def _find_disk_refusal(tenant: str, batches: Sequence[bytes]) -> QuotaUsage | None:
@@ -547,7 +573,9 @@ def _require_disk_share(tenant: str, batches: Sequence[bytes]) -> None:
 # new subscription, a quota change or another eviction. All of them raise TopicNotFound.
 
 Among = Collection[int] | None
+"""The ids of the segments to select from under the lock. It is None for the selection without the lock."""
 Plan = Callable[[QuotaRecord, Among], Batches]
+"""Selects the batches that one round deletes."""
 
 MAX_EVICTION_ROUNDS = 50
 BATCHES_PER_ROUND = 1_000
@@ -578,7 +606,8 @@ def enforce_size(
 
     if search.has_skipped:
         quota = quota_metadata.read(incarnation).quota
-        if _measure_size(incarnation, on_disk=False) < (quota.storage_bytes or math.inf):
+        size_bytes = _measure_size(incarnation, on_disk=False)
+        if not quota.storage_bytes or size_bytes < quota.storage_bytes:
             search.pause()
         elif quota.action == "drop_oldest":
             search.hand_over()
@@ -617,19 +646,26 @@ def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batche
 def _plan_size(
     search: TrimSearch, backlog_search: TrimSearch, topic: QuotaRecord, among: Among, *, usage: TopicUsage
 ) -> Batches:
+    """Select the batches to delete for the first limit that is reached and can be met by deleting."""
     may_drop = topic.quota.action == "drop_oldest"
     for limit in usage.compare(topic.quota):
-        if limit.is_reached and limit.quota == "storage":
-            if acknowledged := _oldest_acknowledged(
+        if not limit.is_reached:
+            continue
+
+        if limit.quota == "storage":
+            acknowledged = _oldest_acknowledged(
                 search, topic, among, limit.reclaim_bytes, despite_forever=may_drop
-            ):
+            )
+            if acknowledged:
                 return acknowledged
             if may_drop and search.is_exhausted:
                 segments = subscriptions.read_layout(topic.incarnation, among).segments
-                return _oldest(topic, {key: [(0, maxsize)] for key in segments}, limit.reclaim_bytes)
-        elif limit.is_reached and may_drop:
+                all_offsets = {segment_id: [(0, maxsize)] for segment_id in segments}
+                return _oldest(topic, all_offsets, limit.reclaim_bytes)
+        elif may_drop:
             slowest = max(usage.backlogs, key=lambda name: usage.backlogs[name])
             return _oldest_in_backlog(backlog_search, topic, among, slowest, limit.reclaim_bytes)
+
     return {}
 
 
@@ -641,17 +677,24 @@ def _measure_size(incarnation: int, *, on_disk: bool) -> int:
 def _oldest_in_backlog(
     search: TrimSearch, topic: QuotaRecord, among: Among, subscription: str, size_bytes: int
 ) -> Batches:
-    """Select the start of a backlog, or first the messages before it that no other queue needs."""
-    positions: dict[int, int] = {}
-    for cursor in get_storage().backlogs(
+    """Select the oldest batches of a subscription's backlog.
+
+    If the same segments have earlier batches that no other queue needs, select those first.
+    """
+    cursors = get_storage().backlogs(
         incarnation=topic.incarnation, subscription=subscription, segment_ids=among
-    ):
+    )
+    positions: dict[int, int] = {}
+    for cursor in cursors:
         positions[cursor.segment_id] = min(cursor.position, positions.get(cursor.segment_id, maxsize))
 
-    batches = _oldest(topic, {key: [(start, maxsize)] for key, start in positions.items()}, size_bytes)
-    spare = read_constraints(topic.incarnation, batches).spare
-    earlier = _search(search, among, {key: positions[key] for key in batches}, spare)
-    return _oldest(topic, earlier, spare=spare) or batches
+    backlog_offsets = {segment_id: [(position, maxsize)] for segment_id, position in positions.items()}
+    backlog_batches = _oldest(topic, backlog_offsets, size_bytes)
+
+    spare = read_constraints(topic.incarnation, backlog_batches).spare
+    ends = {segment_id: positions[segment_id] for segment_id in backlog_batches}
+    earlier_batches = _oldest(topic, _search(search, among, ends, spare), spare=spare)
+    return earlier_batches or backlog_batches
 
 
 def _oldest_acknowledged(
@@ -663,6 +706,11 @@ def _oldest_acknowledged(
     despite_forever: bool = False,
     on_disk: bool = False,
 ) -> Batches:
+    """Select about `size_bytes` of the oldest batches that no subscription needs.
+
+    A topic with unlimited retention keeps them, unless `despite_forever` is set.
+    """
+
     def select(ends: Mapping[int, int], spare: Spare = SPARE_NOTHING) -> Batches:
         if on_disk:
             ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
@@ -673,9 +721,9 @@ def _oldest_acknowledged(
         return {}
 
     if constraints.holders:
-        unretained = replace(constraints, retention_seconds=0)
+        without_retention = replace(constraints, retention_seconds=0)
         segments = subscriptions.read_layout(topic.incarnation, among).segments
-        ends = {segment_id: unretained.trim_point(segment) for segment_id, segment in segments.items()}
+        ends = {segment_id: without_retention.trim_point(segment) for segment_id, segment in segments.items()}
         return select(ends, Spare(holders=constraints.spare.holders))
 
     if topic.unsubscribed_at_ms is None:
@@ -683,10 +731,10 @@ def _oldest_acknowledged(
 
     # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
     # Later messages are kept for a future subscriber.
-    unneeded = get_storage().offsets_at(
+    unneeded_ends = get_storage().offsets_at(
         incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms, segment_ids=among
     )
-    return select(unneeded)
+    return select(unneeded_ends)
 
 
 def _search(search: TrimSearch, among: Among, ends: Mapping[int, int], spare: Spare) -> Batches:
@@ -719,25 +767,30 @@ def _evict(
     max_rounds: int = MAX_EVICTION_ROUNDS,
     seconds: float = math.inf,
 ) -> None:
-    has_dropped, deadline = False, time.monotonic() + seconds
+    """Delete batches in rounds. `measure` measures the topic, and returns the function that selects them.
+
+    The unacknowledged messages among the deleted ones are added to the topic's `counter`.
+    """
+    has_dropped = False
+    deadline = time.monotonic() + seconds
     for _ in range(max_rounds):
         topic = quota_metadata.read(incarnation)
-        if not (expected := measure(topic)(topic, None)):
+        plan = measure(topic)
+        expected = plan(topic, None)
+        if not expected:
             break
+
         with payloads.retain():
             if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
                 count_divided_losses(incarnation, expected)
+
             # Another deletion may have made space before the selection, so measure again. One that comes
             # later takes the same oldest batches, so never go beyond those.
             plan = measure(topic)
             with transaction.atomic():
                 topics.lock_row(incarnation)
                 topic = quota_metadata.read(incarnation)
-                batches = {
-                    key: clipped
-                    for key, ranges in plan(topic, expected).items()
-                    if (clipped := clip_ranges(tuple(ranges), 0, expected[key][-1][1]))
-                }
+                batches = _limit_to(plan(topic, expected), expected)
                 deleted, unacknowledged = delete_batches(incarnation, batches)
                 quota_metadata.increment(
                     incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
@@ -756,6 +809,16 @@ def _evict(
         end_evicted_retry_delays(incarnation)
 
 
+def _limit_to(batches: Batches, expected: Batches) -> Batches:
+    """Leave out the batches that follow a segment's last expected batch."""
+    limited = {}
+    for segment_id, ranges in batches.items():
+        _, expected_end = expected[segment_id][-1]
+        if clipped := clip_ranges(tuple(ranges), 0, expected_end):
+            limited[segment_id] = clipped
+    return limited
+
+
 # Subscription expiry
 
 EXPIRY_ACTOR = "subscription-expiry"
@@ -767,27 +830,30 @@ Step = Callable[[], None]
 def _plan_subscription_expiry(quotas: Mapping[int, Quota]) -> Iterator[Step]:
     """Start or reset the idle clocks of these topics' subscriptions, and delete the expired ones."""
     records = subscriptions.list_for_topics(list(quotas))
-    keys = [record.subscription_id for record in records]
-    idle_ms, consumers = subscriptions.read_idle_ms(keys), stats.count_consumers(keys, list(quotas))
+    subscription_ids = [record.subscription_id for record in records]
+    idle_ms = subscriptions.read_idle_ms(subscription_ids)
+    consumers = stats.count_consumers(subscription_ids, list(quotas))
 
-    for key, subscription in zip(keys, records, strict=True):
+    for subscription_id, subscription in zip(subscription_ids, records, strict=True):
         if is_reserved(subscription.name):
             continue
         if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
             continue  # This subscription keeps the next redrive from publishing duplicates.
 
         # The consumers of a replicated subscription may be on a peer.
-        if subscription.replicated or subscription.pause or key in consumers:
-            if key in idle_ms:
-                yield partial(subscriptions.mark_active, key)
-        elif key not in idle_ms:
-            yield partial(subscriptions.mark_idle, key)
-        elif _is_overdue(idle_ms[key], quotas[subscription.incarnation]):
+        if subscription.replicated or subscription.pause or subscription_id in consumers:
+            if subscription_id in idle_ms:
+                yield partial(subscriptions.mark_active, subscription_id)
+        elif subscription_id not in idle_ms:
+            yield partial(subscriptions.mark_idle, subscription_id)
+        elif _is_overdue(idle_ms[subscription_id], quotas[subscription.incarnation]):
             yield partial(_expire_subscription, subscription)
 
 
 def _is_overdue(idle_ms: int, quota: Quota) -> bool:
-    return idle_ms >= (quota.subscription_expiry_seconds or math.inf) * 1000
+    if not quota.subscription_expiry_seconds:
+        return False
+    return idle_ms >= quota.subscription_expiry_seconds * 1000
 
 
 @transaction.atomic
@@ -824,21 +890,22 @@ def sweep_quotas(*, seconds: float) -> None:
     """
     deadline = time.monotonic() + seconds
 
-    keys = quota_metadata.limited_topic_ids()
-    random.shuffle(keys)
+    incarnations = quota_metadata.limited_topic_ids()
+    random.shuffle(incarnations)
     steps: list[Step] = []
-    while keys:
-        page, keys = keys[:TOPICS_PER_QUERY], keys[TOPICS_PER_QUERY:]
+    while incarnations:
+        page = incarnations[:TOPICS_PER_QUERY]
+        incarnations = incarnations[TOPICS_PER_QUERY:]
         quotas = {topic.incarnation: topic.quota for topic in quota_metadata.read_many(page)}
         steps += _plan_sweep(quotas, seconds * TOPIC_SHARE)
         # Leave half of the time for the steps.
         if time.monotonic() >= deadline - seconds / 2:
             break
 
-    steps += [partial(_sweep_namespace, key, limit) for key, _, limit in quota_metadata.limited_namespaces()]
-    steps += [
-        partial(_sweep_tenant, *each) for each in list_storage_limits(limit_metadata.cache.refresh()).items()
-    ]
+    for namespace_key, _, limit_bytes in quota_metadata.limited_namespaces():
+        steps.append(partial(_sweep_namespace, namespace_key, limit_bytes))
+    for tenant, limit_bytes in list_storage_limits(limit_metadata.cache.refresh()).items():
+        steps.append(partial(_sweep_tenant, tenant, limit_bytes))
 
     random.shuffle(steps)
     for step in steps:
@@ -874,17 +941,24 @@ def reclaim_disk_space() -> None:
 
 def _plan_sweep(quotas: Mapping[int, Quota], topic_seconds: float) -> Iterator[Step]:
     """Find what these topics need, with a constant number of queries."""
-    if expiring := {key: quota for key, quota in quotas.items() if quota.subscription_expiry_seconds}:
+    expiring = {
+        incarnation: quota for incarnation, quota in quotas.items() if quota.subscription_expiry_seconds
+    }
+    if expiring:
         yield from _plan_subscription_expiry(expiring)
 
     now_ms = milliseconds(database_now())
     cutoffs_ms = {
-        key: max(0, now_ms - ttl * 1000) for key, each in quotas.items() if (ttl := each.message_ttl_seconds)
+        incarnation: max(0, now_ms - quota.message_ttl_seconds * 1000)
+        for incarnation, quota in quotas.items()
+        if quota.message_ttl_seconds
     }
     expired = get_storage().find_topics_stored_before(cutoffs_ms)
-    for key, size_bytes in get_storage().topic_sizes(incarnations=list(quotas)).items():
-        if key in expired or size_bytes >= quotas[key].smallest_limit_bytes:
-            yield partial(_sweep_topic, key, quotas[key], topic_seconds)
+
+    for incarnation, size_bytes in get_storage().topic_sizes(incarnations=list(quotas)).items():
+        quota = quotas[incarnation]
+        if incarnation in expired or size_bytes >= quota.smallest_limit_bytes:
+            yield partial(_sweep_topic, incarnation, quota, topic_seconds)
 
 
 def _sweep_topic(incarnation: int, quota: Quota, seconds: float) -> None:
@@ -909,8 +983,11 @@ def _trim_topics(sizes: Mapping[int, int], size_bytes: int, *, on_disk: bool = F
     """Delete about `size_bytes` of acknowledged messages, starting with the largest topics."""
     candidates = [incarnation for incarnation, size in sizes.items() if size]
     # Sample the smaller topics too, because the largest may have nothing acknowledged.
-    largest, others = candidates[:MAX_TRIMMED_TOPICS], candidates[MAX_TRIMMED_TOPICS:]
-    for incarnation in largest + random.sample(others, min(len(others), MAX_TRIMMED_TOPICS)):
+    largest = candidates[:MAX_TRIMMED_TOPICS]
+    smaller = candidates[MAX_TRIMMED_TOPICS:]
+    sample = random.sample(smaller, min(len(smaller), MAX_TRIMMED_TOPICS))
+
+    for incarnation in largest + sample:
         if size_bytes <= 0:
             return
         with suppress(TopicNotFound):

@@ -38,7 +38,9 @@ def is_complete(report: ReportRecord) -> bool:
 def read_recorded_until_ms() -> int | None:
     """Return how far the load reporter has written the history, or None if none has ever run."""
     watermark_ms = load.read_query_watermark_ms("minutes")
-    return watermark_ms and min(watermark_ms, milliseconds(database_now()))
+    if not watermark_ms:
+        return watermark_ms
+    return min(watermark_ms, milliseconds(database_now()))
 
 
 def record_gap(*, from_ms: int, to_ms: int) -> None:
@@ -58,7 +60,8 @@ def today() -> date:
 @transaction.atomic
 def store_report(*, result: Mapping[str, Any], topics: bytes, verdicts: bytes = b"") -> None:
     """Replace a day's report with a job's result and its two files. Raises msgspec.DecodeError."""
-    day, until_ms = date.fromisoformat(result["day"]), result.get("recordedUntilMs")
+    day = date.fromisoformat(result["day"])
+    until_ms = result.get("recordedUntilMs")
     report = ReportRecord(
         day=day,
         created_at_ms=result["createdAtMs"],
@@ -99,8 +102,8 @@ def list_topics(
     """Return a report and a page of its topics. Raises ReportNotFound."""
     report = _find(day)
     topics = selector.select(authorization.visible_scopes(subject=subject))
-    found = reports.page(topics, day, sort=sort, descending=descending, limit=limit, offset=offset)
-    return report, [_hide_keys(topic, subject) for topic in found]
+    page = reports.page(topics, day, sort=sort, descending=descending, limit=limit, offset=offset)
+    return report, [_hide_keys(topic, subject) for topic in page]
 
 
 def _find(day: date) -> ReportRecord:
@@ -110,10 +113,10 @@ def _find(day: date) -> ReportRecord:
     raise ReportNotFound(day=str(day))
 
 
-def _summarize(found: list[ReportRecord], subject: Subject, selector: TopicSelector) -> list[Summary]:
+def _summarize(records: list[ReportRecord], subject: Subject, selector: TopicSelector) -> list[Summary]:
     topics = selector.select(authorization.visible_scopes(subject=subject))
-    totals = reports.add_up(topics, (report.day for report in found))
-    return [Summary(report, totals.get(report.day, Totals())) for report in found]
+    totals = reports.add_up(topics, (report.day for report in records))
+    return [Summary(report, totals.get(report.day, Totals())) for report in records]
 
 
 def _hide_keys(topic: TopicDay, subject: Subject) -> TopicDay:

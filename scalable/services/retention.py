@@ -112,7 +112,7 @@ class Constraints:
 
     @cached_property
     def spare(self) -> Spare:
-        """What a trim keeps: unfinished jobs, and delayed messages, whose retention starts when they are due."""
+        """A trim keeps unfinished jobs, and delayed messages, whose retention starts when they are due."""
         due_after_ms = self.now_ms - self.retention_seconds * 1000
         return Spare(queue_names(self.holders), queue_names(self.subscriptions), due_after_ms)
 

@@ -39,28 +39,28 @@ def list_windows(
     *, subject: Subject, selector: TopicSelector, limit: int, offset: int
 ) -> list[ScalingWindow]:
     """Return a page of the server's default windows, then those of namespaces, then those of topics."""
-    found = list(_find_schedules(subject, selector, min(offset + limit, MAX_SCOPES)))
+    schedules = list(_find_schedules(subject, selector, min(offset + limit, MAX_SCOPES)))
     now_ms = milliseconds(database_now())
     return [
         _describe(scope, schedule, is_enabled, now_ms)
-        for scope, schedule, is_enabled in found[offset : offset + limit]
+        for scope, schedule, is_enabled in schedules[offset : offset + limit]
     ]
 
 
 def _find_schedules(
     subject: Subject, selector: TopicSelector, limit: int
 ) -> Iterator[tuple[SettingScope | None, Schedule, bool]]:
-    """Yield each schedule between the scope that defines it and whether that scope has autoscaling on."""
+    """Yield (scope, schedule, whether the scope has autoscaling on) for each schedule of each scope."""
     if not (selector.topic or selector.search):
         policy = policies.resolve_auto_scale_policy().policy
         for schedule in dict.fromkeys(policy.all_schedules):
             yield None, schedule, policy.enabled
 
-    for found in scaling_windows.list_scopes(visible_scopes(subject=subject), selector, limit=limit):
+    for record in scaling_windows.list_scopes(visible_scopes(subject=subject), selector, limit=limit):
         with suppress(*policies.MALFORMED_POLICY_ERRORS):  # One corrupt policy must not hide the others.
-            policy = policies.resolve_auto_scale_policy(found.topic_policy, found.namespace_policy).policy
-            for schedule in dict.fromkeys(_read_schedules(found.own_policy)):
-                yield found.scope, schedule, policy.enabled
+            policy = policies.resolve_auto_scale_policy(record.topic_policy, record.namespace_policy).policy
+            for schedule in dict.fromkeys(_read_schedules(record.own_policy)):
+                yield record.scope, schedule, policy.enabled
 
 
 def _read_schedules(override: Mapping[str, Any]) -> tuple[Schedule, ...]:
@@ -102,16 +102,16 @@ def _replace(scope: SettingScope, old_id: str | None, new: Schedule | None) -> N
     override = overrides.lock(scope, "auto_scale_policy").own or {}
     schedules = _read_schedules(override)
 
-    kept = [schedule for schedule in schedules if schedule.id != old_id]
-    if old_id is not None and len(kept) == len(schedules):
+    remaining = [schedule for schedule in schedules if schedule.id != old_id]
+    if old_id is not None and len(remaining) == len(schedules):
         raise ScalingWindowNotFound(scope=scope.path, window_id=old_id[:100])
     if new is not None:
-        others = [old for old in kept if old != new and not (new.name and old.name == new.name)]
-        kept = [*others, new]
+        others = [old for old in remaining if old != new and not (new.name and old.name == new.name)]
+        remaining = [*others, new]
 
     changes = {
-        "schedules": msgspec.to_builtins([schedule for schedule in kept if schedule.cron]) or None,
-        "oneTimeSchedules": msgspec.to_builtins([schedule for schedule in kept if schedule.starts_at]),
+        "schedules": msgspec.to_builtins([schedule for schedule in remaining if schedule.cron]) or None,
+        "oneTimeSchedules": msgspec.to_builtins([schedule for schedule in remaining if schedule.starts_at]),
     }
     # An empty list turns the inherited schedules off, and a one-time window must not undo that.
     if override.get("schedules") == [] and changes["schedules"] is None:

@@ -39,13 +39,17 @@ def build_parser(get_schema: Callable[[], Schema]) -> Callable[[], str | None]:
 
 
 def _shorten(problem: str | None) -> str | None:
-    return problem and problem[:MAX_PROBLEM_CHARACTERS].rstrip(".").encode(errors="replace").decode()
+    if not problem:
+        return problem
+    return problem[:MAX_PROBLEM_CHARACTERS].rstrip(".").encode(errors="replace").decode()
 
 
 def _find_problem(schema: Schema) -> str | None:
     if schema.type is SchemaType.KEY_VALUE:
-        problems = zip(("key", "value"), map(_find_problem, split_pair(schema)), strict=True)
-        return next((f"in its {part}, {problem}" for part, problem in problems if problem), None)
+        for part, part_schema in zip(("key", "value"), split_pair(schema), strict=True):
+            if problem := _find_problem(part_schema):
+                return f"in its {part}, {problem}"
+        return None
 
     try:
         if schema.type in DEFINED_IN_AVRO:
@@ -120,19 +124,16 @@ class SchemaComparer:
         if reader.type in DEFINED_IN_AVRO:
             parsed = self._parse(reader.data.decode())
             result = _Checker().get_compatibility(parsed, self._parse(writer.data.decode()))  # type: ignore[no-untyped-call]
-            if kinds := {each.value.replace("_", " ") for each in result.incompatibilities}:
-                fields = sorted({_name_field(parsed, each) for each in result.locations} - {""})
-                if len(fields) > MAX_NAMED_FIELDS:
-                    fields[MAX_NAMED_FIELDS:] = [f"{len(fields) - MAX_NAMED_FIELDS} more"]
-                parts = (fields, sorted(kinds), sorted(result.messages - set(fields)))
-                yield ": ".join(", ".join(part) for part in parts if part)
+            if result.incompatibilities:
+                yield _describe_incompatibility(parsed, result)
         elif reader.type is SchemaType.KEY_VALUE:
             for reading, written in zip(split_pair(reader), split_pair(writer), strict=True):
                 yield from self._compare(reader=reading, writer=written, strict=strict)
         elif reader.type is SchemaType.PROTOBUF_NATIVE:
-            expected, found = (json.loads(each.data)["rootMessageTypeName"] for each in (reader, writer))
-            if expected != found:
-                yield f"the message type {expected} is not {found}"
+            read_type = json.loads(reader.data)["rootMessageTypeName"]
+            written_type = json.loads(writer.data)["rootMessageTypeName"]
+            if read_type != written_type:
+                yield f"the message type {read_type} is not {written_type}"
 
         if strict:
             yield from self._compare_meaning(reader=reader, writer=writer)
@@ -159,12 +160,26 @@ def _load(kind: SchemaType, definition: bytes) -> Any:
     return Definition(definition.decode()) if kind is SchemaType.AVRO else None
 
 
+def _describe_incompatibility(reader: avro.schema.Schema, result: SchemaCompatibilityResult) -> str:
+    fields = sorted({_name_field(reader, location) for location in result.locations} - {""})
+    if len(fields) > MAX_NAMED_FIELDS:
+        fields[MAX_NAMED_FIELDS:] = [f"{len(fields) - MAX_NAMED_FIELDS} more"]
+    kinds = sorted({kind.value.replace("_", " ") for kind in result.incompatibilities})
+    messages = sorted(result.messages - set(fields))
+
+    return ": ".join(", ".join(part) for part in (fields, kinds, messages) if part)
+
+
 def _name_field(schema: Any, location: str) -> str:
     """Convert a position such as /fields/1/type/fields/21 to a dotted name."""
-    names, steps = [], iter(location.strip("/").split("/"))
-    for step in filter({"fields", "items", "values"}.__contains__, steps):
+    names = []
+    steps = iter(location.strip("/").split("/"))
+    for step in steps:
+        if step not in {"fields", "items", "values"}:
+            continue
+
         if isinstance(schema, avro.schema.UnionSchema):
-            schema = next((each for each in schema.schemas if hasattr(each, step)), schema)
+            schema = next((branch for branch in schema.schemas if hasattr(branch, step)), schema)
         with suppress(AttributeError, IndexError):
             if step == "fields":
                 field = schema.fields[int(next(steps))]
@@ -184,7 +199,9 @@ class _Checker(ReaderWriterCompatibilityChecker):
         if isinstance(reader, avro.schema.RecordSchema) and isinstance(writer, avro.schema.RecordSchema):
             return self.check_reader_writer_record_fields(reader, writer, location)
         if isinstance(writer, avro.schema.UnionSchema):  # The library would forget the location.
-            results = (self.get_compatibility(reader, each, "branch", location) for each in writer.schemas)
+            results = (
+                self.get_compatibility(reader, branch, "branch", location) for branch in writer.schemas
+            )
             return reduce(merge, results, CompatibleResult)
 
         if isinstance(reader, avro.schema.UnionSchema) and isinstance(writer, avro.schema.RecordSchema):
@@ -193,8 +210,8 @@ class _Checker(ReaderWriterCompatibilityChecker):
                     return self.get_compatibility(branch, writer, "branch", location)
 
         if isinstance(reader, avro.schema.UnionSchema):
-            alike = [each for each in reader.schemas if each.type == writer.type]
-            if len(alike) == 1 and writer.type in {"record", "array", "map"}:  # No other branch can fit.
-                return self.get_compatibility(alike[0], writer, "branch", location)
+            same_type = [branch for branch in reader.schemas if branch.type == writer.type]
+            if len(same_type) == 1 and writer.type in {"record", "array", "map"}:  # No other branch can fit.
+                return self.get_compatibility(same_type[0], writer, "branch", location)
 
         return super().calculate_compatibility(reader, writer, location)

@@ -32,7 +32,8 @@ class Position(NamedTuple):
 
 def start_pruning(*, topic: TopicName, force: bool) -> UUID:
     """Mark the deleted versions. Raises TopicNotFound or SchemasInUse."""
-    incarnation, pruning_id = get_incarnation(topic), uuid4()
+    incarnation = get_incarnation(topic)
+    pruning_id = uuid4()
     with _between_appends(incarnation):
         marked = schemas.mark_for_pruning(incarnation, pruning_id)
         if marked and not force and presence.count_clients(incarnation).producers:
@@ -45,18 +46,20 @@ def continue_pruning(
 ) -> tuple[list[int], Position | None]:
     """Return the versions that are unused so far, and where to continue.
 
-    If there is no such position, they have been pruned. Raises TopicNotFound, PulsarUnavailable or
-    StoredBatchLost.
+    If the position is None, the whole topic has been read, and the versions have been pruned. Raises
+    TopicNotFound, PulsarUnavailable or StoredBatchLost.
     """
     incarnation = get_incarnation(topic)
-    used, following = _find_used(incarnation, set(schemas.list_marked(incarnation, pruning_id)), start)
+    marked = set(schemas.list_marked(incarnation, pruning_id))
+    used, next_position = _find_used(incarnation, marked, start)
+
     with _between_appends(incarnation):
         schemas.unmark(incarnation, used)
         unused = schemas.list_marked(incarnation, pruning_id)
-        if following is None and unused:
+        if next_position is None and unused:
             schemas.prune(incarnation, unused)
             audit.record("schema.prune", topic, after={"versions": unused})
-    return unused, following
+    return unused, next_position
 
 
 @contextmanager
@@ -68,7 +71,8 @@ def _between_appends(incarnation: int) -> Iterator[None]:
 
 
 def _find_used(incarnation: int, versions: set[int], start: Position) -> tuple[set[int], Position | None]:
-    used, budget = set[int](), Budget()
+    used: set[int] = set()
+    budget = Budget()
     for position, payload in _read_batches(incarnation, start):
         if used == versions:
             break
@@ -77,7 +81,9 @@ def _find_used(incarnation: int, versions: set[int], start: Position) -> tuple[s
 
         budget.charge(payload)
         with suppress(BatchInvalid):  # No schema makes a corrupt batch readable.
-            used |= versions & {decode_header(payload).attributes.schema_version}
+            version = decode_header(payload).attributes.schema_version
+            if version is not None and version in versions:
+                used.add(version)
     return used, None
 
 
@@ -92,14 +98,16 @@ def _read_batches(incarnation: int, start: Position) -> Iterator[tuple[Position,
         while listed := storage.list_batches(
             incarnation=incarnation, positions=positions, backward=False, limit=PAGE_BATCHES
         ):
-            ends = {each.base_offset: each.end_offset for each in listed}
+            ends = {batch.base_offset: batch.end_offset for batch in listed}
             offsets = sorted(ends)
-            found = storage.read_listed(
+            batches = storage.read_listed(
                 SegmentKey(incarnation, segment_id), base_offsets=offsets, max_bytes=PAGE_BYTES
             )
-            payloads = {offset: each.payload for offset, each in found.items()} or {offsets[0]: b""}
+            payloads = {offset: batch.payload for offset, batch in batches.items()} or {offsets[0]: b""}
             for offset, payload in payloads.items():
                 yield Position(segment_id, offset), payload
+
             positions[segment_id] = ends[max(payloads)]
-            if len(payloads) == len(listed) < PAGE_BATCHES:  # Do not chase a producer.
+            has_reached_end = len(payloads) == len(listed) and len(listed) < PAGE_BATCHES
+            if has_reached_end:  # Do not chase a producer.
                 break

@@ -68,7 +68,8 @@ def register_schema(*, topic: TopicName, schema: Schema, role: str, strict: bool
 
         with transaction.atomic():
             topics.lock_row(incarnation)
-            if schemas.find(incarnation, None) == (versions[-1] if versions else None):
+            compared_version = versions[-1] if versions else None
+            if schemas.find(incarnation, None) == compared_version:
                 return _add(topic, incarnation, schema, role=role)
     return version
 
@@ -91,7 +92,8 @@ def register_deleted_schema(*, topic: TopicName, schema: Schema, role: str) -> i
     Raises TopicNotFound, SchemaInvalid or SchemaLimitExceeded.
     """
     rules.validate(schema)
-    if (version := _find_equivalent(schema, _list_current(get_incarnation(topic)))) is not None:
+    current_versions = _list_current(get_incarnation(topic))
+    if (version := _find_equivalent(schema, current_versions)) is not None:
         return version
 
     _parse(schema)
@@ -107,7 +109,7 @@ def _list_current(incarnation: int) -> list[SchemaVersion]:
 
 def _find_equivalent(schema: Schema, versions: Sequence[SchemaVersion]) -> int | None:
     content = schema.content
-    return next((each.version for each in versions if each.schema.content == content), None)
+    return next((stored.version for stored in versions if stored.schema.content == content), None)
 
 
 def _add(topic: TopicName, incarnation: int, schema: Schema, *, role: str, deleted: bool = False) -> int:
@@ -128,12 +130,11 @@ def get_schema(*, topic: TopicName, version: int | None = None) -> SchemaVersion
     Raises TopicNotFound or SchemaNotFound.
     """
     incarnation = get_incarnation(topic)
-    found = (
-        schemas.find(incarnation, version) if version is None or 0 <= version < MAX_VERSION_NUMBERS else None
-    )
-    if found is None:
+    is_possible = version is None or 0 <= version < MAX_VERSION_NUMBERS
+    stored = schemas.find(incarnation, version) if is_possible else None
+    if stored is None:
         raise SchemaNotFound(topic=str(topic), wanted="schema" if version is None else f"schema {version}")
-    return replace(found, schema=_checked(found.schema))
+    return replace(stored, schema=_checked(stored.schema))
 
 
 def get_version(*, topic: TopicName, schema: Schema) -> int:
@@ -146,25 +147,27 @@ def get_version(*, topic: TopicName, schema: Schema) -> int:
 
 def check_import(*, topic: TopicName, versions: Sequence[Schema]) -> None:
     """Raise SchemaInvalid or SchemaLimitExceeded unless a future topic can store these versions."""
-    tenant_bytes, topic_bytes = schemas.usage(0, topic.tenant).tenant_bytes, 0
+    tenant_bytes = schemas.usage(0, topic.tenant).tenant_bytes
+    topic_bytes = 0
     for version, schema in enumerate(versions):
         rules.check_storable(schema)
-        rules.check_room(
-            topic, schema, rules.Usage(version, version, topic_bytes, tenant_bytes + topic_bytes)
-        )
+        usage = rules.Usage(version, version, topic_bytes, tenant_bytes + topic_bytes)
+        rules.check_room(topic, schema, usage)
         topic_bytes += schema.size_bytes
 
 
 def import_schemas(*, incarnation: int, versions: Sequence[SchemaVersion]) -> None:
     """Give a topic its first versions. Of equal ones, only the last stays current. A time of 0 means now."""
-    current = {
-        each.schema.digest: each.version for each in versions if not (each.is_deleted or each.schema.problem)
+    current_by_digest = {
+        stored.schema.digest: stored.version
+        for stored in versions
+        if not (stored.is_deleted or stored.schema.problem)
     }
 
-    for each in versions:
-        deleted = current.get(each.schema.digest) != each.version
+    for stored in versions:
+        deleted = current_by_digest.get(stored.schema.digest) != stored.version
         schemas.insert(
-            incarnation, each.version, each.schema, deleted=deleted, created_at_ms=each.created_at_ms
+            incarnation, stored.version, stored.schema, deleted=deleted, created_at_ms=stored.created_at_ms
         )
 
 
@@ -178,11 +181,11 @@ def import_history(*, topic: TopicName, versions: Sequence[SchemaVersion]) -> No
 
     Raises TopicNotFound, SchemaHistoryExists, SchemaInvalid or SchemaLimitExceeded.
     """
-    if [each.version for each in versions] != list(range(len(versions))):
+    if [stored.version for stored in versions] != list(range(len(versions))):
         raise SchemaInvalid(problem="the versions of a history must count from 0")
 
     versions = _check_all(versions)
-    check_import(topic=topic, versions=[each.schema for each in versions])
+    check_import(topic=topic, versions=[stored.schema for stored in versions])
 
     with transaction.atomic():
         incarnation = topics.lock(topic).incarnation
@@ -248,15 +251,16 @@ def _checked(schema: Schema) -> Schema:
 
 def _check_all(versions: Sequence[SchemaVersion]) -> list[SchemaVersion]:
     """Raises TooManyRequests. The results so far stay in the cache, so the next attempt gets further."""
-    checked, deadline = [], cpu_time() + MAX_CHECK_CPU_SECONDS
-    for each in versions:
+    checked = []
+    deadline = cpu_time() + MAX_CHECK_CPU_SECONDS
+    for stored in versions:
         if cpu_time() > deadline:
             raise TooManyRequests(
                 limit=MAX_CHECK_CPU_SECONDS,
                 limit_name="CPU seconds for parsing schemas",
                 retry_after_seconds=1.0,
             )
-        checked.append(replace(each, schema=_checked(each.schema)))
+        checked.append(replace(stored, schema=_checked(stored.schema)))
     return checked
 
 
@@ -275,7 +279,8 @@ def get_strategy(*, scope: SettingScope, applied: bool = True) -> Strategy:
 def set_strategy(*, scope: SettingScope, strategy: Strategy) -> None:
     """Raises TopicNotFound or NamespaceNotFound."""
     stored = overrides.lock(scope, "schema_strategy")
-    before, after = {"strategy": stored.own or Strategy.UNDEFINED.value}, {"strategy": strategy.value}
+    before = {"strategy": stored.own or Strategy.UNDEFINED.value}
+    after = {"strategy": strategy.value}
     audit.record(f"{stored.level}.schema_strategy", scope, before=before, after=after)
     overrides.write(stored, "" if strategy is Strategy.UNDEFINED else strategy.value)
 
@@ -316,8 +321,9 @@ def _is_used(incarnation: int) -> bool:
 
 
 def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy, *, strict: bool) -> None:
-    content, compared = schema.content, versions if strategy.is_transitive else versions[-1:]
-    different = [each for each in compared if each.schema.content != content]
+    content = schema.content
+    compared = versions if strategy.is_transitive else versions[-1:]
+    different = [stored for stored in compared if stored.schema.content != content]
     if not different or strategy is Strategy.ALWAYS_COMPATIBLE:
         return
 
@@ -335,7 +341,7 @@ def _check(schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy
 def _comparison_key(
     schema: Schema, versions: Sequence[SchemaVersion], strategy: Strategy, strict: bool
 ) -> bytes:
-    parts = strategy, strict, schema.digest, [(each.version, each.schema.digest) for each in versions]
+    parts = strategy, strict, schema.digest, [(stored.version, stored.schema.digest) for stored in versions]
     return hashlib.sha256(repr(parts).encode()).digest()
 
 

@@ -58,13 +58,15 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
         for subscription in subscribed:
             _subscription(topic, subscription)
         if not segment.is_active:
-            get_storage().stats(_key(topic, segment))
+            get_storage().stats(_key(topic, segment))  # This raises SegmentStoreMissing.
 
-        keys = [each.subscription_id for each in subscriptions.list_for_topic(topic.incarnation)]
-        locked = subscriptions.lock_many(keys)
+        subscription_ids = [
+            record.subscription_id for record in subscriptions.list_for_topic(topic.incarnation)
+        ]
+        locked_subscriptions = subscriptions.lock_many(subscription_ids)
         create_stores(topic, [segment])
-        for each in locked:
-            _restore_key_ranges(each, _key(topic, segment))
+        for locked in locked_subscriptions:
+            _restore_key_ranges(locked, _key(topic, segment))
         audit.record("segment.create", _target(name))
 
 
@@ -125,19 +127,20 @@ def ensure_cursor(*, name: SegmentName, subscription: str) -> None:
     """
     with transaction.atomic():
         topic, segment = _lock(name)
-        found = subscriptions.lock(_subscription(topic, subscription).subscription_id)
+        locked = subscriptions.lock(_subscription(topic, subscription).subscription_id)
 
         try:
-            get_storage().create_cursor(_key(topic, segment), subscription=found.name, position=None)
+            get_storage().create_cursor(_key(topic, segment), subscription=locked.name, position=None)
         except SegmentStoreMissing as error:
             raise SegmentNotLoaded(segment_id=segment.segment_id) from error
-        _restore_key_ranges(found, _key(topic, segment))
+        _restore_key_ranges(locked, _key(topic, segment))
         audit.record("segment.cursor.create", _target(name, subscription))
 
 
 def _restore_key_ranges(locked: SubscriptionRecord, store: SegmentKey) -> None:
-    """Give a recreated cursor, which is whole, the ranges and generations of the assignment."""
-    storage, owned = get_storage(), subscriptions.ownerships(locked.subscription_id).owned
+    """A recreated cursor has the whole segment. Give it the key ranges and generations of the assignment."""
+    storage = get_storage()
+    owned = subscriptions.ownerships(locked.subscription_id).owned
     keys = sorted(key for key in owned if key.segment_id == store.segment_id)
 
     if len(keys) > 1 and storage.cursor(store, subscription=locked.name):
@@ -170,10 +173,10 @@ def segment_backlog(*, name: SegmentName, subscription: str) -> int:
     """
     topic = topics.read(name.topic)
     segment = _find(topic, name)
-    found = read_backlog(_subscription(topic, subscription), topic.layout).segments.get(segment.segment_id)
-    if found is None:
+    backlogs = read_backlog(_subscription(topic, subscription), topic.layout).segments
+    if segment.segment_id not in backlogs:
         raise SegmentStoreMissing(segment_id=segment.segment_id)
-    return found.messages
+    return backlogs[segment.segment_id].messages
 
 
 def seek_segment(*, name: SegmentName, subscription: str, time_ms: int) -> None:
@@ -221,10 +224,10 @@ def _check_range(segment: Segment, name: SegmentName) -> None:
 
 
 def _subscription(topic: TopicRecord, name: str) -> SubscriptionRecord:
-    found = subscriptions.find(topic.incarnation, name)
-    if found is None:
+    record = subscriptions.find(topic.incarnation, name)
+    if record is None:
         raise SubscriptionNotFound(subscription=name)
-    return found
+    return record
 
 
 def _key(topic: TopicRecord, segment: Segment) -> SegmentKey:
@@ -295,29 +298,28 @@ def hide_batches(key: SegmentKey, batches: Sequence[Unreadable], *, problem: str
     After the commit, the caller must reconcile the subscriptions.
     """
     topics.lock_row(key.incarnation)
-    subscriptions.lock_many(
-        [found.subscription_id for found in subscriptions.list_for_topic(key.incarnation)]
-    )
-    replicated = links.lock_for_topic(key.incarnation)
+    subscription_ids = [record.subscription_id for record in subscriptions.list_for_topic(key.incarnation)]
+    subscriptions.lock_many(subscription_ids)
+    topic_links = links.lock_for_topic(key.incarnation)
 
-    hidden: dict[int, int] = {}
+    hidden_counts: dict[int, int] = {}
     missed: Counter[str] = Counter()
     missed_local: Counter[str] = Counter()
     for batch in batches:
         unacknowledged = get_storage().hide_batch(key, base_offset=batch.base_offset)
         if unacknowledged is None:
             continue
-        hidden[batch.base_offset] = batch.messages
+        hidden_counts[batch.base_offset] = batch.messages
         missed.update(unacknowledged)
         if batch.origin is None:  # A link sends only the messages that were published here.
             missed_local.update(unacknowledged)
-    if not hidden:
+    if not hidden_counts:
         return set()
 
     quotas.add_missed(key.incarnation, missed)
-    quotas.increment(key.incarnation, {"dropped_messages": sum(hidden.values())})
-    for link in replicated:
+    quotas.increment(key.incarnation, {"dropped_messages": sum(hidden_counts.values())})
+    for link in topic_links:
         if count := missed_local[link.subscription]:
             links.record_gap(link.link_id, GapCause.SKIPPED, messages=count, detail=problem)
     events.publish(events.SegmentTrimmed(key.incarnation, key.segment_id))
-    return set(hidden)
+    return set(hidden_counts)

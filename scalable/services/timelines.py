@@ -52,7 +52,9 @@ def run_on_timeline(timeline: int, work: Callable[[], T]) -> T:
 
 
 def _require_timeline(timeline: int) -> None:
-    if (current := timeline_metadata.current_timeline()) != timeline:
+    current = timeline_metadata.current_timeline()
+    if current != timeline:
         # An older timeline may be that of a former primary. On a newer one, it is the caller that is behind.
-        connection.errors_occurred |= current < timeline
+        if current < timeline:
+            connection.errors_occurred = True
         raise OperationalError(f"The database is no longer on timeline {timeline}.")

@@ -91,14 +91,16 @@ def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsa
     """Yield the usage of the topics that existed on a day, including those that were deleted since."""
     polls = usage_history.read_last_polls()
 
-    after = 0
-    while topics := usage_history.list_histories(since_ms=start_ms, after=after, limit=TOPICS_PER_PAGE):
+    last_incarnation = 0
+    while topics := usage_history.list_histories(
+        since_ms=start_ms, after=last_incarnation, limit=TOPICS_PER_PAGE
+    ):
         days = (
             summarize_day(topic, start_ms=start_ms, now_ms=now_ms, polled_at_ms=polls.get(topic.incarnation))
             for topic in topics
         )
         yield [day for day in days if day is not None]
-        after = topics[-1].incarnation
+        last_incarnation = topics[-1].incarnation
 
 
 def list_topics() -> list[ExistingTopic]:
