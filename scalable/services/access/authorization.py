@@ -138,11 +138,13 @@ def build_subject(claims: Claims, *, known: AccessRules | None = None) -> Subjec
     mapped = (known or rules.current()).mappings if claims.names else {}
     mappings = frozenset(mapped[name] for name in claims.names if name in mapped)
     roles = [role for role in (claims.role, *(mapping.role for mapping in mappings)) if role]
+
     if not roles:
         if known is None:
             return build_subject(claims, known=rules.refresh())
         ((kind, name),) = claims.names
         raise Unauthenticated(problem=f"the {kind} name {name!r} is not mapped to a role")
+
     return Subject(
         roles[0],
         superuser=any(role in settings.SCALABLE_SUPERUSER_ROLES for role in roles),
@@ -160,10 +162,12 @@ def check_revoked(*, subject: Subject, known: AccessRules | None = None) -> None
         raise Unauthenticated(problem="the user is deactivated")
     if subject.token_id and subject.token_id in (known or rules.current()).revoked:
         raise Unauthenticated(problem="the token was revoked")
+
     if subject.issued_at_seconds is not None:
         cutoff = (known or rules.current()).cutoffs.get(subject.role)
         if cutoff is not None and subject.issued_at_seconds <= cutoff:
             raise Unauthenticated(problem="the token ended when its user was deactivated or deleted")
+
     for mapping in subject.mappings:
         if (known or rules.current()).mappings.get((mapping.kind, mapping.name)) != mapping:
             raise Unauthenticated(
@@ -231,9 +235,11 @@ def check_current(*, subject: Subject, known: AccessRules) -> None:
     A token that has merely expired passes, because its holder is expected to renew it.
     """
     check_revoked(subject=subject, known=known)
+
     has_expired = subject.expires_at_seconds is not None and subject.expires_at_seconds <= time.time()
     if has_expired and access.is_token_revoked(subject.token_id):  # The rules omit expired tokens.
         raise Unauthenticated(problem="the token was revoked")
+
     username = find_username(subject.role)
     if username and subject.superuser and subject.roles.isdisjoint(settings.SCALABLE_SUPERUSER_ROLES):
         user = access.find_user(username)

@@ -36,10 +36,12 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
             audit.record(
                 "user.create", f"users/{username}", actor=user_role(username), after={"groups": groups}
             )
+
     with transaction.atomic():
         role = user_role(username)
         lost = access.lock_tokens_of_lost_names(role, kept=identity.group_names(groups))
         tokens.revoke_with_issued(lost, actor=role)
+
     if not user.is_active:
         raise LoginRefused(username=username, problem="the account is inactive")
     if not has_access:
@@ -52,6 +54,7 @@ def find_logged_in(*, user_id: int) -> tuple[User, Subject, str] | None:
     found = identity_metadata.find_profile(user_id)
     if found is None:
         return None
+
     user, display_name, groups = found
     # The login may have used a mapping that this node has not read yet.
     subject = _find_subject(user.username, groups, rules.current()) or _find_subject(

@@ -64,6 +64,7 @@ def check_grantor(*, subject: Subject, scope: Scope, role: str, actions: Collect
     """
     if Permission.METRICS in actions:
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
+
     permission = Permission.REPLICATE
     if permission in actions and permission not in access.grants_at(scope).get(role, ()):
         authorization.require(subject=subject, permission=permission, scope=scope)
@@ -82,6 +83,7 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str, limi
     _check_names(scope, role)
     if scope.is_system and permissions != {Permission.METRICS}:
         raise TenantProtected(tenant=scope.tenant)
+
     with transaction.atomic():
         _lock_scopes(scope)
         if not access.has_grant(scope, role):
@@ -135,6 +137,7 @@ def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> Non
         else:
             access.rename_grant(scope, role, to_role)
         audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role]))
+
         if to_role is not None:
             _put(scope, to_role, before[role] | before.get(to_role, frozenset()), before.get(to_role), actor)
         authorization.publish_rules_change()
@@ -194,6 +197,7 @@ def _lock_scopes(*scopes: Scope) -> None:
         namespace = namespaces.lock(tenant, name)
         if namespace.deleting:
             raise NamespaceDeleting(namespace=str(namespace))
+
     # A write locks the version of the access rules, and the transaction may check a limit after that.
     for tenant in sorted({scope.tenant for scope in scopes}):
         limits.lock_tenant(tenant)
@@ -202,6 +206,7 @@ def _lock_scopes(*scopes: Scope) -> None:
 def _check_quota(scope: Scope, *, limited: bool) -> None:
     if access.count_grants_at(scope) >= ROLES_PER_SCOPE:
         raise AccessQuotaExceeded(kind="grants per scope", limit=ROLES_PER_SCOPE)
+
     free = settings.SCALABLE_MAX_GRANTS - access.count_grants()
     if free <= 0:
         raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
@@ -215,6 +220,7 @@ def _parse_actions(actions: Collection[str], scope: Scope) -> frozenset[Permissi
             problem = "metrics is granted on its own, on the installation (/)"
             raise InvalidParameter(parameter="actions", value=sorted(actions), problem=problem)
         return frozenset({Permission.METRICS})
+
     known = {permission.value for permission in GRANTABLE}
     unknown = sorted(set(actions) - known)
     if unknown or not actions:

@@ -89,6 +89,7 @@ def needs_provider_keys(token: str) -> bool:
     """Return whether `provider.refresh` could make this token valid."""
     if not settings.SCALABLE_OIDC_ISSUER:
         return False
+
     try:
         _verify(token, _current_trust())
     except (UnknownKeyError, Unauthenticated) as error:
@@ -117,6 +118,7 @@ def _verify(token: str, trust: _Trust) -> Claims:
         algorithm, issuer = unverified["header"].get("alg"), unverified["payload"].get("iss")
         if algorithm == LOCAL_ALGORITHM:
             return _verify_local(token, trust)
+
         if issuer and issuer == settings.SCALABLE_OIDC_ISSUER:
             payload = decode_from_provider(token, trust.provider_keys, settings.SCALABLE_OIDC_AUDIENCE)
             if _is_id_token(unverified["header"], payload):
@@ -124,6 +126,7 @@ def _verify(token: str, trust: _Trust) -> Claims:
             return _token_claims(
                 payload, user_role(read_username(payload)), group_names(read_groups(payload))
             )
+
         if algorithm == PUBLIC_KEY_ALGORITHM and trust.public_key:
             return _verify_with_public_key(token, trust)
         raise Unauthenticated(problem="the token's issuer or algorithm is not accepted")
@@ -147,6 +150,7 @@ def _verify_local(token: str, trust: _Trust) -> Claims:
         if not trust.fallback_secret:
             raise
         payload = decode(trust.fallback_secret)
+
     try:
         return _token_claims(payload, reject_workers_role(validate_part(payload["sub"], "role")))
     except InvalidName as error:
@@ -164,6 +168,7 @@ def _verify_with_public_key(token: str, trust: _Trust) -> Claims:
         audience=settings.SCALABLE_TOKEN_AUDIENCE or None,
         leeway=CLOCK_SKEW_SECONDS,
     )
+
     name = _read_name(payload, settings.SCALABLE_TOKEN_ROLE_CLAIM)
     try:
         role = "" if name in {ADMIN_ROLE, SYSTEM_ROLE, *trust.superuser_roles} else validate_mapped_role(name)
@@ -216,6 +221,7 @@ def _is_id_token(header: Mapping[str, Any], payload: Mapping[str, Any]) -> bool:
         return True
     if stated & {"at+jwt", "application/at+jwt", "bearer", "access"}:
         return False
+
     shares_audience = settings.SCALABLE_OIDC_AUDIENCE == settings.SCALABLE_OIDC_CLIENT_ID
     return shares_audience and not {"nonce", "at_hash", "c_hash"}.isdisjoint(payload)
 
@@ -225,6 +231,7 @@ def read_username(payload: Mapping[str, Any]) -> str:
     claim = settings.SCALABLE_OIDC_USER_CLAIM
     if claim == "email" and payload.get("email_verified") is not True:
         raise Unauthenticated(problem="the identity provider has not verified the email address")
+
     username = EXTERNAL_USER_PREFIX + _read_name(payload, claim)
     if len(username) > MAX_USERNAME_LENGTH or "/" in username or username != username.strip():
         raise Unauthenticated(
@@ -238,6 +245,7 @@ def read_groups(payload: Mapping[str, Any]) -> list[str]:
     claim = settings.SCALABLE_OIDC_GROUPS_CLAIM
     value = find_claim(payload, claim) or []
     groups = [value] if isinstance(value, str) else value
+
     if not isinstance(groups, list) or len(groups) > MAX_GROUPS:
         raise Unauthenticated(
             problem=f"the token's '{claim}' claim is not a list of at most {MAX_GROUPS} groups"

@@ -24,12 +24,14 @@ def set_mapping(*, kind: MappingKind, name: str, role: str, actor: str) -> None:
     mapping = RoleMapping(kind, _normalize(kind, name), validate_mapped_role(role))
     if kind is MappingKind.GROUP and role == SYSTEM_ROLE:
         raise InvalidName(field="role", value=role, problem="it is for the server's own components")
+
     with transaction.atomic():
         if role not in settings.SCALABLE_SUPERUSER_ROLES:
             _revoke_issued(kind, mapping.name, actor)
         before = identity_metadata.put_mapping(mapping)
         if before is None and identity_metadata.count_mappings() > MAX_MAPPINGS:
             raise AccessQuotaExceeded(kind="role mappings", limit=MAX_MAPPINGS)
+
         if before != role:
             previous = None if before is None else {"role": before}
             target = _audit_target(kind, mapping.name)

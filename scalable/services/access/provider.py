@@ -92,6 +92,7 @@ def _parse_key(entry: dict[str, Any]) -> SigningKey | None:
     algorithms = tuple(name for name in supported if entry.get("alg", name) == name)
     if not algorithms or entry.get("use", "sig") != "sig":
         return None
+
     try:
         parsed = jwt.PyJWK(entry)
     except (jwt.PyJWTError, TypeError, ValueError):
@@ -107,6 +108,7 @@ class Provider:
         self.keys = KeySet([])
         self.is_reachable = False
         """Whether the last download succeeded."""
+
         self._lock = threading.Lock()
         self._turn = threading.Lock()
         self._next: Future[None] | None = None
@@ -136,6 +138,7 @@ class Provider:
             time.sleep(max(0.0, self._not_before - time.monotonic()))
             with self._lock:
                 self._next = None  # A later caller may need a key that this download misses.
+
             try:
                 self._download()
                 self.is_reachable = True
@@ -150,15 +153,18 @@ class Provider:
         issuer, deadline = settings.SCALABLE_OIDC_ISSUER, time.monotonic() + TIMEOUT_SECONDS
         ca_file = settings.SCALABLE_OIDC_TLS_CA
         verify = ssl.create_default_context(cafile=ca_file) if ca_file else True
+
         with httpx.Client(verify=verify, timeout=TIMEOUT_SECONDS) as client:
             discovery = _get(client, f"{issuer.rstrip('/')}/.well-known/openid-configuration", deadline)
             metadata = msgspec.json.decode(discovery, type=Metadata)
             if metadata.issuer != issuer:
                 raise ValueError(f"it calls itself {metadata.issuer!r}. Use that as SCALABLE_OIDC_ISSUER")
+
             endpoints = (metadata.authorization_endpoint, metadata.token_endpoint, metadata.userinfo_endpoint)
             for url in (metadata.jwks_uri, *filter(None, endpoints)):
                 validate_provider_url(url)
             published = msgspec.json.decode(_get(client, metadata.jwks_uri, deadline), type=_KeyDocument).keys
+
         if published != self.keys.published:
             self.keys = KeySet(published)
         self.metadata = metadata

@@ -30,6 +30,7 @@ def update_tenant(*, tenant: str, admin_roles: Sequence[str], actor: str) -> Non
         roles = _roles(admin_roles, known=before)
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
+
         access.set_admin_roles(tenant, roles)
         audit.record(  # This locks the idempotency key, which must be the last lock taken.
             "tenant.update",
@@ -50,6 +51,7 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
         namespaces = access.count_tenant_namespaces(tenant)
         if namespaces:
             raise TenantNotEmpty(tenant=tenant, namespaces=namespaces)
+
         grants.delete_within(scope=Scope(tenant))
         access.delete_tenant(tenant)
         audit.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})

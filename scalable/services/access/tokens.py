@@ -52,11 +52,13 @@ def issue_token(
     reject_workers_role(validate_role(role))
     token_id = str(uuid.uuid4())
     expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
+
     with transaction.atomic():
         mapped = [] if issuer is None else _lock_superuser_mappings(issuer)
         issuer_name = "" if issuer is None else _lock_issuer(issuer)
         if enforce_quota:
             _enforce_quota()
+
         access.insert_token(
             token_id,
             role=role,
@@ -67,6 +69,7 @@ def issue_token(
         )
         after = {"role": role, "expiresAt": expires_at, "issuer": issuer_name}
         audit.record("token.issue", f"tokens/{token_id}", actor=actor, after=after)
+
     return _sign(token_id, role, expires_at)
 
 
@@ -103,6 +106,7 @@ def _lock_issuer(subject: Subject) -> str:
         access.find_user(username, lock=True)
     is_recorded = bool(access.lock_tokens(token_ids=[subject.token_id]))
     authorization.check_current(subject=subject, known=authorization.rules.refresh())
+
     # A deactivation finds the user's recorded tokens, but not those from an external issuer.
     is_revocable = is_recorded or (not username and 0 < len(subject.token_id) <= MAX_TOKEN_ID_LENGTH)
     return subject.token_id if is_revocable else subject.role
@@ -135,10 +139,12 @@ def revoke_token(
     """
     if len(token_id) > MAX_TOKEN_ID_LENGTH or not token_id.isprintable():
         raise TokenNotFound(token_id=token_id[:MAX_TOKEN_ID_LENGTH])
+
     with transaction.atomic():
         if role and not access.token_exists(token_id):
             validate_part(role, "role")
             access.insert_external_token(token_id, role=role, created_by=actor)
+
         access.lock_tokens(token_ids=[token_id])
         issued = lock_issued(issuers=[token_id], except_id=caller_token_id)
         if keep_issued:

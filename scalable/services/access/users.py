@@ -48,6 +48,7 @@ def create_user(*, username: str, password: str, superuser: bool = False) -> Non
     if not _USERNAME.fullmatch(username) or not unicodedata.is_normalized("NFKC", username):
         problem = "use at most 150 letters, digits and the characters @ . + - _"
         raise InvalidParameter(parameter="username", value=username, problem=problem)
+
     password_hash = _hash_password(password)
     with transaction.atomic():
         if access.count_local_users() >= MAX_USERS:
@@ -74,10 +75,12 @@ def update_user(
         raise ExternalUser(username=username, problem="it cannot have a password or be made a superuser")
     if superuser is False or active is False:
         _prevent_lockout(username, actor)
+
     password_hash = None if password is None else _hash_password(password)
     with transaction.atomic():
         if is_external and active is False and len(username) <= MAX_USERNAME_LENGTH:
             identity.lock_external_user(username)  # A user of the API may never have logged in.
+
         before = access.lock_user(username)
         after = replace(
             before,
@@ -86,6 +89,7 @@ def update_user(
         )
         if after == before and password is None:
             return
+
         access.update_user(after, password_hash=password_hash)
         apply_status(before=before, after=after, keep_issued=keep_issued, actor=actor)
         audit.record(
@@ -112,6 +116,7 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
                 access.bypass_role_tokens(role)
             access.replace_issuer(role, "")  # A user has no issuer to inherit.
         tokens.revoke_locked(own if keep_issued else own + issued, actor=actor)
+
     if before.active != after.active:
         # A reactivation does this too, because a login may have been in progress during the deactivation.
         access.delete_logins(after.username)
@@ -130,10 +135,12 @@ def change_password(*, role: str, current: str, new: str) -> str:
         raise UserNotFound(username=role)
     if is_external_user(username):
         raise ExternalUser(username=username, problem="it has no password here")
+
     old_hash = access.read_password_hash(username)
     if not check_password(current, old_hash):
         raise WrongPassword
     new_hash = _hash_password(new)
+
     with transaction.atomic():
         user = access.lock_user(username)
         if access.read_password_hash(username) != old_hash:  # Do not undo a concurrent reset.
@@ -213,6 +220,7 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         removed = [role for role, new_role in replacements.items() if new_role is None]
         issued = tokens.lock_issued(issuers=[*removed, *(token.token_id for token in own_tokens)])
         access.lock_tokens(issuers=replacements)
+
         for tenant in locked_tenants:
             if not replacements.keys().isdisjoint(tenant.admin_roles):
                 admin_roles = [
@@ -222,13 +230,16 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         for scope, role in rows:
             if role in replacements:
                 grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
+
         for subscription in owned:
             roles = {new_role for role in subscription.roles if (new_role := replacements.get(role, role))}
             # A subscription without roles would take those of its copy on a peer.
             subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
+
         tokens.revoke_locked(own_tokens + issued, actor=actor)
         access.change_rules_version()  # The rules list the inactive users by role.
         authorization.publish_rules_change()
+
         for role, new_role in sorted(replacements.items()):
             access.cut_off_tokens(role)
             access.replace_issuer(role, new_role or "")

@@ -61,6 +61,7 @@ def attach_cluster(
         broker_hosts=tuple(settings.PULSAR_BROKER_HOSTS),
     )
     _check_connection(config, selected)
+
     with transaction.atomic():
         attached.lock_settings()
         taken = [cluster.name for cluster in attached.list_clusters()]
@@ -69,6 +70,7 @@ def attach_cluster(
         if len(taken) >= MAX_CLUSTERS:
             raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
         _check_url_unused(name, config.admin_url)
+
         attached.insert_cluster(name, config, mode=mode, namespaces=selected)
         audit.record("pulsar.attach", _target(name), after=_describe(attached.read_cluster(name)))
 
@@ -90,16 +92,19 @@ def update_cluster(
     columns: dict[str, Any] = {} if mode is None else {"mode": mode}
     if namespaces is not None:
         columns["namespaces"] = _parse_namespaces(namespaces)
+
     url = before.admin_url if admin_url is None else _parse_url(admin_url)
     if url != before.admin_url and before.has_token and token is None:
         # Otherwise a superuser could read the stored token by having it sent to a server of their own.
         raise InvalidParameter(parameter="token", value=None, problem="it is required when the URL changes")
+
     if url != before.admin_url or token is not None or ca_certificate is not None:
         config = replace(attached.read_config(name, token=token), admin_url=url)
         if ca_certificate is not None:
             config = replace(config, tls_ca_pem=ca_certificate)
         _check_connection(config, columns.get("namespaces", before.namespaces))
         columns |= attached.config_columns(config)
+
     with transaction.atomic():
         attached.lock_settings()
         _check_url_unused(name, url)
@@ -154,6 +159,7 @@ def _parse_url(text: str) -> str:
         is_valid = url.scheme in {"http", "https"} and url.host and 0 <= (url.port or 0) <= MAX_PORT
     except (httpx.InvalidURL, ValueError):
         is_valid = False
+
     if not is_valid or not text.isascii() or set(text.strip()) & set("@?# "):
         # The error omits the value, which may contain a password.
         problem = "it must be an http or https URL without credentials or a query, such as http://pulsar:8080"

@@ -43,8 +43,10 @@ def is_mirror_of(attachment: Attachment, remote: RemoteTopic) -> bool:
 def create_mirror(lease: PollLease, remote_name: TopicName, remote: RemoteTopic) -> Attachment:
     """Create a topic without storage, and its tenant and namespace. Raises LeaseLost or InvalidName."""
     attached.renew_lease(lease)
+
     name, offset = local_name(lease.cluster, remote_name), attached_rules.find_epoch_offset(remote.layout)
     layout = attached_rules.to_local(remote.layout, offset)
+
     access.insert_tenant(name.tenant, admin_roles=())
     namespaces.insert(name.tenant, name.namespace)
     topic = topics.insert(name=name, layout=layout, properties=remote.properties, created_at=database_now())
@@ -52,6 +54,7 @@ def create_mirror(lease: PollLease, remote_name: TopicName, remote: RemoteTopic)
     attached.insert_mirror(
         topic.incarnation, cluster_id=lease.row_id, remote_name=remote_name, epoch_offset=offset
     )
+
     events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     return attached.read_mirror(topic.incarnation)
 
@@ -64,8 +67,10 @@ def update_mirror(attachment: Attachment, remote: RemoteTopic) -> Layout:
     if remote.properties != topic.properties:
         topics.write_properties(topic.incarnation, remote.properties)
         events.publish(events.NamespaceChanged(topic.name.tenant, topic.name.namespace))
+
     if layout.epoch <= topic.epoch:
         return topic.layout
+
     # The database lets only sealed segments be pruned, so this takes two steps.
     unpruned = attached_rules.with_missed_seals(topic.layout, layout)
     topics.write_layout(topic, unpruned, **_cooldown_columns(unpruned, after_epoch=topic.epoch))
@@ -137,14 +142,17 @@ def apply_in_pulsar(operation: OperationRecord, lease: OperationLease) -> Operat
         remote = _read(admin, attachment)
         layout = update_mirror(attachment, remote)
         if find_result(operation.plan, layout) is None:
+            # This raises an error unless every parent is still active.
             for parent_id in operation.plan.parent_ids:
                 layout.get_active(parent_id)
+
             # Pulsar's response is newer than the last poll.
             latest = attached.read_mirror(operation.incarnation)
             replace(latest, stale=False, autoscaler_off=is_disabled(remote.override)).check_managed()
             operations.renew(lease, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
             scalable_topics.change_layout(admin, attachment.remote_name, operation.plan)
             layout = update_mirror(attachment, _read(admin, attachment))
+
     result = find_result(operation.plan, layout)
     if result is None:
         raise PulsarUnavailable(problem="its layout does not show the accepted change yet")

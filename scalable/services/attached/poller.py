@@ -104,8 +104,10 @@ class _Poll:
         ):
             self._poll_topics(admin)
             reachable = not self.lease.detaching
+
         if self.lease.detaching and self._finish_detaching():
             return
+
         publish_samples(self.lease, self.samples, at_ms=self.at_ms)
         attached.release_lease(self.lease, reachable=reachable, error=min(self.problems, default=None))
 
@@ -119,6 +121,7 @@ class _Poll:
             self.problems.append(
                 f"Only {MAX_TOPICS} of {len(listed)} topics are shown. Select fewer namespaces."
             )
+
         # A known topic is polled even if it is not listed, because only its own response proves a deletion.
         names = [*self.known, *new[:capacity]]
         random.shuffle(names)  # A slow topic must not always use up the time of the same others.
@@ -128,6 +131,7 @@ class _Poll:
                 break
             with self._recording_errors([name]):
                 self._poll_topic(admin, TopicName.parse(name))
+
         mirror.delete_empty_namespaces(self.lease, keep=namespaces)
 
     def _list_namespaces(self, admin: PulsarAdmin) -> list[str]:
@@ -151,12 +155,14 @@ class _Poll:
         if attachment and (self.lease.detaching or is_excluded):
             self._release_topic(admin, attachment)
             return
+
         remote = scalable_topics.read_topic(admin, name)
         if attachment and not (remote and mirror.is_mirror_of(attachment, remote)):
             mirror.delete_mirror(self.lease, attachment)
             attachment = None
         if remote is None:
             return
+
         if attachment is None:
             attachment = self.known[str(name)] = mirror.create_mirror(self.lease, name, remote)
         mirror.update_mirror(attachment, remote)
@@ -165,6 +171,7 @@ class _Poll:
         )  # The mode may have changed during this poll.
         transfer = take_over if attachment.mode == "manage" else hand_back
         transfer(admin, self.lease, attachment, remote)
+
         stats = scalable_topics.read_stats(admin, name)
         self.samples += record_stats(self.lease, attachment.incarnation, stats, at_ms=self.at_ms)
 
@@ -182,6 +189,7 @@ class _Poll:
                 mirror.delete_mirror(self.lease, attachment)
             elif self.lease.forced and attachment.error:
                 abandon(self.lease, attachment)
+
         if attached.list_mirrors(self.lease.cluster):
             return False
         mirror.delete_empty_namespaces(self.lease, keep=())
@@ -223,14 +231,17 @@ def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
     """
     if attachment.autoscaler_off and is_disabled(remote.override):
         return
+
     original = remote.override
     if attachment.override_saved:
         original = restore_autoscaler(remote.override, attachment.saved_override)
+
     with transaction.atomic():
         _check_sole_manager(attachment, remote)
         _write_override(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
         if not attachment.override_saved or original != attachment.saved_override:
             audit.record("pulsar.take_over", **_audit_fields(attachment, original))
+
     scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
     _write_override(lease, attachment, autoscaler_off=True)
 
@@ -239,11 +250,13 @@ def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
     """Restore the saved override, if there is one. Raises LeaseLost, PulsarUnavailable or PulsarRefused."""
     if not attachment.override_saved:
         return
+
     original = restore_autoscaler(remote.override, attachment.saved_override)
     _write_override(lease, attachment, autoscaler_off=False)
     # Pulsar may never have accepted the takeover, for example from a token that can only read.
     if attachment.autoscaler_off or original != remote.override:
         scalable_topics.write_override(admin, attachment.remote_name, original)
+
     with transaction.atomic():
         _write_override(lease, attachment, override_saved=False, saved_override=None)
         audit.record("pulsar.hand_back", **_audit_fields(attachment, original))
@@ -292,17 +305,21 @@ def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_m
         previous = Observation() if attachment.stale else attached.read_observation(incarnation)
         current = observe(_truncate_stats(stats), layout, previous=previous, at_ms=at_ms)
         sampled = sorted(current.loads.keys() & previous.loads.keys())
+
         attached.write_observation(incarnation, current)
         consumers_changed = attached.write_subscriptions(incarnation, current.stats.subscriptions)
         loads_changed = attached.delete_loads(incarnation, keep=sampled)
         if attachment.stale or consumers_changed or loads_changed:
             publish_changes([attachment])
+
     schedule_measurement([incarnation])
     sampling = load_samples.topic_sampling(incarnations=[incarnation]).get(incarnation)
     if sampling is None or not 0 < previous.at_ms < at_ms:
         return []
+
     for start_ms in range(step_start(previous.at_ms) + STEP_MS, at_ms + 1, STEP_MS):
         record_traffic(traffic={incarnation: stats.traffic(STEP_MS)}, at_ms=start_ms)
+
     interval_ms = at_ms - previous.at_ms
     return [
         _sample(sampling, key, current.loads[key].traffic(interval_ms), interval_ms)

@@ -95,6 +95,7 @@ def evaluate_due_topics() -> list[int]:
     """Evaluate due topics and return their incarnations. A failing topic does not affect the others."""
     _mark_load_freshness_changes()
     autoscale.schedule_for_settings(auto_scale_settings_key(), limit=MAX_MARKED_PER_TICK)
+
     evaluated: list[int] = []
     tried: set[int] = set()
     for _ in range(BATCHES_PER_TICK):
@@ -126,11 +127,13 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     topic = topics.read(name)
     if name.tenant == SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
+
     own = topic.auto_scale_policy if parsed is None else parsed
     effective = resolve_auto_scale_policy(topic=own, namespace=topic.namespace_policy)
     if parsed is not None:
         validate(effective.policy)
         admit_windows(parsed, stored=topic.auto_scale_policy, max_segments=effective.policy.max_segments)
+
     now_ms = milliseconds(database_now())
     return decide(read_inputs_with_policy(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
 
@@ -181,6 +184,7 @@ def _evaluate(incarnations: Collection[int]) -> list[_Evaluation]:
     marks = autoscale.read_input_versions(incarnations)
     records = topics.lock_many(incarnations, skip_locked=True)
     begun = autoscale.begin_evaluation(marks)
+
     now = database_now()
     now_ms = milliseconds(now)
     scaled = [record for record in records if record.incarnation in begun]
@@ -188,10 +192,12 @@ def _evaluate(incarnations: Collection[int]) -> list[_Evaluation]:
     results = [
         _decide(topic_inputs, begun[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
     ]
+
     # A split locks its tenant's limits, so all workers visit the tenants in the same order.
     for result in sorted(results, key=lambda result: result.topic.name.tenant):
         if not result.inputs.advisory:
             _act(result)
+
     _record_decisions([result for result in results if result.is_new])
     autoscale.finish_evaluation(_final_state(result, now) for result in results)
     return results
@@ -225,6 +231,7 @@ def _is_flap(result: _Evaluation, action: Action) -> bool:
     recent_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
     if not recent_segments:  # The common case needs no query.
         return False
+
     parents = segments.all_parents(result.topic.incarnation, recent_segments)
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
 
@@ -272,6 +279,7 @@ def _record_decisions(results: Collection[_Evaluation]) -> None:
     """Store the decisions and notify the topics' watchers."""
     if not results:
         return
+
     autoscale.insert_decisions([_entry(result) for result in results])
     revisions = topics.increment_revisions([result.topic.incarnation for result in results])
     for result in results:
@@ -297,6 +305,7 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
     may_act = GuardCode.DISABLED not in held_by
     is_split_capped = may_act and GuardCode.MAX_SEGMENTS in held_by
     is_merge_capped = may_act and GuardCode.MAX_DAG_DEPTH in held_by
+
     state = EvaluationResult(
         topic_id=result.topic.incarnation,
         input_version=result.begun.input_version,
@@ -314,6 +323,7 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
         flaps=result.flaps,
         **_count_by_kind(result.operations),
     )
+
     return replace(state, due_at=min(state.due_at, now + interval)) if result.rejected else state
 
 
@@ -334,6 +344,7 @@ def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     # A node can become full or get room without any change to this topic.
     if policy.enabled and any(margin.rule == NODE_RULE for margin in decision.margins):
         instants.append(decision.at_ms + NODE_POLL_MS)
+
     later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
     return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))
 

@@ -75,6 +75,7 @@ def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> 
     validate(proposed)
     if is_attached(name.tenant):
         current, proposed = restrict_policy(current), restrict_policy(proposed)
+
     with _cpu_budget(name.tenant, window.duration_ms // 1000) as check_budget:
         history = _read_rollups(topic.incarnation, window)
         if not history:
@@ -82,11 +83,13 @@ def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> 
         segments = _read_segments(topic, since_ms=history[0].minute_ms)
         interval_ms = max(1, round(current.load_report_interval_seconds * 1000))
         recording = _to_recording(topic, history, segments, interval_ms)
+
         runs = {
             policy: replay_policy(recording, policy, on_step=check_budget) for policy in {current, proposed}
         }
         busiest = _find_busiest(recording, history, segments, interval_ms)
         actual = _summarize_actual(recording, segments, busiest, runs[current].split_threshold)
+
     return Simulation(recording, actual, runs[current], runs[proposed])
 
 
@@ -119,8 +122,10 @@ def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]
         to_ms=min(to_ms, now_ms - MINUTE_MS),
         limit=MAX_ROLLUPS_READ,
     )
+
     if len(found) < MAX_ROLLUPS_READ:
         return found
+    # The limit may have left out some rollups of the oldest period.
     return [rollup for rollup in found if rollup.minute_ms > found[0].minute_ms]
 
 
@@ -138,8 +143,10 @@ def _to_recording(
         if segment := segments.get(rollup.segment_id):
             weights = np.array(rollup.mean) * rollup.observed_ms
             histograms[segment.hash_range] = histograms.get(segment.hash_range, 0) + weights
+
     by_time = groupby(history, key=lambda rollup: rollup.minute_ms)
     periods = [_to_period(list(group), segments, from_ms, interval_ms) for _, group in by_time]
+
     active_count = sum(_was_active(segment, from_ms) for segment in segments.values())
     volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
     retention = resolve_retention(incarnation=topic.incarnation).value
@@ -169,6 +176,7 @@ def _to_period(
         changes.append((segment.created_epoch if segment else 0, peak))
         if segment and segment.sealed_at_ms > 0:
             changes.append((segment.sealed_epoch, -peak))
+
     mean = sum(sum(rollup.mean) * rollup.observed_ms for rollup in group) / span_ms
     return Period(start_ms, start_ms + span_ms, mean, max(accumulate(peak for _, peak in sorted(changes))))
 
@@ -189,6 +197,7 @@ def _find_busiest(
             peaks.append(
                 estimate_peak(each.mean, each.peak, span_ms=each.observed_ms, interval_ms=interval_ms)
             )
+
         start_ms = at_ms - recording.from_ms
         periods.append(Period(start_ms, start_ms + minutes * MINUTE_MS, float(means.mean()), max(peaks)))
     return resample(periods)
@@ -200,10 +209,12 @@ def _summarize_actual(
     counts = np.zeros(len(recording.load))
     for segment in segments.values():
         counts[_active_steps(segment, recording.from_ms)] += 1
+
     to_ms = recording.from_ms + len(counts) * STEP_MS
     parent_counts = Counter(
         each.child_ids for each in segments.values() if recording.from_ms < each.sealed_at_ms <= to_ms
     )
+
     return recording.summarize(
         counts,
         busiest,

@@ -215,6 +215,7 @@ def _reverted_merges(
     selected = {topic.incarnation: topic for topic in topics if new_segments[topic.incarnation]}
     if not selected:
         return {}
+
     # The split is at most one window old, and the merge at most one window older.
     since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in selected))
     pruned = segments.sealed_since(selected, to_datetime(since_ms))

@@ -76,6 +76,7 @@ def _describe_component(component: Component, *, wait_ms: int) -> Finding:
     label = "The Celery worker" if name == "worker" else SERVICE_NAMES.get(kind, "{}").format(name)
     # The detail of a failing task is an exception's text, which may quote a message.
     is_failing = component.status == "failing" and kind != "postgres"
+
     return Finding(
         "service",
         "critical" if kind in CRITICAL_SERVICES else "warning",
@@ -128,6 +129,7 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
     invalid: dict[int, str] = {}
     policies: dict[int, AutoScalePolicy] = {}
     limits: dict[int, tuple[float, ...]] = {}
+
     for own, inherited, incarnations in facts.group_by_policy():
         try:
             policy = resolve_auto_scale_policy(json.loads(own or "{}"), json.loads(inherited or "{}")).policy
@@ -137,6 +139,7 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
         if violation:
             invalid |= dict.fromkeys(incarnations, violation[:MAX_VIOLATION_CHARACTERS])
             continue
+
         is_known = load_known(
             watermark_ms=watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
         )
@@ -144,8 +147,10 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
         watched = [key for key in incarnations if is_known or key in overloaded]
         policies |= dict.fromkeys(watched, policy)
         limits |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
+
     for key, topic in facts.read_topics(invalid).items():
         yield diagnosis.describe_invalid_policy(topic.resource, invalid[key])
+
     # A topic has one overload problem, and the later finding wins.
     yield from _find_node_overloads(policies, now_ms)
     yield from _find_overloads(policies, limits)
@@ -229,6 +234,7 @@ def _find_obstacle(hot: HotSegment, policy: AutoScalePolicy, explanation: Mappin
     for guard in explanation.get("heldBy", ()):
         if guard["guard"] == GuardCode.HOT_KEY and hot.segment_id in guard["segmentIds"]:
             return GuardCode.HOT_KEY.value
+
     if not policy.enabled:
         return GuardCode.DISABLED.value
     if hot.active_segments >= policy.max_segments:
@@ -240,6 +246,7 @@ def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
     """Return what kept the autoscaler's last decision from splitting, unless it was a routine wait."""
     if explanation.get("action"):
         return "REJECTED" if explanation.get("rejected") and not explanation.get("operationIds") else None
+
     for guard in explanation.get("heldBy", ()):
         code = str(guard["guard"])
         is_long_wait = code == GuardCode.SPLIT_COOLDOWN and guard["threshold"] > ROUTINE_COOLDOWN_SECONDS
@@ -270,6 +277,7 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
     unread = [topic.resource.incarnation or 0 for topic, backlogs in topics if not backlogs]
     stored = get_storage().count_messages(incarnations=unread) if unread else {}
     deadline = monotonic() + COMPARING_SECONDS
+
     for (resource, thresholds), backlogs in topics:
         standby = standbys.get("/".join(resource[:3]))
         if standby and not standby.has_had_consumers:
@@ -358,7 +366,9 @@ def _find_full_scopes() -> Iterator[Finding]:
         sizes.update({resource: size_bytes, Resource(resource.tenant): size_bytes})
         if limit_bytes:
             limits[resource] = thresholds, limit_bytes
+
     full = [scope for scope, (thresholds, limit) in limits.items() if thresholds.is_full(sizes[scope], limit)]
+    # The stored sizes only select the tenants to measure again.
     if full:
         sizes = _measure_tenants({scope.tenant for scope in full})
     for scope in full:
@@ -368,6 +378,7 @@ def _find_full_scopes() -> Iterator[Finding]:
                 "total_storage" if scope.namespace else "tenant_storage", sizes[scope], limit_bytes
             )
             yield diagnosis.describe_quota(scope, usage)
+
     for tenant in quotas.find_tenants_off_disk():
         yield diagnosis.describe_quota(Resource(tenant), QuotaUsage("disk", 1, 1))
 
@@ -386,14 +397,17 @@ def _find_split_limits() -> Iterator[Finding]:
     """Report the limits that will soon refuse splits, and the topics whose sealed segments fill them."""
     uses = list_split_limits(min_ratio=SPLIT_LIMIT_WARNING_RATIO)
     full = [(Resource(*use.path.partition("/")[::2]), use) for use in uses]
+
     largest: dict[Resource, int] = {}
     for scope, use in full[:EXPLAINED_LIMITS]:
         by_cursors = use.name == "cursors"
         largest.update(facts.list_most_sealed(scope, by_cursors=by_cursors, limit=TOPICS_PER_LIMIT))
+
     for resource, count in largest.items():
         with suppress(TopicNotFound):
             keeper = retention.find_keeper(resource.incarnation or 0, sealed_segments=count)
             yield diagnosis.describe_sealed_segments(resource, count, keeper)
+
     for scope, use in full:
         yield diagnosis.describe_split_limit(scope, use.name, int(100 * use.ratio))
 

@@ -91,6 +91,7 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
 def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_ms: int) -> Explanation | None:
     if record.type is SubscriptionType.QUEUE:
         return _find_claim_limit(record) or _find_entry_limit(record)
+
     layout = subscriptions.read_layout(record.incarnation)
     backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
     # The pending messages are aged last, so that they come first among messages of the same batch.
@@ -149,6 +150,7 @@ def _find_look_ahead_limit(
     keys = pending.list_foreign(record.subscription_id, oldest.owner, layout, owned, limit=MAX_HELD_MESSAGES)
     if not _has_messages(record, keys, MAX_LOOK_AHEAD, held=False):
         return None
+
     holders = {bucket_hash(each.key_hash): each.holder for each in keys}
     first = min(_sample_keys(record, oldest), key=lambda key: key.offset, default=None)
     if first and (holder := holders.get(first.bucket_hash)):
@@ -165,6 +167,7 @@ def _has_messages(record: SubscriptionRecord, keys: Sequence[PendingKey], count:
 def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | None:
     if not backlog.set_aside:
         return None
+
     waits = blocked_keys.list_waits(record, backlog)
     awaited = {each.consumer: each.amount for each in waits if each.reason == "keys"}
     return Blockage(blocked_keys.read_counts(record, backlog.set_aside), awaited, _find_oldest_key(record))
@@ -174,6 +177,7 @@ def _find_oldest_key(record: SubscriptionRecord) -> OldestKey | None:
     key_id = get_storage().find_oldest_key(incarnation=record.incarnation, subscription=record.name)
     stored = [] if key_id is None else pending.read_keys(record.subscription_id, [key_id])
     keys = {each.oldest: each for each in blocked_keys.describe_keys(record, stored) if each.oldest}
+
     for location, head in get_storage().find_heads(incarnation=record.incarnation, positions=keys).items():
         since_ms = max(head.stored_at_ms, head.deliver_at_ms if record.has_deferred else 0)
         return OldestKey(
@@ -195,6 +199,7 @@ def _find_obstacle(record: SubscriptionRecord, ranges: Sequence[RangeProgress]) 
 def _hides_keys(record: SubscriptionRecord, oldest: RangeProgress | None) -> bool:
     if oldest is None:
         return False
+
     store = SegmentKey(record.incarnation, oldest.key.segment_id)
     batches = read_batches(store, range(oldest.position, oldest.position + 1), Scan())
     return any(is_encrypted_batch(each) for batch in batches for each in decode_batch(batch.payload))

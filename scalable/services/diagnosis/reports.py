@@ -81,6 +81,7 @@ def _build(
         page += problem_metadata.list_problems(
             audience, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed))
         )
+
     runs = next((each for each in health.components if each.kind == "diagnosis"), None)
     return Diagnosis(
         page,

@@ -35,8 +35,10 @@ def set_thresholds(*, scope: SettingScope, changes: Mapping[str, int | None] | N
     before = stored.own or {}
     merged = {} if changes is None else {**before, **changes}
     after = {name: value for name, value in merged.items() if value is not None}
+
     for name, value in to_json(after).items():
         if value == 0 and name not in MAY_BE_ZERO:
             raise InvalidParameter(parameter=name, value=0, problem="it must be positive, or -1 for off")
+
     audit.record(f"{stored.level}.thresholds", scope, before=to_json(before), after=to_json(after))
     overrides.write(stored, after or None)

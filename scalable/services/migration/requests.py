@@ -73,12 +73,14 @@ def plan_migration(
     """
     namespace = namespaces.read(name.tenant, name.namespace)
     _check_names(namespace, name, source)
+
     hold = SUBSCRIPTION_PREFIX + secrets.token_hex(6)
     details = MigrationDetails(actor=actor, hold=hold, segments=0, requested_modes={}, partitions=[])
     with open_source(source) as topic:
         partitions = review(name, details, topic)
         check_backlog_quotas(partitions)
         check_schemas(name, details, topic)
+
     details.segments = segments or len(partitions)
     limits.check_new_topic(name, segments=details.segments, properties={})
     _request_modes(details, modes)
@@ -135,18 +137,21 @@ def request_cut_over(
         problem = f"it must be {source_name(seen.source)}, which the cut-over terminates permanently"
         raise InvalidParameter(parameter="terminateSource", value=source_name(terminate), problem=problem)
     _require_copying(seen)
+
     with open_source(seen.source) as source:
         review(name, seen.details, source)
     require_no_clients(seen, allow_consumers=force)
     _request_modes(seen.details, modes)
     seen.details.accepted = sorted(set(accept))
     warnings.require_accepted(seen.details)
+
     with transaction.atomic():
         migration = migration_metadata.take_over(seen.incarnation)
         _require_copying(migration)
         details = migration.details
         details.observed_modes, details.force, details.actor = seen.details.observed_modes, force, actor
         details.requested_modes, details.accepted = seen.details.requested_modes, seen.details.accepted
+
         for copy in details.partitions:
             copy.verified_messages = copy.verified_checksum = 0
         migration.state = MigrationState.VERIFYING
@@ -183,6 +188,7 @@ def _submit(migration: MigrationRecord, action: str, **audited: object) -> Migra
     migration_metadata.save(migration, due_in_seconds=0)
     if action == "cut_over":  # The source may have grown, and this is the last time to refuse.
         limits.check_migration(migration.topic)
+
     after = {"source": source_name(migration.source), **audited}
     audit.record(f"migration.{action}", migration.topic, after=after)
     return migration_metadata.reload(migration)
@@ -213,6 +219,7 @@ def _check_names(namespace: NamespaceRecord, name: TopicName, source: TopicName)
     if watch.find_incarnation(name) is not None:
         raise TopicExists(topic=str(name))
     check_dead_letter_names(name)
+
     internal_namespaces = {"pulsar/system", settings.SCALABLE_PULSAR_NAMESPACE}
     if f"{source.tenant}/{source.namespace}" in internal_namespaces or source.name.startswith("__"):
         problem, remedy = "it is an internal topic", "Choose the topic of an application."
@@ -240,6 +247,7 @@ def review(name: TopicName, details: MigrationDetails, source: SourceTopic) -> l
     policies, partitions = source.read_policies(), source.inspect()
     observe(details, partitions)
     details.schema_strategy = policies.schema_strategy
+
     details.policy_warnings = [
         *warnings.compare_policies(name, policies, partitions),
         *warnings.check_retry_topics(source.find_retry_topics(details.observed_modes)),
@@ -266,8 +274,10 @@ def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
         raise CopyMismatch(source=partitions[0].name, problem="the topic was recreated with fewer partitions")
     if details.warnings is not None:
         raise CopyMismatch(source=partitions[0].name, problem="version 0.1 copied only parts of each message")
+
     warnings.note_partitions(details, partitions)
     details.partitions += [PartitionCopy() for _ in range(added)]
+
     modes: dict[str, SubscriptionMode | None] = {}
     backlogs: Counter[str] = Counter()
     for partition, copy in zip(partitions, details.partitions, strict=True):
@@ -278,6 +288,7 @@ def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
             # Pulsar forgets the type when it unloads a topic.
             modes[name] = cursor.mode or modes.get(name) or details.observed_modes.get(name)
             backlogs[name] += cursor.backlog_entries
+
     details.observed_modes, details.backlogs = modes, dict(+backlogs)
     # A client of a partitioned topic connects to each partition, so a sum would count it several times.
     details.producers = max((each.producers for each in partitions if not each.is_terminated), default=0)
@@ -307,6 +318,7 @@ def check_backlog_quotas(partitions: Sequence[Partition]) -> None:
             quota = f"{limit_bytes} bytes"
         else:
             continue
+
         raise SourceNotMigratable(
             source=partition.name,
             problem=f"the copy would exceed its backlog quota of {quota}, "
@@ -323,6 +335,7 @@ def _check_messages(partition: Partition, copy: PartitionCopy) -> None:
             problem="it is compacted, so some messages may exist only in its compacted view",
             remedy="Copy this topic with a reader that sets readCompacted, and a producer.",
         )
+
     # Pulsar deletes the oldest ledgers first. While this entry exists, all later ones do too.
     if last is not None and partition.ledgers.get(last.ledger_id, 0) <= last.entry_id:
         raise CopyMismatch(

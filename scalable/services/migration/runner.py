@@ -128,6 +128,7 @@ def _record_failure(migration: MigrationRecord, error: ScalableError) -> None:
     if migration.details.error != error.to_json():
         logger.warning("The migration to %s cannot continue: %s", migration.topic, error)
     migration.details.error = error.to_json()
+
     retries = isinstance(error, TRANSIENT_ERRORS) or migration.state.is_finished
     if migration.state is MigrationState.VERIFYING and (isinstance(error, REFUSALS) or not retries):
         migration.state = MigrationState.COPYING  # The operator must confirm the cut-over again.
@@ -142,17 +143,20 @@ def _advance(migration: MigrationRecord, source: SourceTopic) -> None:
         observe(details, partitions := source.inspect())
     else:
         partitions = review(migration.topic, details, source)
+
     create_parent_stores(migration)
     if migration.state.is_cutting_over:
         require_no_clients(
             migration, allow_consumers=details.force or migration.state is MigrationState.TERMINATING
         )
+
     deadline, was_idle = time.monotonic() + STEP_SECONDS, True
     for work in _pending_work(migration, source, partitions):
         work()
         was_idle = False
         if time.monotonic() >= deadline:
             break
+
     if not migration.state.is_cutting_over:
         is_behind = any(copy.remaining_entries for copy in details.partitions)
         migration.state = MigrationState.COPYING if is_behind else MigrationState.READY
@@ -169,9 +173,11 @@ def _pending_work(
     for index, partition in enumerate(partitions):
         if hold not in partition.migration_subscriptions:
             yield partial(source.subscribe, partition.name, hold, copies[index].last_copied or EARLIEST)
+
     while any(each.remaining_entries for each in copies):
         index = max(indexes, key=lambda each: copies[each].remaining_entries)
         yield partial(_copy_page, migration, source, index, partitions[index])
+
     if migration.state.is_cutting_over:
         for index in indexes:
             while copies[index].verified_messages < copies[index].copied_messages:
@@ -187,12 +193,14 @@ def _copy_page(migration: MigrationRecord, source: SourceTopic, index: int, part
 def _cut_over(migration: MigrationRecord, source: SourceTopic, partitions: Sequence[Partition]) -> None:
     for index, partition in enumerate(partitions):
         check_complete(migration, index, partition)
+
     if migration.state is MigrationState.VERIFYING:
         warnings.require_accepted(migration.details)
     migration.details.error = None
     if all(partition.is_terminated for partition in partitions):
         complete(migration, partitions, source.read_schemas(min_versions=migration.details.schema_versions))
         return
+
     migration.state = MigrationState.TERMINATING
     for partition in partitions:
         if not partition.is_terminated:
@@ -204,6 +212,7 @@ def _clean_up(migration: MigrationRecord) -> None:
     migration_metadata.delete_pages(migration.incarnation)
     if migration.state is MigrationState.CANCELLED:
         delete_stores(migration.incarnation, range(len(migration.details.partitions)))
+
     with open_source(migration.source) as source, suppress(SourceNotFound):
         for partition in source.partition_names():
             source.unsubscribe(partition, migration.details.hold)
@@ -252,6 +261,7 @@ def store_page(migration: MigrationRecord, index: int, page: Page) -> None:
         copy.copied_messages += header.count
         copy.copied_bytes += len(batch)
         copy.copied_checksum = crc32c(batch, copy.copied_checksum)
+
     with transaction.atomic():
         renew_lease(migration)
         for request in requests:
@@ -273,6 +283,7 @@ def _prepare_appends(
     name, staged_bytes = migration.topic, sum(each.copied_bytes for each in migration.details.partitions)
     quotas.admit_staged(name, batches, staged_bytes=staged_bytes)
     policy = resolve_policy(NamespaceName(name.tenant, name.namespace))
+
     new = [  # The records keep their sequence ids, but none of them counts as a duplicate.
         NewBatch(index, batch, replace(header, first_sequence=NO_SEQUENCE, last_sequence=NO_SEQUENCE))
         for batch, header in zip(batches, headers, strict=True)
@@ -286,12 +297,14 @@ def verify_page(migration: MigrationRecord, index: int, partition: Partition) ->
     """Read back the next stored batches and add them to the checksum. Raises CopyMismatch."""
     copy = migration.details.partitions[index]
     key, offset = SegmentKey(migration.incarnation, index), copy.verified_messages
+
     for batch in (
         get_storage().read(key, offset=offset, max_bytes=PAGE_BYTES, max_batches=VERIFY_BATCHES).batches
     ):
         if batch.base_offset == copy.verified_messages:
             copy.verified_messages += batch.count
             copy.verified_checksum = crc32c(batch.payload, copy.verified_checksum)
+
     if copy.verified_messages == offset:
         raise CopyMismatch(source=partition.name, problem=f"the copy has no message at offset {offset}")
     renew_lease(migration)
@@ -305,6 +318,7 @@ def check_complete(migration: MigrationRecord, index: int, partition: Partition)
         raise CopyMismatch(
             source=partition.name, problem="the stored messages differ from those that were read"
         )
+
     counts = migration_metadata.count_entries(migration.incarnation, index)
     for ledger_id, count in partition.ledgers.items():
         if (copied := counts.get(ledger_id, 0)) != count:
@@ -325,6 +339,7 @@ def complete(
     details, source = migration.details, source_name(migration.source)
     declared = 0 if partitions[0].name == source else len(partitions)
     migration.state = MigrationState.COMPLETED
+
     with transaction.atomic(), log_context.bind(actor=details.actor):
         renew_lease(migration)
         now = database_now()
@@ -343,9 +358,11 @@ def complete(
             incarnation=migration.incarnation,
             actor=details.actor,
         )
+
         schemas.import_schemas(incarnation=migration.incarnation, versions=versions)
         if details.schema_strategy is not schemas.get_strategy(scope=migration.topic):
             schemas.set_strategy(scope=migration.topic, strategy=details.schema_strategy)
+
         for name, mode in details.subscriptions.items():
             kind = SubscriptionType.QUEUE if mode == "QUEUE" else SubscriptionType.STREAM
             create_subscription(
@@ -355,11 +372,13 @@ def complete(
                 exclusive=mode == "STREAM",
                 limited=False,
             )
+
         for index, partition in enumerate(partitions):
             key = SegmentKey(migration.incarnation, index)
             get_storage().terminate(key)
             for name, cursor in partition.cursors.items():
                 _copy_cursor(key, name, cursor)
+
         messages = sum(copy.copied_messages for copy in details.partitions)
         audit.record("migration.complete", migration.topic, after={"source": source, "messages": messages})
 
@@ -369,6 +388,7 @@ def _copy_cursor(key: SegmentKey, name: str, cursor: SourceCursor) -> None:
     storage, positions = get_storage(), chain([cursor.mark_delete], *cursor.acknowledged)
     offsets = migration_metadata.offsets_after(key.incarnation, key.segment_id, positions)
     storage.skip_to(key, subscription=name, position=offsets[cursor.mark_delete])
+
     ranges = [
         (offsets[low], offsets[high]) for low, high in cursor.acknowledged if offsets[low] < offsets[high]
     ]

@@ -31,6 +31,7 @@ def _check_subscriptions(details: MigrationDetails) -> Iterator[MigrationWarning
         if mode is None:
             message = f"Pulsar does not report the type of subscription {name}. Choose one."
             yield MigrationWarning("subscription_type", message)
+
     if details.has_batches is not False:
         for name, entries in details.backlogs.items():
             yield MigrationWarning(
@@ -67,12 +68,14 @@ def compare_policies(
     namespace_id = namespaces.read(name.tenant, name.namespace).namespace_id
     quota = Quota.resolve(None, quotas.read_namespace_override(namespace_id))
     yield from _compare_lifetimes(namespace, quota, policies)
+
     if any(each.backlog_quota_bytes is not None for each in partitions):
         message = "The source's backlog quota is not copied. It can stop producers if the copy falls behind."
         yield MigrationWarning("quota", message)
     if quota.limits_topic_size or quota.total_storage_bytes or quota.subscription_expiry_seconds:
         message = f"The quotas of {namespace} can reject producers, or delete messages and subscriptions."
         yield MigrationWarning("quota", message)
+
     if any(each.is_deduplicated for each in partitions):
         yield MigrationWarning(
             "deduplication",
@@ -82,6 +85,7 @@ def compare_policies(
     elif overrides.read(namespace, "deduplication").own:
         message = f"Unlike the source, {namespace} drops a message whose sequence id does not ascend."
         yield MigrationWarning("deduplication", message)
+
     if any(each.is_replicated for each in partitions):
         yield MigrationWarning("replication", "The source's geo-replication is not copied.")
     if policies.roles:
@@ -106,6 +110,7 @@ def _compare_lifetimes(
             f"consumed messages {_describe(kept_seconds)} after they were published. "
             f"Raise the retention of {namespace}, and its message TTL if it has one.",
         )
+
     if ttl_seconds != policies.ttl_seconds:
         yield MigrationWarning(
             "ttl",
@@ -133,6 +138,7 @@ READERS = MigrationWarning(
 def note_partitions(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
     if 0 < len(details.partitions) < len(partitions):
         _note(details, PARTITIONS_ADDED)
+
     for partition in partitions:
         if partition.has_readers:
             _note(details, READERS)
@@ -140,6 +146,7 @@ def note_partitions(details: MigrationDetails, partitions: Sequence[Partition]) 
         _note_unsupported(
             details, "sticky hash ranges", (each.is_sticky for each in partition.cursors.values())
         )
+
         for name, cursor in partition.cursors.items():
             if cursor.is_failover and len(partitions) > 1:
                 message = f"Failover subscription {name} gets one active consumer, not one per partition."

@@ -93,6 +93,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     stats_schedule.discover_topics()
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
+
     deadline, count, counter = time.monotonic() + seconds, 0, DividedCounter()
     due = stats_schedule.list_due(now_ms=started_at_ms)
     while batch := due[count : count + TOPICS_PER_BATCH]:
@@ -105,6 +106,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
         count += len(batch)
         if time.monotonic() >= deadline:
             break
+
     stats.record_run(milliseconds(database_now()))
     return count
 
@@ -119,15 +121,18 @@ def measure(
     )
     sizes = get_storage().topic_sizes(incarnations=incarnations)
     records = subscriptions.list_for_topics(incarnations)
+
     lags = defaultdict(list)
     for lag in read_lags(incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
+
     divided = [
         each
         for each in records
         if any(lag.is_divided and lag.backlog for lag in lags[each.incarnation, each.name])
     ]
     counted = _count_divided(divided, counter or DividedCounter()) if divided else {}
+
     by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
     for record in records:
         segments = lags[record.incarnation, record.name]
@@ -153,6 +158,7 @@ def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounte
     by_topic = defaultdict(list)
     for record in records:
         by_topic[record.incarnation].append(record)
+
     backlogs: dict[int, Backlog] = {}
     for incarnation, tenant in stats.read_tenants(list(by_topic)).items():
         backlogs |= counter.count(tenant, incarnation, by_topic[incarnation])
@@ -241,6 +247,7 @@ def measure_attached(
             for record in records
             if record.incarnation == key
         }
+
         backlog = sum(each.backlog for each in by_subscription.values())
         levels = Levels(backlog, max(0, stats.storage_size), active_segments[key])
         measured[key] = Measurement(Rates() if attachment.stale else stats.rates, levels, by_subscription)
@@ -266,6 +273,7 @@ def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
         )
         for key, count in unacknowledged.items()
     }
+
     if remote.type is not SubscriptionType.STREAM:
         return Backlog(segments)
     return Backlog(
@@ -321,6 +329,7 @@ def topic_history(*, name: TopicName, window: TimeRange, subscription: str | Non
     """
     incarnation = subscriptions.get_incarnation(name)
     selected = _select_subscriptions(incarnation, subscription)
+
     now_ms = milliseconds(database_now())
     steps = history_steps(now_ms, window)
     points = _read_points([incarnation], steps, now_ms)
@@ -343,6 +352,7 @@ def _select_subscriptions(incarnation: int, name: str | None) -> dict[str, int]:
         criteria = stats.SubscriptionFilter(sort="backlog", descending=True)
         largest = stats.list_subscriptions([incarnation], criteria, limit=MAX_HISTORY_SUBSCRIPTIONS)
         return dict(sorted((each.name, each.subscription_id) for each in largest))
+
     validate_part(name, "subscription")
     found = subscriptions.find(incarnation, name)
     if found is None:
@@ -388,11 +398,13 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     measured = measure([incarnation], now_ms=milliseconds(database_now())).get(incarnation)
     if measured is None:
         raise TopicNotFound(topic=str(name))
+
     current = [
         replace(each, backlog=levels.backlog, backlog_exact=levels.backlog_exact, lag_ms=levels.lag_ms)
         for each in stored
         if (levels := measured.subscriptions.get(each.subscription_id))
     ]
+
     if is_attached(name.tenant):
         producers = len(attached.read_observation(incarnation).stats.producers)
         return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])

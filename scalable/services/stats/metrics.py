@@ -71,12 +71,14 @@ class ClusterMetrics:
 def read_metrics() -> ClusterMetrics:
     """Read the cluster totals and the metrics of the busiest SCALABLE_METRICS_TOPICS topics."""
     selected = metric_metadata.topics(limit=settings.SCALABLE_METRICS_TOPICS)
+
     rates: dict[int, dict[int, tuple[float | None, ...]]] = {record.incarnation: {} for record in selected}
     for incarnation, segment_id, values in metric_metadata.segment_rates(
         list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS
     ):
         rates[incarnation][segment_id] = values
     by_topic = _read_subscriptions(list(rates))
+
     return ClusterMetrics(
         totals=metric_metadata.read_totals(),
         counted=metric_metadata.read_counters(),
@@ -104,6 +106,7 @@ def _read_subscriptions(incarnations: Sequence[int]) -> dict[int, list[Subscript
     for record in sorted(subscriptions.list_for_topics(selected), key=lambda each: each.name):
         if len(selected[record.incarnation]) < SUBSCRIPTIONS_PER_TOPIC:
             selected[record.incarnation].append(record)
+
     ids = [record.subscription_id for records in selected.values() for record in records]
     consumers, drained = metric_metadata.count_registrations(ids), subscriptions.read_drained(ids)
     cursors = get_storage().backlogs_by_topic(incarnations=list(selected))
@@ -114,6 +117,7 @@ def _read_subscriptions(incarnations: Sequence[int]) -> dict[int, list[Subscript
         names = {record.name for record in records}
         rows = [each for each in cursors[topic.incarnation] if each.subscription in names]
         backlogs = count_backlogs(topic.incarnation, topic.layout, rows, scan)
+
         for record in records:
             key, is_queue = record.subscription_id, record.type is SubscriptionType.QUEUE
             undrained = map(KeyRange, topic.layout.segments.keys() - drained.get(key, ()))
@@ -154,6 +158,7 @@ def read_storage_metrics() -> StorageMetrics:
     largest = [key for key, size_bytes in sizes.items() if size_bytes][:count]
     selected = quotas.read_many(largest + [key for key in sizes if key in limited][:count])
     usages = measure_topics([topic.incarnation for topic in selected])
+
     return StorageMetrics(
         storage_bytes=sum(sizes.values()),
         counters=quotas.read_totals(),

@@ -70,6 +70,7 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     topic, loads = topics.read(name), topic_loads(name=name)
     segment = topic.layout.get(segment_id)
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
+
     records = subscriptions.list_for_topic(topic.incarnation)
     consumers = subscriptions.list_consumers(topic.incarnation)
     connected = presence.list_consumers(topic.incarnation)
@@ -189,8 +190,10 @@ def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> Ke
     past = segment_metadata.pruned_containing_hash(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
     candidates: list[AnySegment] = [*past, *retained]
     segments = sorted(candidates, key=_creation_order)[-LINEAGE_LIMIT:]
+
     segment = _active_at(segments, at_time_ms)
     bucket = _bucket(segment, hash32) if isinstance(segment, Segment) else None
+
     found = subscriptions.list_for_topic(topic.incarnation)
     owners = segment_metadata.owners(topic.incarnation, [segment.segment_id for segment in retained])
     readings = tuple(
@@ -284,6 +287,7 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
     start_ms, to_ms = window.resolve(now_ms)
     tier = next((tier for tier in TIERS if tier.retention_ms >= now_ms - start_ms), TIERS[-1])
     from_ms = tier.block_ms(start_ms)
+
     segments: dict[int, AnySegment] = dict(subscriptions.read_layout(topic.incarnation).segments)
     pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(max(0, min(from_ms, now_ms))))
     segments |= {each.segment_id: each for each in pruned[topic.incarnation]}

@@ -117,12 +117,14 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         limit=PRODUCERS_LIMIT,
         offset=0,
     )
+
     found, consumers = read[subscription_metadata.OF_TOPIC], read[subscription_metadata.CONSUMERS]
     lease, clients = read[controller.LEASE], read[presence.CONSUMERS]
     sizes, usages = read[storage_stats.SIZES], by_cursor(read[storage_stats.USAGE])
     backlogs = build_backlogs(
         topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.DRAINED_SEGMENTS]
     )
+
     policy = resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
     watermark_ms = read[load.NEWEST_WATERMARK_MS]
     is_known = load_known(
@@ -130,6 +132,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         now_ms=milliseconds(read[NOW]),
         rate_window_seconds=policy.policy.rate_window_seconds,
     )
+
     stats = TopicStats(
         topic=topic,
         term=lease.term,
@@ -184,10 +187,12 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     topic, found = _find(name, subscription)
     if is_attached(name.tenant):
         return _from_pulsar(topic, found, attached.read_observation(topic.incarnation).stats)
+
     consumers = subscription_metadata.list_consumers(topic.incarnation)
     clients = presence.list_consumers(topic.incarnation, subscription_id=found.subscription_id)
     backlog = read_backlog(found, topic.layout)
     usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
+
     return SubscriptionStats(
         found,
         backlog,

@@ -46,6 +46,7 @@ def announce() -> None:
         if room > 0 and not webhook.muted_until_ms:
             webhooks.enqueue_escalations(webhook, limit=room)
             webhooks.enqueue_starts(webhook, limit=room)
+
         if webhooks.find_due(webhook):
             events.publish(events.WebhookDue(webhook.name))
 
@@ -93,6 +94,7 @@ def _send_all(claim: _Claim | None) -> None:
         name, outcome = claim.webhook.name, _attempt(claim.webhook, claim.delivery)
         if outcome.error:
             logger.warning("Could not notify webhook %s: %s", name, outcome.error)
+
         try:
             with closing(connection):  # Do not keep a pooled connection while waiting for the receiver.
                 _record(claim, outcome)
@@ -121,6 +123,7 @@ def _record(claim: _Claim, outcome: _Outcome) -> None:
         error=outcome.error,
         retry_seconds=retry_seconds,
     )
+
     webhooks.trim_log(webhook_id, keep=LOG_SIZE)
     if outcome.error is None:  # A test has shown that the receiver is back.
         webhooks.end_backoff(webhook_id)
@@ -136,6 +139,7 @@ def _attempt(webhook: WebhookRecord, delivery: DeliveryRecord) -> _Outcome:
         console_url=webhook.console_url,
     )
     body = json.dumps(payload).encode()
+
     try:
         secret, now_seconds = webhook.secret.reveal(), int(time.time())
         headers = sign(secret, message_id=delivery.message_id, time_seconds=now_seconds, body=body)
@@ -161,6 +165,7 @@ async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
         client.stream("POST", url, content=body, headers=headers) as response,
     ):
         status, retry_after = response.status_code, response.headers.get("Retry-After", "")
+
     if response.is_success:
         return _Outcome(None, status)
     seconds = int(retry_after[:9]) if retry_after.isdecimal() else 0

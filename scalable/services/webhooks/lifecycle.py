@@ -45,12 +45,14 @@ def create_webhook(*, name: str, **values: Any) -> str:
     _parse_name(name)
     columns = _parse_settings(**values)
     _check_kinds(columns["scope"], columns["kinds"])
+
     webhooks.lock_creation()
     taken = [webhook.name for webhook in webhooks.list_webhooks()]
     if name in taken:
         raise WebhookConflict(webhook=name, problem="the name is in use")
     if len(taken) >= MAX_WEBHOOKS:
         raise WebhookConflict(webhook=name, problem=f"the limit is {MAX_WEBHOOKS} webhooks")
+
     secret = _create_secret()
     webhooks.insert(name, secret=secret, **columns)
     audit.record("webhook.create", _target(name), after=_describe(webhooks.read(name)))
@@ -62,9 +64,11 @@ def update_webhook(*, name: str, **changes: Any) -> None:
     """Change the values of `create_webhook` that are not None, and retry a waiting delivery at once."""
     before, columns = _lock(name), _parse_settings(**changes)
     _check_kinds(columns.get("scope", before.scope), columns.get("kinds", before.kinds))
+
     webhooks.update(before.webhook_id, **columns)
     after = _describe(webhooks.read(name)) | {"urlChanged": "url" in columns}
     audit.record("webhook.update", _target(name), before=_describe(before), after=after)
+
     webhooks.end_backoff(before.webhook_id)
     events.publish(events.WebhookDue(name))
 
@@ -151,6 +155,7 @@ def _parse_scope(text: str) -> str:
     parts = text.removeprefix(TOPIC_SCHEME).split("/", 2)
     for field, part in zip(("tenant", "namespace", "topic"), parts, strict=False):
         validate_part(part, field)
+
     access.read_tenant(parts[0])
     if len(parts) > 1:
         namespaces.read(parts[0], parts[1])
