@@ -46,18 +46,21 @@ class RuleCache:
     def clear(self) -> None:
         self._rules = AccessRules()
         self._read_at: float | None = None
-        self._changes = 0
-        self._changes_read = -1
-        self._failures = 0
-        self._failure = Error()
+
+        # The rules are stale while they have not seen every invalidation.
+        self._invalidations = 0
+        self._invalidations_seen = -1
+
+        self._failure_count = 0
+        self._last_failure = Error()
 
     @property
     def fresh(self) -> AccessRules | None:
         """The cached rules, or None if they need a refresh. Never blocks."""
-        age_limit = settings.SCALABLE_ACCESS_RESYNC_SECONDS
-        if self._read_at is None or self._changes_read != self._changes:
+        if self._read_at is None or self._invalidations_seen != self._invalidations:
             return None
-        return self._rules if time.monotonic() - self._read_at <= age_limit else None
+        age_seconds = time.monotonic() - self._read_at
+        return self._rules if age_seconds <= settings.SCALABLE_ACCESS_RESYNC_SECONDS else None
 
     @property
     def latest(self) -> AccessRules:
@@ -74,7 +77,7 @@ class RuleCache:
 
     def invalidate(self) -> None:
         """Mark the cached rules as stale."""
-        self._changes += 1
+        self._invalidations += 1
 
     def _load(self, *, accept_cached: bool) -> AccessRules:
         """Refresh under the lock and share a failure with all waiting threads.
@@ -82,24 +85,31 @@ class RuleCache:
         Otherwise each thread would wait for its own timeout, one after another, while the database is
         down.
         """
-        failures = self._failures
+        failures_before_wait = self._failure_count
         with self._lock:
-            if accept_cached and (fresh := self.fresh):
-                return fresh
-            if self._failures != failures:
-                raise copy(self._failure)
+            if accept_cached and (cached := self.fresh):
+                return cached
+            if self._failure_count != failures_before_wait:
+                raise copy(self._last_failure)
+
             try:
                 return self._refresh()
             except Error as error:
-                self._failures, self._failure = self._failures + 1, copy(error)
+                self._last_failure = copy(error)
+                self._failure_count += 1
                 raise
 
     def _refresh(self) -> AccessRules:
-        changes, started_at = self._changes, time.monotonic()
+        # Take both before the query, so that a change during the query leaves the rules stale.
+        invalidations = self._invalidations
+        started_at = time.monotonic()
+
         version = access.read_rules_version()
         if version is None or version != self._rules.version:
             self._rules = access.read_rules()
-        self._read_at, self._changes_read = started_at, changes
+
+        self._read_at = started_at
+        self._invalidations_seen = invalidations
         return self._rules
 
 
@@ -109,7 +119,8 @@ rules = RuleCache()
 def publish_rules_change() -> None:
     """Invalidate this process's cache now, and the cache of every process after the commit.
 
-    A client reloads this process's rules itself. Its tenant then pays for that, and not the next request's.
+    If a request made the change, it also reloads this process's rules. The reload is then charged to that
+    request's tenant, and not to the tenant of the next request.
     """
     rules.invalidate()
     if log_context.current().actor:
@@ -135,8 +146,8 @@ def build_subject(claims: Claims, *, known: AccessRules | None = None) -> Subjec
 
     Raises Unauthenticated if the caller needs a mapping and has none.
     """
-    mapped = (known or rules.current()).mappings if claims.names else {}
-    mappings = frozenset(mapped[name] for name in claims.names if name in mapped)
+    all_mappings = (known or rules.current()).mappings if claims.names else {}
+    mappings = frozenset(all_mappings[name] for name in claims.names if name in all_mappings)
     roles = [role for role in (claims.role, *(mapping.role for mapping in mappings)) if role]
 
     if not roles:
@@ -191,13 +202,14 @@ def has_permission(
     *, subject: Subject, permission: Permission, scope: Scope = ANYWHERE, known: AccessRules | None = None
 ) -> bool:
     """Return whether the subject has a permission. Pass the rules as `known` to avoid a query."""
-    if needs_rules(subject, permission):
-        known = known or rules.current()
-        grants = known.grants_of(subject)
-        return allowed(subject, permission, scope, grants) or allowed_as_worker(
-            permission, grants, known.worker_grants.get(scope, {})
-        )
-    return allowed(subject, permission, scope, {})
+    if not needs_rules(subject, permission):
+        return allowed(subject, permission, scope, {})
+
+    known = known or rules.current()
+    grants = known.grants_of(subject)
+    if allowed(subject, permission, scope, grants):
+        return True
+    return allowed_as_worker(permission, grants, known.worker_grants.get(scope, {}))
 
 
 def needs_rules(subject: Subject, permission: Permission) -> bool:

@@ -39,8 +39,8 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
 
     with transaction.atomic():
         role = user_role(username)
-        lost = access.lock_tokens_of_lost_names(role, kept=identity.group_names(groups))
-        tokens.revoke_with_issued(lost, actor=role)
+        lost_tokens = access.lock_tokens_of_lost_names(role, kept=identity.group_names(groups))
+        tokens.revoke_with_issued(lost_tokens, actor=role)
 
     if not user.is_active:
         raise LoginRefused(username=username, problem="the account is inactive")
@@ -51,15 +51,15 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
 
 def find_logged_in(*, user_id: int) -> tuple[User, Subject, str] | None:
     """Return a session's user, subject and display name, or None if the user could no longer log in."""
-    found = identity_metadata.find_profile(user_id)
-    if found is None:
+    profile = identity_metadata.find_profile(user_id)
+    if profile is None:
         return None
 
-    user, display_name, groups = found
-    # The login may have used a mapping that this node has not read yet.
-    subject = _find_subject(user.username, groups, rules.current()) or _find_subject(
-        user.username, groups, rules.refresh()
-    )
+    user, display_name, groups = profile
+    subject = _find_subject(user.username, groups, rules.current())
+    if subject is None:
+        # The login may have used a mapping that this node has not read yet.
+        subject = _find_subject(user.username, groups, rules.refresh())
     return None if subject is None else (user, subject, display_name)
 
 

@@ -139,7 +139,8 @@ def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> Non
         audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role]))
 
         if to_role is not None:
-            _put(scope, to_role, before[role] | before.get(to_role, frozenset()), before.get(to_role), actor)
+            existing = before.get(to_role)
+            _put(scope, to_role, before[role] | (existing or frozenset()), existing, actor)
         authorization.publish_rules_change()
 
 
@@ -172,9 +173,9 @@ def _audit_target(scope: Scope, role: str) -> str:
 
 
 def _actions(permissions: Collection[Permission] | None) -> dict[str, list[str]] | None:
-    return (
-        None if permissions is None else {"actions": sorted(permission.value for permission in permissions)}
-    )
+    if permissions is None:
+        return None
+    return {"actions": sorted(permission.value for permission in permissions)}
 
 
 def _check_names(scope: Scope, role: str) -> None:
@@ -207,11 +208,11 @@ def _check_quota(scope: Scope, *, limited: bool) -> None:
     if access.count_grants_at(scope) >= ROLES_PER_SCOPE:
         raise AccessQuotaExceeded(kind="grants per scope", limit=ROLES_PER_SCOPE)
 
-    free = settings.SCALABLE_MAX_GRANTS - access.count_grants()
-    if free <= 0:
+    free_count = settings.SCALABLE_MAX_GRANTS - access.count_grants()
+    if free_count <= 0:
         raise AccessQuotaExceeded(kind="grants", limit=settings.SCALABLE_MAX_GRANTS)
     if limited:
-        limits.check_grant(scope, free=free)
+        limits.check_grant(scope, free=free_count)
 
 
 def _parse_actions(actions: Collection[str], scope: Scope) -> frozenset[Permission]:
@@ -221,10 +222,10 @@ def _parse_actions(actions: Collection[str], scope: Scope) -> frozenset[Permissi
             raise InvalidParameter(parameter="actions", value=sorted(actions), problem=problem)
         return frozenset({Permission.METRICS})
 
-    known = {permission.value for permission in GRANTABLE}
-    unknown = sorted(set(actions) - known)
+    grantable = {permission.value for permission in GRANTABLE}
+    unknown = sorted(set(actions) - grantable)
     if unknown or not actions:
-        problem = f"choose from {', '.join(sorted(known))}" if unknown else "specify at least one action"
+        problem = f"choose from {', '.join(sorted(grantable))}" if unknown else "specify at least one action"
         raise InvalidParameter(parameter="actions", value=unknown, problem=problem)
     return frozenset(map(Permission, actions))
 

@@ -115,7 +115,8 @@ def _verify(token: str, trust: _Trust) -> Claims:
     """
     try:
         unverified = jwt.decode_complete(token, options={"verify_signature": False})
-        algorithm, issuer = unverified["header"].get("alg"), unverified["payload"].get("iss")
+        algorithm = unverified["header"].get("alg")
+        issuer = unverified["payload"].get("iss")
         if algorithm == LOCAL_ALGORITHM:
             return _verify_local(token, trust)
 
@@ -123,9 +124,8 @@ def _verify(token: str, trust: _Trust) -> Claims:
             payload = decode_from_provider(token, trust.provider_keys, settings.SCALABLE_OIDC_AUDIENCE)
             if _is_id_token(unverified["header"], payload):
                 raise Unauthenticated(problem="the token is an ID token; send the provider's access token")
-            return _token_claims(
-                payload, user_role(read_username(payload)), group_names(read_groups(payload))
-            )
+            role = user_role(read_username(payload))
+            return _token_claims(payload, role, group_names(read_groups(payload)))
 
         if algorithm == PUBLIC_KEY_ALGORITHM and trust.public_key:
             return _verify_with_public_key(token, trust)
@@ -180,7 +180,8 @@ def _verify_with_public_key(token: str, trust: _Trust) -> Claims:
 def _token_claims(
     payload: Mapping[str, Any], role: str, names: frozenset[ExternalName] = frozenset()
 ) -> Claims:
-    expiry, token_id = payload.get("exp"), str(payload.get("jti", ""))
+    expiry = payload.get("exp")
+    token_id = str(payload.get("jti", ""))
     if not token_id.isprintable():  # The database could not store its revocation.
         raise Unauthenticated(problem="the token's 'jti' claim has a control character")
     return Claims(
@@ -216,14 +217,16 @@ def _is_id_token(header: Mapping[str, Any], payload: Mapping[str, Any]) -> bool:
 
     No standard claim marks one. Keycloak states the type in `typ`, and Cognito in `token_use`.
     """
-    stated = {str(each).lower() for each in (header.get("typ"), payload.get("typ"), payload.get("token_use"))}
-    if "id" in stated:
+    type_claims = header.get("typ"), payload.get("typ"), payload.get("token_use")
+    stated_types = {str(claim).lower() for claim in type_claims}
+    if "id" in stated_types:
         return True
-    if stated & {"at+jwt", "application/at+jwt", "bearer", "access"}:
+    if stated_types & {"at+jwt", "application/at+jwt", "bearer", "access"}:
         return False
 
     shares_audience = settings.SCALABLE_OIDC_AUDIENCE == settings.SCALABLE_OIDC_CLIENT_ID
-    return shares_audience and not {"nonce", "at_hash", "c_hash"}.isdisjoint(payload)
+    has_id_token_claim = not {"nonce", "at_hash", "c_hash"}.isdisjoint(payload)
+    return shares_audience and has_id_token_claim
 
 
 def read_username(payload: Mapping[str, Any]) -> str:

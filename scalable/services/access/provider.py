@@ -81,8 +81,11 @@ class KeySet:
         return len(self._keys)
 
     def find(self, header: Mapping[str, Any]) -> SigningKey | None:
-        """Return the key that a token's header names. It need not name the provider's only key."""
-        key_id = next(iter(self._keys)) if "kid" not in header and len(self) == 1 else str(header.get("kid"))
+        """Return the key that a token's header names. If the provider has only one key, no name is needed."""
+        if "kid" not in header and len(self) == 1:
+            (key_id,) = self._keys
+        else:
+            key_id = str(header.get("kid"))
         return next((key for key in self._keys.get(key_id, ()) if header.get("alg") in key.algorithms), None)
 
 
@@ -110,8 +113,10 @@ class Provider:
         """Whether the last download succeeded."""
 
         self._lock = threading.Lock()
-        self._turn = threading.Lock()
+        self._download_lock = threading.Lock()
+        """Held by the thread that pauses and then downloads."""
         self._next: Future[None] | None = None
+        """Completes after the download that has been requested but has not started yet."""
         self._not_before = 0.0
 
     def refresh(self) -> Future[None]:
@@ -134,7 +139,7 @@ class Provider:
             raise ProviderUnavailable
 
     def _run(self, done: Future[None]) -> None:
-        with self._turn:
+        with self._download_lock:
             time.sleep(max(0.0, self._not_before - time.monotonic()))
             with self._lock:
                 self._next = None  # A later caller may need a key that this download misses.
@@ -150,7 +155,8 @@ class Provider:
                 done.set_result(None)
 
     def _download(self) -> None:
-        issuer, deadline = settings.SCALABLE_OIDC_ISSUER, time.monotonic() + TIMEOUT_SECONDS
+        issuer = settings.SCALABLE_OIDC_ISSUER
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         ca_file = settings.SCALABLE_OIDC_TLS_CA
         verify = ssl.create_default_context(cafile=ca_file) if ca_file else True
 
@@ -163,7 +169,8 @@ class Provider:
             endpoints = (metadata.authorization_endpoint, metadata.token_endpoint, metadata.userinfo_endpoint)
             for url in (metadata.jwks_uri, *filter(None, endpoints)):
                 validate_provider_url(url)
-            published = msgspec.json.decode(_get(client, metadata.jwks_uri, deadline), type=_KeyDocument).keys
+            key_document = _get(client, metadata.jwks_uri, deadline)
+            published = msgspec.json.decode(key_document, type=_KeyDocument).keys
 
         if published != self.keys.published:
             self.keys = KeySet(published)

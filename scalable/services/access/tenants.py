@@ -48,9 +48,9 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
         before = access.lock_tenant(tenant).admin_roles
         if tenant == SYSTEM_TENANT:
             raise TenantProtected(tenant=tenant)
-        namespaces = access.count_tenant_namespaces(tenant)
-        if namespaces:
-            raise TenantNotEmpty(tenant=tenant, namespaces=namespaces)
+        namespace_count = access.count_tenant_namespaces(tenant)
+        if namespace_count:
+            raise TenantNotEmpty(tenant=tenant, namespaces=namespace_count)
 
         grants.delete_within(scope=Scope(tenant))
         access.delete_tenant(tenant)
@@ -66,8 +66,8 @@ def get_tenant(*, tenant: str) -> TenantRecord:
 def list_tenants(*, subject: Subject, limit: int, offset: int = 0) -> tuple[list[TenantRecord], int]:
     """Return a page of the tenants visible to the subject, ordered by name, and their total."""
     scopes = authorization.visible_scopes(subject=subject)
-    only = None if scopes is None else {scope.tenant for scope in scopes}
-    return access.list_tenants(only=only, limit=limit, offset=offset)
+    visible_tenants = None if scopes is None else {scope.tenant for scope in scopes}
+    return access.list_tenants(only=visible_tenants, limit=limit, offset=offset)
 
 
 def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 0) -> tuple[list[str], int]:
@@ -77,13 +77,18 @@ def list_namespaces(*, tenant: str, subject: Subject, limit: int, offset: int = 
     tenant exists.
     """
     scopes = authorization.visible_scopes(subject=subject)
-    inside = None if scopes is None else {scope for scope in scopes if scope.tenant == tenant}
-    if inside is not None and not inside:
-        return [], 0
+    visible_names = None  # None stands for all.
+    if scopes is not None:
+        tenant_scopes = [scope for scope in scopes if scope.tenant == tenant]
+        if not tenant_scopes:
+            return [], 0
+
+        sees_whole_tenant = any(not scope.namespace for scope in tenant_scopes)
+        if not sees_whole_tenant:
+            visible_names = {scope.namespace for scope in tenant_scopes}
+
     access.read_tenant(tenant)
-    everything = inside is None or any(not scope.namespace for scope in inside)
-    only = None if everything else {scope.namespace for scope in inside or ()}
-    return access.list_tenant_namespaces(tenant, only=only, limit=limit, offset=offset)
+    return access.list_tenant_namespaces(tenant, only=visible_names, limit=limit, offset=offset)
 
 
 def _roles(roles: Sequence[str], *, known: Sequence[str] = ()) -> list[str]:

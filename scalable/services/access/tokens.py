@@ -51,10 +51,10 @@ def issue_token(
     """
     reject_workers_role(validate_role(role))
     token_id = str(uuid.uuid4())
-    expires_at = None if ttl_seconds is None else int(time.time() + ttl_seconds)
+    expires_at_seconds = None if ttl_seconds is None else int(time.time() + ttl_seconds)
 
     with transaction.atomic():
-        mapped = [] if issuer is None else _lock_superuser_mappings(issuer)
+        issuer_mappings = [] if issuer is None else _lock_superuser_mappings(issuer)
         issuer_name = "" if issuer is None else _lock_issuer(issuer)
         if enforce_quota:
             _enforce_quota()
@@ -64,33 +64,37 @@ def issue_token(
             role=role,
             created_by=actor,
             issuer=issuer_name,
-            issuer_mappings=mapped,
-            expires_at=None if expires_at is None else to_datetime(expires_at * 1000),
+            issuer_mappings=issuer_mappings,
+            expires_at=None if expires_at_seconds is None else to_datetime(expires_at_seconds * 1000),
         )
-        after = {"role": role, "expiresAt": expires_at, "issuer": issuer_name}
+        after = {"role": role, "expiresAt": expires_at_seconds, "issuer": issuer_name}
         audit.record("token.issue", f"tokens/{token_id}", actor=actor, after=after)
 
-    return _sign(token_id, role, expires_at)
+    return _sign(token_id, role, expires_at_seconds)
 
 
 def reuse_token(*, role: str, actor: str) -> IssuedToken:
     """Sign the actor's permanent token for a role again. Issue one if there is none, or it was revoked."""
     with transaction.atomic():
-        if found := access.lock_permanent_tokens(role=role, created_by=actor):
-            return _sign(found[0].token_id, role, None)
+        if records := access.lock_permanent_tokens(role=role, created_by=actor):
+            return _sign(records[0].token_id, role, None)
         return issue_token(role=role, actor=actor, enforce_quota=False)
 
 
-def _sign(token_id: str, role: str, expires_at: int | None) -> IssuedToken:
-    claims = {"sub": role, "jti": token_id, **({} if expires_at is None else {"exp": expires_at})}
-    return IssuedToken(
-        token_id, role, authorization.sign(claims), None if expires_at is None else expires_at * 1000
-    )
+def _sign(token_id: str, role: str, expires_at_seconds: int | None) -> IssuedToken:
+    claims: dict[str, object] = {"sub": role, "jti": token_id}
+    expires_at_ms = None
+    if expires_at_seconds is not None:
+        claims["exp"] = expires_at_seconds
+        expires_at_ms = expires_at_seconds * 1000
+    return IssuedToken(token_id, role, authorization.sign(claims), expires_at_ms)
 
 
 def _lock_superuser_mappings(subject: Subject) -> list[ExternalName]:
     names = sorted(
-        each.external_name for each in subject.mappings if each.role in settings.SCALABLE_SUPERUSER_ROLES
+        mapping.external_name
+        for mapping in subject.mappings
+        if mapping.role in settings.SCALABLE_SUPERUSER_ROLES
     )
     for name in names:
         identity_metadata.lock_mapping(*name)
@@ -156,17 +160,18 @@ def revoke_token(
 
 def lock_issued(*, issuers: Collection[str], except_id: str = "") -> list[TokenRecord]:
     """Lock and return the tokens that these tokens or users have issued, directly or through other tokens."""
-    found: dict[str, TokenRecord] = {}
+    issued: dict[str, TokenRecord] = {}
     while issuers:
-        level = {each.token_id: each for each in access.lock_tokens(issuers=issuers)}
-        issuers = level.keys() - found.keys() - {except_id}
-        found |= {token_id: level[token_id] for token_id in sorted(issuers)}
-    return list(found.values())
+        generation = {record.token_id: record for record in access.lock_tokens(issuers=issuers)}
+        new_ids = generation.keys() - issued.keys() - {except_id}
+        issued |= {token_id: generation[token_id] for token_id in sorted(new_ids)}
+        issuers = new_ids
+    return list(issued.values())
 
 
 def revoke_with_issued(records: list[TokenRecord], *, actor: str) -> None:
     """Revoke locked tokens, and those that they have issued."""
-    revoke_locked(records + lock_issued(issuers=[each.token_id for each in records]), actor=actor)
+    revoke_locked(records + lock_issued(issuers=[record.token_id for record in records]), actor=actor)
 
 
 def revoke_locked(records: Iterable[TokenRecord], *, actor: str) -> None:

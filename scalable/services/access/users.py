@@ -107,15 +107,18 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
     A deactivation ends the user's logins and tokens. Like the loss of superuser status, it also revokes the
     tokens that the user has issued, unless `keep_issued` is set.
     """
-    role, is_deactivated = user_role(after.username), before.active and not after.active
-    if is_deactivated or (before.superuser and not after.superuser):
-        own = access.lock_tokens(roles=[role] if is_deactivated else [])
-        issued = tokens.lock_issued(issuers=[role, *(token.token_id for token in own)])
+    role = user_role(after.username)
+    is_deactivated = before.active and not after.active
+    is_demoted = before.superuser and not after.superuser
+
+    if is_deactivated or is_demoted:
+        own_tokens = access.lock_tokens(roles=[role] if is_deactivated else [])
+        issued_tokens = tokens.lock_issued(issuers=[role, *(token.token_id for token in own_tokens)])
         if keep_issued:
             if is_deactivated:
                 access.bypass_role_tokens(role)
             access.replace_issuer(role, "")  # A user has no issuer to inherit.
-        tokens.revoke_locked(own if keep_issued else own + issued, actor=actor)
+        tokens.revoke_locked(own_tokens if keep_issued else own_tokens + issued_tokens, actor=actor)
 
     if before.active != after.active:
         # A reactivation does this too, because a login may have been in progress during the deactivation.
@@ -210,33 +213,34 @@ def rename_role(*, role: str, to: str, actor: str) -> None:
 
 
 def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
+    """Give what each role has to its new role. If the new role is None, remove it instead."""
     with transaction.atomic():
         # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
         # another row after that can deadlock.
         locked_tenants = access.lock_tenants_for_roles(replacements)
-        owned = subscriptions.lock_for_roles(replacements)
-        rows = access.lock_role_grants({*replacements, *filter(None, replacements.values())})
+        owned_subscriptions = subscriptions.lock_for_roles(replacements)
+        locked_grants = access.lock_role_grants({*replacements, *filter(None, replacements.values())})
         own_tokens = access.lock_tokens(roles=replacements)
-        removed = [role for role, new_role in replacements.items() if new_role is None]
-        issued = tokens.lock_issued(issuers=[*removed, *(token.token_id for token in own_tokens)])
+        removed_roles = [role for role, new_role in replacements.items() if new_role is None]
+        issued_tokens = tokens.lock_issued(
+            issuers=[*removed_roles, *(token.token_id for token in own_tokens)]
+        )
         access.lock_tokens(issuers=replacements)
 
         for tenant in locked_tenants:
             if not replacements.keys().isdisjoint(tenant.admin_roles):
-                admin_roles = [
-                    new_role for role in tenant.admin_roles if (new_role := replacements.get(role, role))
-                ]
+                admin_roles = _apply_replacements(tenant.admin_roles, replacements)
                 tenants.update_tenant(tenant=tenant.name, admin_roles=admin_roles, actor=actor)
-        for scope, role in rows:
+        for scope, role in locked_grants:
             if role in replacements:
                 grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
 
-        for subscription in owned:
-            roles = {new_role for role in subscription.roles if (new_role := replacements.get(role, role))}
+        for subscription in owned_subscriptions:
+            roles = set(_apply_replacements(subscription.roles, replacements))
             # A subscription without roles would take those of its copy on a peer.
             subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
 
-        tokens.revoke_locked(own_tokens + issued, actor=actor)
+        tokens.revoke_locked(own_tokens + issued_tokens, actor=actor)
         access.change_rules_version()  # The rules list the inactive users by role.
         authorization.publish_rules_change()
 
@@ -247,6 +251,11 @@ def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
         # Idempotency keys come last in the lock order.
         for role, new_role in sorted(replacements.items()):
             idempotency.transfer(role, new_role=new_role)
+
+
+def _apply_replacements(roles: Collection[str], replacements: Mapping[str, str | None]) -> list[str]:
+    new_roles = (replacements.get(role, role) for role in roles)
+    return [role for role in new_roles if role]
 
 
 # Login links

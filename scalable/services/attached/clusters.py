@@ -64,10 +64,10 @@ def attach_cluster(
 
     with transaction.atomic():
         attached.lock_settings()
-        taken = [cluster.name for cluster in attached.list_clusters()]
-        if name in taken:
+        taken_names = [cluster.name for cluster in attached.list_clusters()]
+        if name in taken_names:
             raise AttachmentConflict(cluster=name, problem="the name is in use")
-        if len(taken) >= MAX_CLUSTERS:
+        if len(taken_names) >= MAX_CLUSTERS:
             raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
         _check_url_unused(name, config.admin_url)
 
@@ -160,7 +160,8 @@ def _parse_url(text: str) -> str:
     except (httpx.InvalidURL, ValueError):
         is_valid = False
 
-    if not is_valid or not text.isascii() or set(text.strip()) & set("@?# "):
+    has_forbidden_character = not text.isascii() or any(character in text.strip() for character in "@?# ")
+    if not is_valid or has_forbidden_character:
         # The error omits the value, which may contain a password.
         problem = "it must be an http or https URL without credentials or a query, such as http://pulsar:8080"
         raise InvalidParameter(parameter="adminUrl", value="***", problem=problem)
@@ -168,9 +169,9 @@ def _parse_url(text: str) -> str:
 
 
 def _check_url_unused(name: str, url: str) -> None:
-    for other in attached.list_clusters():
-        if other.admin_url == url and other.name != name:
-            raise AttachmentConflict(cluster=name, problem=f"its URL is already attached as {other.name}")
+    for cluster in attached.list_clusters():
+        if cluster.admin_url == url and cluster.name != name:
+            raise AttachmentConflict(cluster=name, problem=f"its URL is already attached as {cluster.name}")
 
 
 def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> None:

@@ -44,15 +44,16 @@ def create_mirror(lease: PollLease, remote_name: TopicName, remote: RemoteTopic)
     """Create a topic without storage, and its tenant and namespace. Raises LeaseLost or InvalidName."""
     attached.renew_lease(lease)
 
-    name, offset = local_name(lease.cluster, remote_name), attached_rules.find_epoch_offset(remote.layout)
-    layout = attached_rules.to_local(remote.layout, offset)
+    name = local_name(lease.cluster, remote_name)
+    epoch_offset = attached_rules.find_epoch_offset(remote.layout)
+    layout = attached_rules.to_local(remote.layout, epoch_offset)
 
     access.insert_tenant(name.tenant, admin_roles=())
     namespaces.insert(name.tenant, name.namespace)
     topic = topics.insert(name=name, layout=layout, properties=remote.properties, created_at=database_now())
-    topics.increment_revision(topic.incarnation, **_cooldown_columns(layout, after_epoch=offset))
+    topics.increment_revision(topic.incarnation, **_cooldown_columns(layout, after_epoch=epoch_offset))
     attached.insert_mirror(
-        topic.incarnation, cluster_id=lease.row_id, remote_name=remote_name, epoch_offset=offset
+        topic.incarnation, cluster_id=lease.row_id, remote_name=remote_name, epoch_offset=epoch_offset
     )
 
     events.publish(events.NamespaceChanged(name.tenant, name.namespace))
@@ -90,7 +91,8 @@ def mark_stale(lease: PollLease, attachment: Attachment, reason: str) -> None:
     attached.renew_lease(lease)
     topics.lock_row(attachment.incarnation)
     attached.update_mirror(attachment.incarnation, error=reason)
-    if attached.delete_loads(attachment.incarnation) or attachment.error is None:
+    had_loads = attached.delete_loads(attachment.incarnation)
+    if had_loads or attachment.error is None:
         publish_changes([attachment])
 
 
@@ -119,8 +121,12 @@ def delete_empty_namespaces(lease: PollLease, *, keep: Collection[str]) -> None:
 
 def publish_changes(attachments: Sequence[Attachment]) -> None:
     """Lock topics whose state or load has changed, and notify their watchers and the autoscaler."""
-    names = {each.incarnation: local_name(each.cluster, each.remote_name) for each in attachments}
-    for incarnation, revision in sorted(load.refresh_topics(load.lock_topics(names)).items()):
+    names = {
+        attachment.incarnation: local_name(attachment.cluster, attachment.remote_name)
+        for attachment in attachments
+    }
+    revisions = load.refresh_topics(load.lock_topics(names))
+    for incarnation, revision in sorted(revisions.items()):
         autoscale.schedule(incarnation)
         events.publish(events.TopicChanged(incarnation, str(names[incarnation]), revision))
 

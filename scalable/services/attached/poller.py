@@ -92,14 +92,17 @@ class _Poll:
         self.lease = lease
         self.at_ms = milliseconds(database_now())
         self.deadline = monotonic() + WORK_SECONDS
-        self.known = {str(each.remote_name): each for each in attached.list_mirrors(lease.cluster)}
+        self.mirrors = {
+            str(attachment.remote_name): attachment for attachment in attached.list_mirrors(lease.cluster)
+        }
+        """By the topic's name in Pulsar."""
         self.samples: list[Sample] = []
         self.problems: list[str] = []
 
     def run(self) -> None:
         reachable = False
         with (
-            self._recording_errors(list(self.known)),
+            self._recording_errors(list(self.mirrors)),
             PulsarAdmin(attached.read_config(self.lease.cluster)) as admin,
         ):
             self._poll_topics(admin)
@@ -113,17 +116,19 @@ class _Poll:
 
     def _poll_topics(self, admin: PulsarAdmin) -> None:
         namespaces = self._list_namespaces(admin)
-        listed = {
-            name for each in self._in_time(namespaces) for name in scalable_topics.list_topics(admin, each)
-        }
-        new, capacity = sorted(listed - self.known.keys()), max(0, MAX_TOPICS - len(self.known))
-        if len(new) > capacity:
+        listed_names: set[str] = set()
+        for namespace in self._in_time(namespaces):
+            listed_names.update(scalable_topics.list_topics(admin, namespace))
+
+        new_names = sorted(listed_names - self.mirrors.keys())
+        capacity = max(0, MAX_TOPICS - len(self.mirrors))
+        if len(new_names) > capacity:
             self.problems.append(
-                f"Only {MAX_TOPICS} of {len(listed)} topics are shown. Select fewer namespaces."
+                f"Only {MAX_TOPICS} of {len(listed_names)} topics are shown. Select fewer namespaces."
             )
 
         # A known topic is polled even if it is not listed, because only its own response proves a deletion.
-        names = [*self.known, *new[:capacity]]
+        names = [*self.mirrors, *new_names[:capacity]]
         random.shuffle(names)  # A slow topic must not always use up the time of the same others.
         for name in names:
             if monotonic() > self.deadline:
@@ -137,11 +142,13 @@ class _Poll:
     def _list_namespaces(self, admin: PulsarAdmin) -> list[str]:
         if self.lease.detaching:
             return []
-        return self.lease.namespaces or [
-            namespace
-            for tenant in self._in_time(scalable_topics.list_tenants(admin))
-            for namespace in scalable_topics.list_namespaces(admin, tenant)
-        ]
+        if self.lease.namespaces:
+            return self.lease.namespaces
+
+        namespaces: list[str] = []
+        for tenant in self._in_time(scalable_topics.list_tenants(admin)):
+            namespaces += scalable_topics.list_namespaces(admin, tenant)
+        return namespaces
 
     def _in_time(self, names: Collection[str]) -> Iterator[str]:
         for name in names:
@@ -150,7 +157,8 @@ class _Poll:
             yield name
 
     def _poll_topic(self, admin: PulsarAdmin, name: TopicName) -> None:
-        attachment, selected = self.known.get(str(name)), self.lease.namespaces
+        attachment = self.mirrors.get(str(name))
+        selected = self.lease.namespaces
         is_excluded = bool(selected) and f"{name.tenant}/{name.namespace}" not in selected
         if attachment and (self.lease.detaching or is_excluded):
             self._release_topic(admin, attachment)
@@ -164,13 +172,16 @@ class _Poll:
             return
 
         if attachment is None:
-            attachment = self.known[str(name)] = mirror.create_mirror(self.lease, name, remote)
+            attachment = mirror.create_mirror(self.lease, name, remote)
+            self.mirrors[str(name)] = attachment
         mirror.update_mirror(attachment, remote)
-        attachment = attached.read_mirror(
-            attachment.incarnation
-        )  # The mode may have changed during this poll.
-        transfer = take_over if attachment.mode == "manage" else hand_back
-        transfer(admin, self.lease, attachment, remote)
+
+        # The mode may have changed during this poll.
+        attachment = attached.read_mirror(attachment.incarnation)
+        if attachment.mode == "manage":
+            take_over(admin, self.lease, attachment, remote)
+        else:
+            hand_back(admin, self.lease, attachment, remote)
 
         stats = scalable_topics.read_stats(admin, name)
         self.samples += record_stats(self.lease, attachment.incarnation, stats, at_ms=self.at_ms)
@@ -211,9 +222,9 @@ class _Poll:
 
     def _record_error(self, names: Collection[str], reason: str) -> None:
         self.problems.append(reason)
-        for name in self.known.keys() & names:
+        for name in self.mirrors.keys() & names:
             with suppress(TopicNotFound):
-                mirror.mark_stale(self.lease, self.known[name], reason)
+                mirror.mark_stale(self.lease, self.mirrors[name], reason)
 
 
 # Handover of autoscaling
@@ -301,14 +312,16 @@ def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_m
     """Store a successful poll, and return samples for the time since the last one. Raises LeaseLost."""
     with transaction.atomic():
         attached.renew_lease(lease)
-        layout, attachment = topics.lock_incarnation(incarnation).layout, attached.read_mirror(incarnation)
+        layout = topics.lock_incarnation(incarnation).layout
+        attachment = attached.read_mirror(incarnation)
+
         previous = Observation() if attachment.stale else attached.read_observation(incarnation)
         current = observe(_truncate_stats(stats), layout, previous=previous, at_ms=at_ms)
-        sampled = sorted(current.loads.keys() & previous.loads.keys())
+        sampled_ids = sorted(current.loads.keys() & previous.loads.keys())
 
         attached.write_observation(incarnation, current)
         consumers_changed = attached.write_subscriptions(incarnation, current.stats.subscriptions)
-        loads_changed = attached.delete_loads(incarnation, keep=sampled)
+        loads_changed = attached.delete_loads(incarnation, keep=sampled_ids)
         if attachment.stale or consumers_changed or loads_changed:
             publish_changes([attachment])
 
@@ -322,9 +335,9 @@ def record_stats(lease: PollLease, incarnation: int, stats: RemoteStats, *, at_m
 
     interval_ms = at_ms - previous.at_ms
     return [
-        _sample(sampling, key, current.loads[key].traffic(interval_ms), interval_ms)
-        for key in sampled
-        if key in sampling.ranges
+        _sample(sampling, segment_id, current.loads[segment_id].traffic(interval_ms), interval_ms)
+        for segment_id in sampled_ids
+        if segment_id in sampling.ranges
     ]
 
 
@@ -350,7 +363,7 @@ def _sample(topic: TopicSampling, segment_id: int, traffic: Traffic, interval_ms
         bytes_in=traffic.bytes_in,
         msg_out=traffic.messages_out,
         bytes_out=traffic.bytes_out,
-        parts=[share + (part < remainder) for part in range(ROLLUP_PARTS)],
+        parts=[share + 1 if part < remainder else share for part in range(ROLLUP_PARTS)],
         hash_start=topic.ranges[segment_id].start,
         hash_end=topic.ranges[segment_id].end,
         active_segments=topic.active_segments,

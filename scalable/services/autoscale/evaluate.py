@@ -128,37 +128,41 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
     if name.tenant == SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
 
-    own = topic.auto_scale_policy if parsed is None else parsed
-    effective = resolve_auto_scale_policy(topic=own, namespace=topic.namespace_policy)
+    topic_override = topic.auto_scale_policy if parsed is None else parsed
+    effective = resolve_auto_scale_policy(topic=topic_override, namespace=topic.namespace_policy)
     if parsed is not None:
         validate(effective.policy)
         admit_windows(parsed, stored=topic.auto_scale_policy, max_segments=effective.policy.max_segments)
 
     now_ms = milliseconds(database_now())
-    return decide(read_inputs_with_policy(topic, effective.policy, now_ms=now_ms).snapshot, now_ms), effective
+    inputs = read_inputs_with_policy(topic, effective.policy, now_ms=now_ms)
+    return decide(inputs.snapshot, now_ms), effective
 
 
 def list_decisions(
     *, name: TopicName, limit: int, offset: int = 0, before: int | None = None
 ) -> list[DecisionRecord]:
     """Return a page of a topic's decisions, newest first. Raises TopicNotFound."""
-    found = autoscale.newest_decisions(name, limit=limit, offset=offset, before=before)
-    if not found:
-        topics.read(name)
-    return found
+    decisions = autoscale.newest_decisions(name, limit=limit, offset=offset, before=before)
+    if not decisions:
+        topics.read(name)  # This raises TopicNotFound.
+    return decisions
 
 
 def _mark_load_freshness_changes() -> None:
     watermark_ms = load.newest_watermark_ms()
-    age_seconds = (
-        float("inf") if watermark_ms is None else (milliseconds(database_now()) - watermark_ms) / 1000
-    )
+    age_seconds = float("inf")  # Without a watermark, the load is older than every topic's limit.
+    if watermark_ms is not None:
+        age_seconds = (milliseconds(database_now()) - watermark_ms) / 1000
     autoscale.schedule_for_staleness(age_seconds, limit=MAX_MARKED_PER_TICK)
 
 
 def _evaluate_batch(due: Collection[int]) -> list[int]:
+    if not due:
+        return []
+
     try:
-        return [result.topic.incarnation for result in _evaluate(due)] if due else []
+        return [result.topic.incarnation for result in _evaluate(due)]
     except Exception:
         logger.exception("Batch evaluation of %s topics failed; retrying them individually", len(due))
     return [incarnation for incarnation in due if _evaluate_alone(incarnation)]
@@ -181,16 +185,16 @@ def _evaluate(incarnations: Collection[int]) -> list[_Evaluation]:
     The change counters are read before any input, including the namespace policy that the locking query
     returns. A concurrent change therefore leaves the topic due.
     """
-    marks = autoscale.read_input_versions(incarnations)
+    input_versions = autoscale.read_input_versions(incarnations)
     records = topics.lock_many(incarnations, skip_locked=True)
-    begun = autoscale.begin_evaluation(marks)
+    starts = autoscale.begin_evaluation(input_versions)
 
     now = database_now()
     now_ms = milliseconds(now)
-    scaled = [record for record in records if record.incarnation in begun]
-    inputs = read_inputs(scaled, now_ms=now_ms, on_error=_postpone)
+    begun_records = [record for record in records if record.incarnation in starts]
+    inputs = read_inputs(begun_records, now_ms=now_ms, on_error=_postpone)
     results = [
-        _decide(topic_inputs, begun[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
+        _decide(topic_inputs, starts[topic_inputs.topic.incarnation], now_ms) for topic_inputs in inputs
     ]
 
     # A split locks its tenant's limits, so all workers visit the tenants in the same order.
@@ -214,20 +218,22 @@ def _decide(inputs: Inputs, begun: EvaluationStart, now_ms: int) -> _Evaluation:
 
 def _act(result: _Evaluation) -> None:
     """Request each action. A rejected action is recorded and does not affect the others."""
-    for action, fired in zip(result.decision.actions, result.decision.fired_by, strict=True):
+    for action, trigger in zip(result.decision.actions, result.decision.fired_by, strict=True):
         try:
             with transaction.atomic():
-                operations = _request(result.topic, action, fired)
+                operations = _request(result.topic, action, trigger)
         except ScalableError as error:
             logger.warning("Autoscaling of topic %s: %s was rejected: %s", result.topic.name, action, error)
             result.rejected.append(error)
         else:
             result.operations += operations
-            result.flaps += _is_flap(result, action)
+            if _is_flap(result, action):
+                result.flaps += 1
 
 
 def _is_flap(result: _Evaluation, action: Action) -> bool:
-    layout, now_ms = result.topic.layout, result.decision.at_ms
+    layout = result.topic.layout
+    now_ms = result.decision.at_ms
     recent_segments = recent_flaps(layout, action, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
     if not recent_segments:  # The common case needs no query.
         return False
@@ -236,8 +242,9 @@ def _is_flap(result: _Evaluation, action: Action) -> bool:
     return undoes(layout, action, parents, now_ms=now_ms, window_ms=FLAP_WINDOW_MS)
 
 
-def _request(topic: TopicRecord, action: Action, fired: Margin) -> list[OperationRecord]:
-    reason, explanation = fired.rule, " ".join(describe_trigger(fired.to_json()))
+def _request(topic: TopicRecord, action: Action, trigger: Margin) -> list[OperationRecord]:
+    reason = trigger.rule
+    explanation = " ".join(describe_trigger(trigger.to_json()))
 
     match action:
         case Split(segment_id, cuts):
@@ -265,13 +272,13 @@ def _request(topic: TopicRecord, action: Action, fired: Margin) -> list[Operatio
             return [
                 request_rebucket(
                     name=topic.name,
-                    segment_id=key,
+                    segment_id=segment_id,
                     bucket_count=bucket_count,
                     actor=ACTOR,
                     reason=reason,
                     explanation=explanation,
                 )
-                for key in segment_ids
+                for segment_id in segment_ids
             ]
 
 
@@ -283,8 +290,8 @@ def _record_decisions(results: Collection[_Evaluation]) -> None:
     autoscale.insert_decisions([_entry(result) for result in results])
     revisions = topics.increment_revisions([result.topic.incarnation for result in results])
     for result in results:
-        key = result.topic.incarnation
-        events.publish(events.TopicChanged(key, str(result.topic.name), revisions[key]))
+        incarnation = result.topic.incarnation
+        events.publish(events.TopicChanged(incarnation, str(result.topic.name), revisions[incarnation]))
 
 
 def _entry(result: _Evaluation) -> autoscale.NewDecision:
@@ -299,7 +306,8 @@ def _entry(result: _Evaluation) -> autoscale.NewDecision:
 
 
 def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
-    decision, policy = result.decision, result.inputs.snapshot.policy
+    decision = result.decision
+    policy = result.inputs.snapshot.policy
     interval = _interval(policy)
     held_by = {guard.code for guard in decision.held_by}
     may_act = GuardCode.DISABLED not in held_by
@@ -324,7 +332,9 @@ def _final_state(result: _Evaluation, now: datetime) -> EvaluationResult:
         **_count_by_kind(result.operations),
     )
 
-    return replace(state, due_at=min(state.due_at, now + interval)) if result.rejected else state
+    if result.rejected:  # Try again after the interval.
+        return replace(state, due_at=min(state.due_at, now + interval))
+    return state
 
 
 def _count_by_kind(operations: Collection[OperationRecord]) -> dict[str, int]:
@@ -338,15 +348,15 @@ def _interval(policy: AutoScalePolicy) -> timedelta:
 
 def _next_due_at(decision: Decision, policy: AutoScalePolicy) -> datetime:
     """Return when a guard expires or a window opens or closes. Other changes mark the topic as due."""
-    instants = [decision.next_expiry_ms, next_change_ms(policy.all_schedules, decision.at_ms)]
+    times_ms = [decision.next_expiry_ms, next_change_ms(policy.all_schedules, decision.at_ms)]
     if any(guard.code in POLLED_GUARDS for guard in decision.held_by):
-        instants.append(decision.at_ms + LAG_POLL_MS)
+        times_ms.append(decision.at_ms + LAG_POLL_MS)
     # A node can become full or get room without any change to this topic.
     if policy.enabled and any(margin.rule == NODE_RULE for margin in decision.margins):
-        instants.append(decision.at_ms + NODE_POLL_MS)
+        times_ms.append(decision.at_ms + NODE_POLL_MS)
 
-    later = (at_ms for at_ms in instants if at_ms is not None and at_ms > decision.at_ms)
-    return to_datetime(min([*later, decision.at_ms + MAX_IDLE_MS]))
+    future_ms = (at_ms for at_ms in times_ms if at_ms is not None and at_ms > decision.at_ms)
+    return to_datetime(min([*future_ms, decision.at_ms + MAX_IDLE_MS]))
 
 
 # Search

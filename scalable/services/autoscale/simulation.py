@@ -74,7 +74,8 @@ def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> 
     proposed = resolve_auto_scale_policy(topic=parsed, namespace=topic.namespace_policy).policy
     validate(proposed)
     if is_attached(name.tenant):
-        current, proposed = restrict_policy(current), restrict_policy(proposed)
+        current = restrict_policy(current)
+        proposed = restrict_policy(proposed)
 
     with _cpu_budget(name.tenant, window.duration_ms // 1000) as check_budget:
         history = _read_rollups(topic.incarnation, window)
@@ -115,7 +116,7 @@ def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]
     """Return the rollups of complete intervals, oldest first. A partial one would understate the load."""
     now_ms = milliseconds(database_now())
     from_ms, to_ms = window.resolve(now_ms)
-    found = load.read_layers(
+    rollups = load.read_layers(
         incarnation,
         layers(now_ms),
         from_ms=from_ms,
@@ -123,10 +124,10 @@ def _read_rollups(incarnation: int, window: TimeRange) -> Sequence[RollupRecord]
         limit=MAX_ROLLUPS_READ,
     )
 
-    if len(found) < MAX_ROLLUPS_READ:
-        return found
+    if len(rollups) < MAX_ROLLUPS_READ:
+        return rollups
     # The limit may have left out some rollups of the oldest period.
-    return [rollup for rollup in found if rollup.minute_ms > found[0].minute_ms]
+    return [rollup for rollup in rollups if rollup.minute_ms > rollups[0].minute_ms]
 
 
 def _read_segments(topic: TopicRecord, *, since_ms: int) -> Segments:
@@ -149,14 +150,16 @@ def _to_recording(
 
     active_count = sum(_was_active(segment, from_ms) for segment in segments.values())
     volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
-    retention = resolve_retention(incarnation=topic.incarnation).value
+    retention_seconds = resolve_retention(incarnation=topic.incarnation).value
     return Recording(
         from_ms=from_ms,
         load=resample(periods),
         keys=traces.from_histograms(histograms.items()),
         initial_segments=max(1, active_count),
         change_threshold=settings.SCALABLE_LOAD_CHANGE_THRESHOLD,
-        retention_seconds=MAX_SECONDS if retention == INFINITE_RETENTION_SECONDS else retention,
+        retention_seconds=MAX_SECONDS
+        if retention_seconds == INFINITE_RETENTION_SECONDS
+        else retention_seconds,
         totals=dict(zip(METRICS, volumes.tolist(), strict=True)),
     )
 
@@ -168,17 +171,19 @@ def _to_period(
     interval_ms: int,
 ) -> Period:
     """Combine the rollups of one period. Peaks add up only if their segments were active together."""
-    start_ms, span_ms = group[0].minute_ms - from_ms, group[0].span_minutes * MINUTE_MS
-    changes = []
+    start_ms = group[0].minute_ms - from_ms
+    span_ms = group[0].span_minutes * MINUTE_MS
+    peak_changes = []
     for rollup in group:
         peak = estimate_peak(rollup.mean, rollup.peak, span_ms=rollup.observed_ms, interval_ms=interval_ms)
         segment = segments.get(rollup.segment_id)
-        changes.append((segment.created_epoch if segment else 0, peak))
+        peak_changes.append((segment.created_epoch if segment else 0, peak))
         if segment and segment.sealed_at_ms > 0:
-            changes.append((segment.sealed_epoch, -peak))
+            peak_changes.append((segment.sealed_epoch, -peak))
 
     mean = sum(sum(rollup.mean) * rollup.observed_ms for rollup in group) / span_ms
-    return Period(start_ms, start_ms + span_ms, mean, max(accumulate(peak for _, peak in sorted(changes))))
+    peak_sums = accumulate(change for _, change in sorted(peak_changes))
+    return Period(start_ms, start_ms + span_ms, mean, max(peak_sums))
 
 
 def _find_busiest(
@@ -186,16 +191,19 @@ def _find_busiest(
 ) -> Series:
     """Return the recorded rate of the busiest segment at each step, with bursts as in the topic's load."""
     periods = []
-    for (at_ms, minutes), group in groupby(history, key=lambda each: (each.minute_ms, each.span_minutes)):
-        means, peaks = np.zeros(minutes * MINUTE_MS // STEP_MS), []
-        for each in group:
-            segment = segments.get(each.segment_id)
+    for (at_ms, minutes), group in groupby(
+        history, key=lambda rollup: (rollup.minute_ms, rollup.span_minutes)
+    ):
+        means = np.zeros(minutes * MINUTE_MS // STEP_MS)
+        peaks = []
+        for rollup in group:
+            segment = segments.get(rollup.segment_id)
             steps = _active_steps(segment, at_ms) if segment else slice(None)
             # The segment was idle for the part of its life that no sample covers.
-            active_ms = max(len(means[steps]) * STEP_MS, each.observed_ms, 1)
-            means[steps] = np.maximum(means[steps], sum(each.mean) * each.observed_ms / active_ms)
+            active_ms = max(len(means[steps]) * STEP_MS, rollup.observed_ms, 1)
+            means[steps] = np.maximum(means[steps], sum(rollup.mean) * rollup.observed_ms / active_ms)
             peaks.append(
-                estimate_peak(each.mean, each.peak, span_ms=each.observed_ms, interval_ms=interval_ms)
+                estimate_peak(rollup.mean, rollup.peak, span_ms=rollup.observed_ms, interval_ms=interval_ms)
             )
 
         start_ms = at_ms - recording.from_ms
@@ -211,8 +219,11 @@ def _summarize_actual(
         counts[_active_steps(segment, recording.from_ms)] += 1
 
     to_ms = recording.from_ms + len(counts) * STEP_MS
+    # The parents of a merge have the same single child, and the parent of a split has several.
     parent_counts = Counter(
-        each.child_ids for each in segments.values() if recording.from_ms < each.sealed_at_ms <= to_ms
+        segment.child_ids
+        for segment in segments.values()
+        if recording.from_ms < segment.sealed_at_ms <= to_ms
     )
 
     return recording.summarize(
@@ -226,13 +237,15 @@ def _summarize_actual(
 
 def _active_steps(segment: Segment | PrunedSegmentRecord, from_ms: int) -> slice:
     """Return the steps since `from_ms` at whose end the segment was active."""
-    start, end = (
-        max(0, at_ms - from_ms) // STEP_MS for at_ms in (segment.created_at_ms, segment.sealed_at_ms)
+    created_step = max(0, segment.created_at_ms - from_ms) // STEP_MS
+    sealed_step = max(0, segment.sealed_at_ms - from_ms) // STEP_MS
+    return slice(
+        created_step if segment.created_epoch else 0, sealed_step if segment.sealed_at_ms > 0 else None
     )
-    return slice(start if segment.created_epoch else 0, end if segment.sealed_at_ms > 0 else None)
 
 
 def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:
     # The first rollup starts on the minute before the topic was created.
     existed = segment.created_epoch == 0 or segment.created_at_ms <= at_ms
-    return existed and not 0 < segment.sealed_at_ms <= at_ms
+    was_sealed = 0 < segment.sealed_at_ms <= at_ms
+    return existed and not was_sealed

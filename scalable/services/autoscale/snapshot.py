@@ -51,7 +51,8 @@ def read_inputs(topics: Sequence[TopicRecord], *, now_ms: int, on_error: ErrorHa
 
 def read_inputs_with_policy(topic: TopicRecord, policy: AutoScalePolicy, *, now_ms: int) -> Inputs:
     """Read the inputs of one topic as if it had this policy."""
-    return _inputs(topic, policy, _read_batch([topic], {topic.incarnation: policy}, now_ms), now_ms)
+    data = _read_batch([topic], {topic.incarnation: policy}, now_ms)
+    return _inputs(topic, policy, data, now_ms)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,31 +86,32 @@ def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[i
 def _read_batch(
     topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], now_ms: int
 ) -> _BatchData:
-    keys = [topic.incarnation for topic in topics]
-    by_topic: dict[int, dict[int, Any]] = {key: {} for key in keys}
-    for (incarnation, segment_id), record in load.load_records(keys).items():
-        by_topic[incarnation][segment_id] = record
+    incarnations = [topic.incarnation for topic in topics]
+    loads: dict[int, dict[int, Any]] = {incarnation: {} for incarnation in incarnations}
+    for (incarnation, segment_id), record in load.load_records(incarnations).items():
+        loads[incarnation][segment_id] = record
 
     needs_nodes = any(
-        _has_heavy_segment(topic, by_topic[topic.incarnation], policies[topic.incarnation])
-        for topic in topics
+        _has_heavy_segment(topic, loads[topic.incarnation], policies[topic.incarnation]) for topic in topics
     )
     return _BatchData(
         coverage=load.read_coverage(),
-        loads=by_topic,
-        consumers=autoscale.count_consumers(keys),
-        in_flight=autoscale.operations_in_flight(keys),
-        recent=recent_loads(topics, policies, by_topic, now_ms=now_ms),
-        backoffs=operations.backoffs(keys, actor=autoscale.AUTOSCALER),
-        lagging=stats.lagging_with_consumers([key for key in keys if policies[key].merge_waits_for_lag]),
+        loads=loads,
+        consumers=autoscale.count_consumers(incarnations),
+        in_flight=autoscale.operations_in_flight(incarnations),
+        recent=recent_loads(topics, policies, loads, now_ms=now_ms),
+        backoffs=operations.backoffs(incarnations, actor=autoscale.AUTOSCALER),
+        lagging=stats.lagging_with_consumers(
+            [incarnation for incarnation in incarnations if policies[incarnation].merge_waits_for_lag]
+        ),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
         attachments=attached.read_mirrors(
-            [each.incarnation for each in topics if is_attached(each.name.tenant)]
+            [topic.incarnation for topic in topics if is_attached(topic.name.tenant)]
         ),
         settled={
-            each.incarnation: find_settled(each)
-            for each in topics
-            if _is_deep(each, policies[each.incarnation])
+            topic.incarnation: find_settled(topic)
+            for topic in topics
+            if _is_deep(topic, policies[topic.incarnation])
         },
         nodes=_read_nodes() if needs_nodes else {},
     )
@@ -117,10 +119,11 @@ def _read_batch(
 
 def _has_heavy_segment(topic: TopicRecord, loads: Mapping[int, LoadRecord], policy: AutoScalePolicy) -> bool:
     """Return whether the nodes' load could cause a split. Only such topics cost extra queries."""
-    records = (loads.get(segment.segment_id) for segment in topic.layout.active)
-    return any(
-        0 < policy.split_node_share_threshold < (record.node_share or 0) for record in records if record
-    )
+    for segment in topic.layout.active:
+        record = loads.get(segment.segment_id)
+        if record and 0 < policy.split_node_share_threshold < (record.node_share or 0):
+            return True
+    return False
 
 
 def _read_nodes() -> dict[str, NodeLoad]:
@@ -137,63 +140,77 @@ def _read_nodes() -> dict[str, NodeLoad]:
 
 def _is_deep(topic: TopicRecord, policy: AutoScalePolicy) -> bool:
     """Return whether `maxDagDepth` could prevent a merge. Only such topics cost extra queries."""
-    merges = sum(len(segment.parent_ids) >= 2 for segment in topic.layout.segments.values())
-    return 0 < policy.max_dag_depth <= merges and not is_attached(topic.name.tenant)
+    merge_count = sum(len(segment.parent_ids) >= 2 for segment in topic.layout.segments.values())
+    return 0 < policy.max_dag_depth <= merge_count and not is_attached(topic.name.tenant)
 
 
 def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_ms: int) -> Inputs:
-    key = topic.incarnation
-    stale_after = stale_after_seconds(bounded_seconds(policy.rate_window_seconds))
-    recent = data.recent.get(key, RecentLoad())
-    active = {segment.segment_id for segment in topic.layout.active}
+    incarnation = topic.incarnation
+    consumers = data.consumers.get(incarnation, ConsumerCounts())
+    recent = data.recent.get(incarnation, RecentLoad())
+
     coverage = data.coverage
-    known = load_known(
+    stale_after = stale_after_seconds(bounded_seconds(policy.rate_window_seconds))
+    is_load_known = load_known(
         watermark_ms=coverage.watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
     )
+    active_ids = {segment.segment_id for segment in topic.layout.active}
+    active_loads = {
+        segment_id: coverage.since_outage(record)
+        for segment_id, record in data.loads[incarnation].items()
+        if segment_id in active_ids
+    }
+
     snapshot = Snapshot(
         layout=topic.layout,
         policy=policy,
-        loads={
-            key: coverage.since_outage(record) for key, record in data.loads[key].items() if key in active
-        },
-        load_known=known,
-        load_unknown_since_ms=_unknown_since(coverage.watermark_ms, stale_after, known),
-        stream_consumers=data.consumers.get(key, ConsumerCounts()).assigned,
-        bucket_consumers=data.consumers.get(key, ConsumerCounts()).sharing,
-        joined_at_ms=data.consumers.get(key, ConsumerCounts()).joined_at_ms,
+        loads=active_loads,
+        load_known=is_load_known,
+        load_unknown_since_ms=_unknown_since(coverage.watermark_ms, stale_after, is_load_known),
+        stream_consumers=consumers.assigned,
+        bucket_consumers=consumers.sharing,
+        joined_at_ms=consumers.joined_at_ms,
         last_split_at_ms=topic.last_split_at_ms,
         last_merge_at_ms=topic.last_merge_at_ms,
         last_rebucket_at_ms=topic.last_rebucket_at_ms,
-        operations_in_flight=data.in_flight.get(key, 0),
+        operations_in_flight=data.in_flight.get(incarnation, 0),
         heat=recent.heat,
         trends=recent.trends,
         peaks={} if coverage.lacks_rollups else recent.peaks,
         max_buckets=settings.SCALABLE_ENTRY_BUCKET_MAX_PER_SEGMENT,
-        backoffs=data.backoffs.get(key, {}),
-        lagging=data.lagging.get(key, {}),
-        merged_for_ms=data.merged_for_ms.get(key, {}),
-        settled=data.settled.get(key, frozenset()),
+        backoffs=data.backoffs.get(incarnation, {}),
+        lagging=data.lagging.get(incarnation, {}),
+        merged_for_ms=data.merged_for_ms.get(incarnation, {}),
+        settled=data.settled.get(incarnation, frozenset()),
         nodes=data.nodes,
-        incarnation=key,
+        incarnation=incarnation,
     )
+
     inputs = Inputs(topic, snapshot, stale_after, policy.uses_history)
-    return _for_attached(inputs, data.attachments[key]) if key in data.attachments else inputs
+    if incarnation in data.attachments:
+        return _for_attached(inputs, data.attachments[incarnation])
+    return inputs
 
 
 def _for_attached(inputs: Inputs, attachment: Attachment) -> Inputs:
-    observing = GuardCode.OBSERVE_ONLY if attachment.mode == "observe" else None
+    suspended_by = None
+    if attachment.stale:
+        suspended_by = GuardCode.CLUSTER_STALE
+    elif attachment.mode == "observe":
+        suspended_by = GuardCode.OBSERVE_ONLY
+
     snapshot = replace(
         inputs.snapshot,
         policy=restrict_policy(inputs.snapshot.policy),
         halves_only=True,
         bucket_consumers=None,  # All of Pulsar's stream consumers can share entry buckets.
-        suspended_by=GuardCode.CLUSTER_STALE if attachment.stale else observing,
+        suspended_by=suspended_by,
     )
     return replace(inputs, snapshot=snapshot, advisory=not attachment.managed)
 
 
-def _unknown_since(watermark_ms: int | None, stale_after_seconds: float, known: bool) -> int | None:
-    if known or watermark_ms is None:
+def _unknown_since(watermark_ms: int | None, stale_after_seconds: float, is_known: bool) -> int | None:
+    if is_known or watermark_ms is None:
         return None
     return watermark_ms + round(stale_after_seconds * 1000)
 
@@ -207,7 +224,8 @@ def _reverted_merges(
     query is made if the topics have no new segments.
     """
     spans_ms = {
-        key: round(bounded_seconds(policy.merge_repeat_seconds) * 1000) for key, policy in policies.items()
+        incarnation: round(bounded_seconds(policy.merge_repeat_seconds) * 1000)
+        for incarnation, policy in policies.items()
     }
     new_segments = {
         topic.incarnation: _created_since(topic, now_ms - spans_ms[topic.incarnation]) for topic in topics
@@ -217,11 +235,13 @@ def _reverted_merges(
         return {}
 
     # The split is at most one window old, and the merge at most one window older.
-    since_ms = max(0, now_ms - 2 * max(spans_ms[key] for key in selected))
+    since_ms = max(0, now_ms - 2 * max(spans_ms[incarnation] for incarnation in selected))
     pruned = segments.sealed_since(selected, to_datetime(since_ms))
     return {
-        key: _short_merges(topic, new_segments[key], pruned.get(key, ()), spans_ms[key])
-        for key, topic in selected.items()
+        incarnation: _short_merges(
+            topic, new_segments[incarnation], pruned.get(incarnation, ()), spans_ms[incarnation]
+        )
+        for incarnation, topic in selected.items()
     }
 
 
@@ -242,4 +262,6 @@ def _short_merges(
 ) -> dict[int, int]:
     sealed = [segment for segment in topic.layout.segments.values() if not segment.is_active]
     durations_ms = merged_for_ms(new_segments, [*sealed, *pruned])
-    return {key: duration_ms for key, duration_ms in durations_ms.items() if duration_ms < span_ms}
+    return {
+        segment_id: duration_ms for segment_id, duration_ms in durations_ms.items() if duration_ms < span_ms
+    }

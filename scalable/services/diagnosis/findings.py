@@ -18,7 +18,7 @@ from scalable.domain.autoscale.snapshot import EvaluationContext, ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
-from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaUsage
+from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaLimit, QuotaUsage
 from scalable.domain.ranges import count_offsets
 from scalable.domain.replication import is_reserved
 from scalable.domain.segments import place_segments
@@ -64,7 +64,9 @@ FIRST_RUN_MS = 15_000
 
 def find_service_problems(health: Health) -> Iterator[Finding]:
     """Report each failed component. While Celery is down, its silent tasks are not problems of their own."""
-    has_celery = {"worker", "beat"} <= {each.kind for each in health.components if each.status == "healthy"}
+    healthy_kinds = {component.kind for component in health.components if component.status == "healthy"}
+    has_celery = {"worker", "beat"} <= healthy_kinds
+
     for component in health.components:
         is_silent_task = component.kind in CELERY_TASKS and component.status in {"stalled", "down"}
         if component.has_failed and (has_celery or not is_silent_task):
@@ -72,7 +74,8 @@ def find_service_problems(health: Health) -> Iterator[Finding]:
 
 
 def _describe_component(component: Component, *, wait_ms: int) -> Finding:
-    kind, name = component.kind, component.name
+    kind = component.kind
+    name = component.name
     label = "The Celery worker" if name == "worker" else SERVICE_NAMES.get(kind, "{}").format(name)
     # The detail of a failing task is an exception's text, which may quote a message.
     is_failing = component.status == "failing" and kind != "postgres"
@@ -126,63 +129,69 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
 
 def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
     watermark_ms = load.newest_watermark_ms()
-    invalid: dict[int, str] = {}
+    violations_by_topic: dict[int, str] = {}
     policies: dict[int, AutoScalePolicy] = {}
-    limits: dict[int, tuple[float, ...]] = {}
+    split_thresholds: dict[int, tuple[float, ...]] = {}
 
-    for own, inherited, incarnations in facts.group_by_policy():
+    for topic_json, namespace_json, incarnations in facts.group_by_policy():
         try:
-            policy = resolve_auto_scale_policy(json.loads(own or "{}"), json.loads(inherited or "{}")).policy
+            policy = resolve_auto_scale_policy(
+                json.loads(topic_json or "{}"), json.loads(namespace_json or "{}")
+            ).policy
             violation = "; ".join(violations(policy))
         except MALFORMED_POLICY_ERRORS:
             violation = "it cannot be read"
         if violation:
-            invalid |= dict.fromkeys(incarnations, violation[:MAX_VIOLATION_CHARACTERS])
+            violations_by_topic |= dict.fromkeys(incarnations, violation[:MAX_VIOLATION_CHARACTERS])
             continue
 
         is_known = load_known(
             watermark_ms=watermark_ms, now_ms=now_ms, rate_window_seconds=policy.rate_window_seconds
         )
         # Old rates start no problem. But an outage of the load reporter does not end one either.
-        watched = [key for key in incarnations if is_known or key in overloaded]
+        watched = [incarnation for incarnation in incarnations if is_known or incarnation in overloaded]
         policies |= dict.fromkeys(watched, policy)
-        limits |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
+        split_thresholds |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
 
-    for key, topic in facts.read_topics(invalid).items():
-        yield diagnosis.describe_invalid_policy(topic.resource, invalid[key])
+    for incarnation, topic in facts.read_topics(violations_by_topic).items():
+        yield diagnosis.describe_invalid_policy(topic.resource, violations_by_topic[incarnation])
 
     # A topic has one overload problem, and the later finding wins.
     yield from _find_node_overloads(policies, now_ms)
-    yield from _find_overloads(policies, limits)
+    yield from _find_overloads(policies, split_thresholds)
 
 
 def _find_node_overloads(policies: Mapping[int, AutoScalePolicy], now_ms: int) -> Iterator[Finding]:
     """Ask the autoscaler's rule why it does not split the segments that saturate a node."""
     heavy = facts.list_heavy_topics(
-        {key: policy.split_node_share_threshold for key, policy in policies.items()}
+        {incarnation: policy.split_node_share_threshold for incarnation, policy in policies.items()}
     )
     if not heavy:
         return
 
-    watched, decisions = facts.read_topics(heavy), autoscale.latest_decision_by_topic(heavy)
+    watched = facts.read_topics(heavy)
+    decisions = autoscale.latest_decision_by_topic(heavy)
     for inputs in read_inputs(topic_metadata.read_many(watched), now_ms=now_ms, on_error=lambda *_: None):
-        key, snapshot = inputs.topic.incarnation, inputs.snapshot
-        resource, thresholds = watched[key]
+        incarnation = inputs.topic.incarnation
+        snapshot = inputs.snapshot
+        resource, thresholds = watched[incarnation]
         # Stale loads get here only for a topic that already has the problem.
         proposals = propose_node_splits(EvaluationContext(replace(snapshot, load_known=True), now_ms))
         if not proposals or thresholds.overload_seconds == OFF:
             continue
 
-        margin = proposals[0].margin
-        node_url = place_segments(snapshot.layout.active, snapshot.nodes, seed=key)[margin.segment_ids[0]]
-        obstacle = _find_node_obstacle(
-            proposals[0], snapshot.policy, decisions[key].explanation if key in decisions else {}
-        )
+        proposal = proposals[0]
+        margin = proposal.margin
+        segment_id = margin.segment_ids[0]
+        node_url = place_segments(snapshot.layout.active, snapshot.nodes, seed=incarnation)[segment_id]
+
+        explanation = decisions[incarnation].explanation if incarnation in decisions else {}
+        obstacle = _find_node_obstacle(proposal, snapshot.policy, explanation)
         if obstacle and snapshot.nodes[node_url].is_saturated:
             yield diagnosis.describe_node_overload(
                 resource,
                 obstacle,
-                segment_id=margin.segment_ids[0],
+                segment_id=segment_id,
                 share=margin.current,
                 limit=margin.threshold,
                 wait_ms=thresholds.overload_seconds * 1000,
@@ -204,28 +213,32 @@ def _find_overloads(
     def urgency(hot: HotSegment) -> tuple[bool, float, int]:
         return hot.is_single_hash, ratio(tuple(hot.rates), limits[hot.incarnation]), -hot.segment_id
 
+    # The most urgent segment of a topic comes last, and so replaces the others.
     worst = {hot.incarnation: hot for hot in sorted(facts.read_hot_segments(limits), key=urgency)}
-    decisions = {key: each.explanation for key, each in autoscale.latest_decision_by_topic(worst).items()}
-    obstacles = {
-        key: _find_obstacle(hot, policies[key], decisions.get(key, {})) for key, hot in worst.items()
-    }
-    for key, (resource, thresholds) in facts.read_topics(worst).items():
-        if (obstacle := obstacles[key]) and thresholds.overload_seconds != OFF:
-            metric, rate, limit = max(
-                zip(METRICS, worst[key].rates, limits[key], strict=True),
-                key=lambda each: ratio((each[1],), (each[2],)),
-            )
-            yield diagnosis.describe_overload(
-                resource,
-                obstacle,
-                segment_id=worst[key].segment_id,
-                metric=metric,
-                rate=rate,
-                limit=limit,
-                wait_ms=thresholds.overload_seconds * 1000,
-                is_only_segment=worst[key].active_segments == 1,
-                has_classic_clients=worst[key].has_classic_clients,
-            )
+    decisions = autoscale.latest_decision_by_topic(worst)
+
+    for incarnation, (resource, thresholds) in facts.read_topics(worst).items():
+        hot = worst[incarnation]
+        explanation = decisions[incarnation].explanation if incarnation in decisions else {}
+        obstacle = _find_obstacle(hot, policies[incarnation], explanation)
+        if not obstacle or thresholds.overload_seconds == OFF:
+            continue
+
+        rates = hot.rates
+        topic_limits = limits[incarnation]
+        ratios = [ratio((rate,), (limit,)) for rate, limit in zip(rates, topic_limits, strict=True)]
+        worst_index = ratios.index(max(ratios))
+        yield diagnosis.describe_overload(
+            resource,
+            obstacle,
+            segment_id=hot.segment_id,
+            metric=METRICS[worst_index],
+            rate=rates[worst_index],
+            limit=topic_limits[worst_index],
+            wait_ms=thresholds.overload_seconds * 1000,
+            is_only_segment=hot.active_segments == 1,
+            has_classic_clients=hot.has_classic_clients,
+        )
 
 
 def _find_obstacle(hot: HotSegment, policy: AutoScalePolicy, explanation: Mapping[str, Any]) -> str | None:
@@ -245,7 +258,8 @@ def _find_obstacle(hot: HotSegment, policy: AutoScalePolicy, explanation: Mappin
 def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
     """Return what kept the autoscaler's last decision from splitting, unless it was a routine wait."""
     if explanation.get("action"):
-        return "REJECTED" if explanation.get("rejected") and not explanation.get("operationIds") else None
+        was_rejected = explanation.get("rejected") and not explanation.get("operationIds")
+        return "REJECTED" if was_rejected else None
 
     for guard in explanation.get("heldBy", ()):
         code = str(guard["guard"])
@@ -258,38 +272,43 @@ def _find_recent_obstacle(explanation: Mapping[str, Any]) -> str | None:
 def _find_losses() -> Iterator[Finding]:
     ranges = losses.read_unacknowledged()
     peers = facts.read_peers(ranges)
-    for key, topic in facts.read_topics(ranges).items():
-        yield diagnosis.describe_loss(topic.resource, ranges[key], peers=peers[key])
+    for incarnation, topic in facts.read_topics(ranges).items():
+        yield diagnosis.describe_loss(topic.resource, ranges[incarnation], peers=peers[incarnation])
 
 
 def _find_blocks() -> Iterator[Finding]:
     blocks = get_storage().find_blocks()
-    for key, (resource, thresholds) in facts.read_topics(blocks).items():
-        if reaches(blocks[key].waiting_ms / 1000, thresholds.blocked_seconds):
-            yield diagnosis.describe_block(resource, **blocks[key]._asdict())
+    for incarnation, (resource, thresholds) in facts.read_topics(blocks).items():
+        if reaches(blocks[incarnation].waiting_ms / 1000, thresholds.blocked_seconds):
+            yield diagnosis.describe_block(resource, **blocks[incarnation]._asdict())
 
 
 def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
-    topics = [
-        (topic, {name: count for name in select_handlers(backlogs) if (count := backlogs[name]) is not None})
-        for topic, backlogs in facts.read_dead_letter_topics()
-    ]
-    unread = [topic.resource.incarnation or 0 for topic, backlogs in topics if not backlogs]
-    stored = get_storage().count_messages(incarnations=unread) if unread else {}
+    topics = []
+    for topic, all_backlogs in facts.read_dead_letter_topics():
+        handlers = select_handlers(all_backlogs)
+        backlogs = {name: count for name in handlers if (count := all_backlogs[name]) is not None}
+        topics.append((topic, backlogs))
+
+    # In a topic that nobody handles, every stored message counts.
+    unhandled = [topic.resource.incarnation or 0 for topic, backlogs in topics if not backlogs]
+    stored_counts = get_storage().count_messages(incarnations=unhandled) if unhandled else {}
+
     deadline = monotonic() + COMPARING_SECONDS
 
     for (resource, thresholds), backlogs in topics:
-        standby = standbys.get("/".join(resource[:3]))
+        standby = standbys.get("/".join(resource[:3]))  # The key is tenant/namespace/topic.
         if standby and not standby.has_had_consumers:
             continue  # All of them came from a peer, which reports them.
 
         incarnation = resource.incarnation or 0
-        messages = min(backlogs.values(), default=stored.get(incarnation, 0))
+        messages = min(backlogs.values(), default=stored_counts.get(incarnation, 0))
         # Several subscriptions may each have handled a part.
         if len(backlogs) > 1 and reaches(messages, thresholds.dead_letters) and monotonic() < deadline:
             with suppress(SegmentStoreMissing):
-                left = read_common_backlog(incarnation, backlogs.__contains__).values()
-                messages = min(messages, sum(count_offsets(each.offsets) for each in left))
+                common = read_common_backlog(incarnation, backlogs.__contains__).values()
+                messages = min(messages, sum(count_offsets(backlog.offsets) for backlog in common))
+
         if reaches(messages, thresholds.dead_letters):
             yield diagnosis.describe_dead_letters(
                 resource, messages, active_peer=standby.active_peer if standby else None
@@ -298,36 +317,34 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
 
 def _find_full_topics() -> Iterator[Finding]:
     """The last measured size selects the topics to measure again. No backlog exceeds its topic's size."""
-    candidates = {
-        topic.resource.incarnation or 0: (topic, quota, has_dropped)
-        for topic, quota, has_dropped, size_bytes in facts.read_limited_topics()
-        for limit_bytes in (quota.storage_bytes, quota.backlog_bytes)
-        if limit_bytes
-        and (
-            topic.thresholds.is_full(size_bytes, limit_bytes) or _is_dropping(quota, has_dropped, size_bytes)
-        )
-    }
+    candidates = {}
+    for topic, quota, has_dropped, size_bytes in facts.read_limited_topics():
+        limits_bytes = [
+            limit_bytes for limit_bytes in (quota.storage_bytes, quota.backlog_bytes) if limit_bytes
+        ]
+        may_be_full = any(topic.thresholds.is_full(size_bytes, limit_bytes) for limit_bytes in limits_bytes)
+        if may_be_full or (limits_bytes and _is_dropping(quota, has_dropped, size_bytes)):
+            candidates[topic.resource.incarnation or 0] = topic, quota, has_dropped
     if not candidates:
         return
 
-    forever = facts.list_kept_forever(candidates, default_seconds=settings.SCALABLE_RETENTION_SECONDS)
-    replicated: dict[int, set[str]] = {key: set() for key in candidates}
+    kept_forever = facts.list_kept_forever(candidates, default_seconds=settings.SCALABLE_RETENTION_SECONDS)
+    replicated: dict[int, set[str]] = {incarnation: set() for incarnation in candidates}
     for record in subscriptions.list_for_topics(candidates):
         if record.replicated:
             replicated[record.incarnation].add(record.name)
 
-    for key, usage in quotas.measure_topics(list(candidates)).items():
-        (resource, thresholds), quota, has_dropped = candidates[key]
+    for incarnation, usage in quotas.measure_topics(list(candidates)).items():
+        (resource, thresholds), quota, has_dropped = candidates[incarnation]
         fullest = max(usage.compare(quota), key=lambda limit: limit.used_bytes / limit.limit_bytes)
-        keeper = _find_largest_backlog(usage, replicated[key])
+        keeper = _find_largest_backlog(usage, replicated[incarnation])
 
         if thresholds.quota_percent != OFF and _is_dropping(quota, has_dropped, usage.largest_backlog_bytes):
             yield diagnosis.describe_dropping(resource, keeper)
         elif thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
             if fullest.quota == "storage":
-                keeper = (
-                    _find_history(usage, is_forever=key in forever and quota.action == "reject") or keeper
-                )
+                is_forever = incarnation in kept_forever and quota.action == "reject"
+                keeper = _find_history(usage, is_forever=is_forever) or keeper
             yield diagnosis.describe_quota(resource, fullest, quota.action, keeper)
 
 
@@ -352,7 +369,10 @@ def _find_history(usage: TopicUsage, *, is_forever: bool) -> QuotaKeeper | None:
 
 
 def _is_dropping(quota: Quota, has_dropped: bool, backlog_bytes: int) -> bool:
-    """Eviction keeps such a backlog just below the limit, so the usual threshold would miss it."""
+    """Return whether eviction is dropping a backlog.
+
+    Eviction keeps the backlog just below the limit, so the usual threshold would miss it.
+    """
     is_nearly_full = backlog_bytes >= DROPPING_FRACTION * quota.smallest_limit_bytes
     return quota.action == "drop_oldest" and has_dropped and is_nearly_full
 
@@ -367,17 +387,17 @@ def _find_full_scopes() -> Iterator[Finding]:
         if limit_bytes:
             limits[resource] = thresholds, limit_bytes
 
-    full = [scope for scope, (thresholds, limit) in limits.items() if thresholds.is_full(sizes[scope], limit)]
+    full_scopes = [
+        scope for scope, (thresholds, limit) in limits.items() if thresholds.is_full(sizes[scope], limit)
+    ]
     # The stored sizes only select the tenants to measure again.
-    if full:
-        sizes = _measure_tenants({scope.tenant for scope in full})
-    for scope in full:
+    if full_scopes:
+        sizes = _measure_tenants({scope.tenant for scope in full_scopes})
+    for scope in full_scopes:
         thresholds, limit_bytes = limits[scope]
         if thresholds.is_full(sizes[scope], limit_bytes):
-            usage = QuotaUsage(
-                "total_storage" if scope.namespace else "tenant_storage", sizes[scope], limit_bytes
-            )
-            yield diagnosis.describe_quota(scope, usage)
+            quota_limit: QuotaLimit = "total_storage" if scope.namespace else "tenant_storage"
+            yield diagnosis.describe_quota(scope, QuotaUsage(quota_limit, sizes[scope], limit_bytes))
 
     for tenant in quotas.find_tenants_off_disk():
         yield diagnosis.describe_quota(Resource(tenant), QuotaUsage("disk", 1, 1))
@@ -386,48 +406,58 @@ def _find_full_scopes() -> Iterator[Finding]:
 def _measure_tenants(tenants: Collection[str]) -> Counter[Resource]:
     """Return the stored bytes of the tenants and of their namespaces."""
     topics = facts.list_topics_in(tenants)
-    measured = get_storage().topic_sizes(incarnations=[key for key, _, _ in topics])
+    topic_sizes = get_storage().topic_sizes(incarnations=[incarnation for incarnation, _, _ in topics])
+
     sizes: Counter[Resource] = Counter()
-    for key, tenant, namespace in topics:
-        sizes.update(dict.fromkeys((Resource(tenant), Resource(tenant, namespace)), measured.get(key, 0)))
+    for incarnation, tenant, namespace in topics:
+        size_bytes = topic_sizes.get(incarnation, 0)
+        sizes[Resource(tenant)] += size_bytes
+        sizes[Resource(tenant, namespace)] += size_bytes
     return sizes
 
 
 def _find_split_limits() -> Iterator[Finding]:
     """Report the limits that will soon refuse splits, and the topics whose sealed segments fill them."""
-    uses = list_split_limits(min_ratio=SPLIT_LIMIT_WARNING_RATIO)
-    full = [(Resource(*use.path.partition("/")[::2]), use) for use in uses]
+    full_limits = []
+    for use in list_split_limits(min_ratio=SPLIT_LIMIT_WARNING_RATIO):
+        tenant, _, namespace = use.path.partition("/")
+        full_limits.append((Resource(tenant, namespace), use))
 
-    largest: dict[Resource, int] = {}
-    for scope, use in full[:EXPLAINED_LIMITS]:
+    sealed_counts: dict[Resource, int] = {}
+    for scope, use in full_limits[:EXPLAINED_LIMITS]:
         by_cursors = use.name == "cursors"
-        largest.update(facts.list_most_sealed(scope, by_cursors=by_cursors, limit=TOPICS_PER_LIMIT))
+        sealed_counts.update(facts.list_most_sealed(scope, by_cursors=by_cursors, limit=TOPICS_PER_LIMIT))
 
-    for resource, count in largest.items():
+    for resource, count in sealed_counts.items():
         with suppress(TopicNotFound):
             keeper = retention.find_keeper(resource.incarnation or 0, sealed_segments=count)
             yield diagnosis.describe_sealed_segments(resource, count, keeper)
 
-    for scope, use in full:
+    for scope, use in full_limits:
         yield diagnosis.describe_split_limit(scope, use.name, int(100 * use.ratio))
 
 
 def _find_missing_schemas() -> Iterator[Finding]:
-    """The problem lasts as long as a copied message does."""
-    parents = {each.incarnation: len(each.details.partitions) for each in migration.list_without_schemas()}
-    for key, topic in facts.read_topics(parents).items():
-        if any(map(get_storage().sizes(incarnation=key).get, range(parents[key]))):
+    """Find the topics that were migrated without their schemas, and still have a copied message."""
+    partition_counts = {
+        record.incarnation: len(record.details.partitions) for record in migration.list_without_schemas()
+    }
+    for incarnation, topic in facts.read_topics(partition_counts).items():
+        # Each partition was copied into the segment with the same number.
+        sizes = get_storage().sizes(incarnation=incarnation)
+        if any(sizes.get(segment_id) for segment_id in range(partition_counts[incarnation])):
             yield diagnosis.describe_missing_schemas(topic.resource)
 
 
 def _find_link_problems() -> Iterator[Finding]:
     links = facts.read_links()
-    held = (
-        get_storage().find_held(incarnations=[topic.resource.incarnation or 0 for topic, _ in links])
-        if links
-        else {}
+    if not links:
+        return
+
+    held_segments = get_storage().find_held(
+        incarnations=[topic.resource.incarnation or 0 for topic, _ in links]
     )
-    blocked = {incarnation for incarnation, _ in held}
+    blocked = {incarnation for incarnation, _ in held_segments}
 
     for (resource, thresholds), link in links:
         is_blocked = resource.incarnation in blocked

@@ -101,8 +101,8 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
         limit=limit + 1,
     )
 
-    found = [_describe_operation(operation) for operation in layouts[:limit]]
-    found += [
+    listed = [_describe_operation(operation) for operation in layouts[:limit]]
+    listed += [
         changes.describe_event(
             event.action,
             event.target,
@@ -114,13 +114,14 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
         )
         for event in events[:limit]
     ]
-    found.sort(key=lambda change: change.at_ms, reverse=True)
-    return Changes(found, max(len(layouts), len(events)) > limit)
+    listed.sort(key=lambda change: change.at_ms, reverse=True)
+    return Changes(listed, max(len(layouts), len(events)) > limit)
 
 
 def _describe_operation(operation: OperationRecord) -> Change:
     """Any role that sees a topic can read the actors of its operations."""
-    kind, plan = operation.kind.value, operation.plan
+    kind = operation.kind.value
+    plan = operation.plan
     return Change(
         at_ms=operation.created_at_ms,
         kind="layout",

@@ -50,28 +50,44 @@ SCAN_CPU_SECONDS = 0.1
 
 def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Finding]:
     """`stored` are the lag problems of the last run."""
-    known = {(each.incarnation, each.subject): convert(each.details, Explanation) for each in stored}
-    checked_at_ms = {key: each.watch.checked_at_ms for key, each in known.items() if each.watch}
-    lagging = sorted(
-        facts.read_lagging(), key=lambda row: checked_at_ms.get((row[1].incarnation, row[1].name), 0)
-    )
+    last_explanations = {
+        (problem.incarnation, problem.subject): convert(problem.details, Explanation) for problem in stored
+    }
+
+    def find_last_check_ms(row: tuple[object, SubscriptionSummary]) -> int:
+        _, summary = row
+        explanation = last_explanations.get((summary.incarnation, summary.name))
+        return explanation.watch.checked_at_ms if explanation and explanation.watch else 0
+
+    lagging = sorted(facts.read_lagging(), key=find_last_check_ms)
     deadline = monotonic() + WORK_SECONDS
     for resource, summary in lagging:
-        lag, explanation = _to_lag(summary), None
+        lag = _to_lag(summary)
+        explanation = None
         may_be_at_limit = lag.backlog >= min(MAX_UNACKNOWLEDGED_RANGES, MAX_UNACKNOWLEDGED_ENTRIES)
         if summary.consumers and (summary.type != SubscriptionType.QUEUE or may_be_at_limit):
-            explanation = known.get((summary.incarnation, summary.name))
-            if monotonic() < deadline and (record := subscriptions.find(summary.incarnation, summary.name)):
-                try:
-                    with payloads.optional():
-                        explanation = _inspect(
-                            record, lag, explanation.watch if explanation else None, now_ms
-                        )
-                except ScalableError as error:
-                    logger.info(
-                        "Could not inspect subscription %s of %s: %s", summary.name, summary.topic, error
-                    )
+            explanation = last_explanations.get((summary.incarnation, summary.name))
+            if monotonic() < deadline:
+                explanation = _update_explanation(summary, lag, explanation, now_ms)
+
         yield describe_lag(resource, summary.name, lag, lag.update(explanation))
+
+
+def _update_explanation(
+    summary: SubscriptionSummary, lag: Lag, last_explanation: Explanation | None, now_ms: int
+) -> Explanation | None:
+    """Inspect a subscription again. If that is not possible, return its last explanation."""
+    record = subscriptions.find(summary.incarnation, summary.name)
+    if record is None:
+        return last_explanation
+
+    explanation = last_explanation
+    try:
+        with payloads.optional():
+            explanation = _inspect(record, lag, last_explanation.watch if last_explanation else None, now_ms)
+    except ScalableError as error:
+        logger.info("Could not inspect subscription %s of %s: %s", summary.name, summary.topic, error)
+    return explanation
 
 
 def _to_lag(summary: SubscriptionSummary) -> Lag:
@@ -95,28 +111,35 @@ def _inspect(record: SubscriptionRecord, lag: Lag, previous: Watch | None, now_m
     layout = subscriptions.read_layout(record.incarnation)
     backlog = read_backlog(record, layout, Scan(cpu_seconds=SCAN_CPU_SECONDS))
     # The pending messages are aged last, so that they come first among messages of the same batch.
-    ranges, blockage = read_progress(record, backlog), _read_blockage(record, backlog)
+    ranges = read_progress(record, backlog)
+    blockage = _read_blockage(record, backlog)
     disconnected = subscriptions.disconnected_consumers(record.subscription_id)
-    found = blockage and lag.explain_blockage(
-        blockage, ranges, disconnected=disconnected, previous=previous, now_ms=now_ms
-    )
-    oldest = find_oldest(ranges)
-    found = found or lag.explain(
-        ranges,
-        obstacle=_find_obstacle(record, ranges),
-        keys=_sample_keys(record, oldest) if oldest else (),
-        disconnected=disconnected,
-        previous=previous,
-        now_ms=now_ms,
-    )
-    if found.cause not in ("held_keys", "stuck_message"):
-        return found
-    limit = _find_entry_limit(record)
-    if not limit and found.consumer and backlog.set_aside >= MAX_HELD_MESSAGES:
-        limit = _find_held_limit(record, found.consumer)
-    if not limit and backlog.set_aside >= MAX_LOOK_AHEAD:
-        limit = _find_look_ahead_limit(record, layout, ranges)
-    return replace(limit or found, watch=found.watch)
+
+    explanation = None
+    if blockage:
+        explanation = lag.explain_blockage(
+            blockage, ranges, disconnected=disconnected, previous=previous, now_ms=now_ms
+        )
+    if explanation is None:
+        oldest = find_oldest(ranges)
+        explanation = lag.explain(
+            ranges,
+            obstacle=_find_obstacle(record, ranges),
+            keys=_sample_keys(record, oldest) if oldest else (),
+            disconnected=disconnected,
+            previous=previous,
+            now_ms=now_ms,
+        )
+    if explanation.cause not in ("held_keys", "stuck_message"):
+        return explanation
+
+    # If a limit has been reached, that is the more precise cause.
+    reached_limit = _find_entry_limit(record)
+    if not reached_limit and explanation.consumer and backlog.set_aside >= MAX_HELD_MESSAGES:
+        reached_limit = _find_held_limit(record, explanation.consumer)
+    if not reached_limit and backlog.set_aside >= MAX_LOOK_AHEAD:
+        reached_limit = _find_look_ahead_limit(record, layout, ranges)
+    return replace(reached_limit or explanation, watch=explanation.watch)
 
 
 def _find_claim_limit(record: SubscriptionRecord) -> Explanation | None:
@@ -143,25 +166,34 @@ def _find_held_limit(record: SubscriptionRecord, consumer: str) -> Explanation |
 def _find_look_ahead_limit(
     record: SubscriptionRecord, layout: Layout, ranges: Sequence[RangeProgress]
 ) -> Explanation | None:
-    """Blame the holder of the oldest range's next key, if the owner has set aside all that it may."""
-    if (oldest := find_oldest(ranges)) is None or oldest.owner is None:
+    """Find the consumer that holds the next key of the oldest range.
+
+    That consumer is the cause only if the range's owner has set aside as many messages as it may.
+    """
+    oldest = find_oldest(ranges)
+    if oldest is None or oldest.owner is None:
         return None
-    owned = [each.key for each in ranges if each.owner == oldest.owner]
-    keys = pending.list_foreign(record.subscription_id, oldest.owner, layout, owned, limit=MAX_HELD_MESSAGES)
+
+    owned_ranges = [progress.key for progress in ranges if progress.owner == oldest.owner]
+    keys = pending.list_foreign(
+        record.subscription_id, oldest.owner, layout, owned_ranges, limit=MAX_HELD_MESSAGES
+    )
     if not _has_messages(record, keys, MAX_LOOK_AHEAD, held=False):
         return None
 
-    holders = {bucket_hash(each.key_hash): each.holder for each in keys}
-    first = min(_sample_keys(record, oldest), key=lambda key: key.offset, default=None)
-    if first and (holder := holders.get(first.bucket_hash)):
+    holders = {bucket_hash(key.key_hash): key.holder for key in keys}
+    next_key = min(_sample_keys(record, oldest), key=lambda key: key.offset, default=None)
+    if next_key and (holder := holders.get(next_key.bucket_hash)):
         return Explanation("look_ahead_limit", consumer=holder, limit=MAX_LOOK_AHEAD)
     return None
 
 
 def _has_messages(record: SubscriptionRecord, keys: Sequence[PendingKey], count: int, *, held: bool) -> bool:
-    return count == get_storage().count_key_messages(
+    """Return whether the keys have at least `count` pending messages."""
+    found_count = get_storage().count_key_messages(
         incarnation=record.incarnation, subscription=record.name, keys=keys, held=held, limit=count
     )
+    return found_count == count
 
 
 def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | None:
@@ -169,19 +201,21 @@ def _read_blockage(record: SubscriptionRecord, backlog: Backlog) -> Blockage | N
         return None
 
     waits = blocked_keys.list_waits(record, backlog)
-    awaited = {each.consumer: each.amount for each in waits if each.reason == "keys"}
+    awaited = {wait.consumer: wait.amount for wait in waits if wait.reason == "keys"}
     return Blockage(blocked_keys.read_counts(record, backlog.set_aside), awaited, _find_oldest_key(record))
 
 
 def _find_oldest_key(record: SubscriptionRecord) -> OldestKey | None:
     key_id = get_storage().find_oldest_key(incarnation=record.incarnation, subscription=record.name)
     stored = [] if key_id is None else pending.read_keys(record.subscription_id, [key_id])
-    keys = {each.oldest: each for each in blocked_keys.describe_keys(record, stored) if each.oldest}
+    keys_by_position = {key.oldest: key for key in blocked_keys.describe_keys(record, stored) if key.oldest}
 
-    for location, head in get_storage().find_heads(incarnation=record.incarnation, positions=keys).items():
+    heads = get_storage().find_heads(incarnation=record.incarnation, positions=keys_by_position)
+    for (segment_id, offset), head in heads.items():
         since_ms = max(head.stored_at_ms, head.deliver_at_ms if record.has_deferred else 0)
+        age_ms = milliseconds(database_now()) - since_ms
         return OldestKey(
-            keys[location], *location, milliseconds(database_now()) - since_ms, head.retained_bytes
+            keys_by_position[segment_id, offset], segment_id, offset, age_ms, head.retained_bytes
         )
     return None
 
@@ -202,7 +236,7 @@ def _hides_keys(record: SubscriptionRecord, oldest: RangeProgress | None) -> boo
 
     store = SegmentKey(record.incarnation, oldest.key.segment_id)
     batches = read_batches(store, range(oldest.position, oldest.position + 1), Scan())
-    return any(is_encrypted_batch(each) for batch in batches for each in decode_batch(batch.payload))
+    return any(any(map(is_encrypted_batch, decode_batch(batch.payload))) for batch in batches)
 
 
 def _sample_keys(record: SubscriptionRecord, progress: RangeProgress) -> list[WaitingKey]:

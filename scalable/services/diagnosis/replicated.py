@@ -29,9 +29,10 @@ def find_subscription_problems(subscriptions: Iterable[ReplicatedSubscription]) 
 
 def find_standby_dead_letters(subscriptions: Iterable[ReplicatedSubscription]) -> dict[str, Sharing]:
     """Return the standbys by the path of their default dead-letter topic."""
-    found = {}
+    standbys = {}
     for (resource, _), name, _, sharing in subscriptions:
         if sharing.is_standby:
             with suppress(InvalidName):
-                found[default_topic(TopicName(*resource[:3]), name).path] = sharing
-    return found
+                topic = TopicName(*resource[:3])
+                standbys[default_topic(topic, name).path] = sharing
+    return standbys

@@ -37,7 +37,7 @@ class Diagnosis:
     @property
     def status(self) -> Literal["healthy", "starting", "warning", "critical"]:
         if self.counts:
-            return min(severity for _, severity in self.counts)
+            return min(severity for _, severity in self.counts)  # "critical" sorts before "warning".
         return "starting" if self.is_starting else "healthy"
 
 
@@ -74,28 +74,36 @@ def _build(
     offset: int,
 ) -> Diagnosis:
     counts = Counter((problem.kind, problem.severity) for problem in services)
-    listed = services if kind in {None, "service"} else []
-    page = listed[offset : offset + limit]
-    if settings.SCALABLE_TOPICS_ENABLED and (stored := problem_metadata.count_problems(audience)):
-        counts.update(stored)
+    listed_services = services if kind in {None, "service"} else []
+    page = listed_services[offset : offset + limit]
+
+    stored_counts = problem_metadata.count_problems(audience) if settings.SCALABLE_TOPICS_ENABLED else None
+    if stored_counts:
+        counts.update(stored_counts)
         page += problem_metadata.list_problems(
-            audience, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed))
+            audience, kind=kind, limit=limit - len(page), offset=max(0, offset - len(listed_services))
         )
 
-    runs = next((each for each in health.components if each.kind == "diagnosis"), None)
+    diagnosis_task = next(
+        (component for component in health.components if component.kind == "diagnosis"), None
+    )
     return Diagnosis(
         page,
         counts,
-        is_starting=any(each.status == "starting" for each in health.components),
-        is_stale=runs is not None and runs.status != "healthy",
-        checked_at_ms=runs.last_seen_at_ms if runs else None,
+        is_starting=any(component.status == "starting" for component in health.components),
+        is_stale=diagnosis_task is not None and diagnosis_task.status != "healthy",
+        checked_at_ms=diagnosis_task.last_seen_at_ms if diagnosis_task else None,
     )
 
 
 def _read_services(health: Health) -> list[Problem]:
-    found = [finding.to_problem(now_ms=health.checked_at_ms) for finding in find_service_problems(health)]
-    problems = {problem.key: problem for problem in found}
-    for old, _, _ in problem_metadata.read_stored(["service"]) if found else ():
+    """Return the current problems of services. Those that are stored keep their ids, times and silences."""
+    current = [finding.to_problem(now_ms=health.checked_at_ms) for finding in find_service_problems(health)]
+    if not current:
+        return []
+
+    problems = {problem.key: problem for problem in current}
+    for old, _, _ in problem_metadata.read_stored(["service"]):
         if new := problems.get(old.key):
             problems[old.key] = replace(
                 new,
@@ -142,21 +150,25 @@ class Status(NamedTuple):
 
 def read_topic_statuses(paths: Collection[str]) -> dict[str, Status]:
     """Return the status of each `tenant/namespace/topic`. A full namespace or tenant affects its topics."""
-    worst = {each.path: each for each in problem_metadata.read_worst({_name(path) for path in paths})}
-    is_current = cluster.is_diagnosis_current()
-    return {
-        path: _status([worst.get(path.rsplit("/", parts)[0]) for parts in range(3)], is_current=is_current)
-        for path in paths
+    worst = {
+        problem.path: problem for problem in problem_metadata.read_worst({_name(path) for path in paths})
     }
+    is_current = cluster.is_diagnosis_current()
+
+    statuses = {}
+    for path in paths:
+        enclosing_paths = [path.rsplit("/", removed_parts)[0] for removed_parts in range(3)]
+        statuses[path] = _status([worst.get(scope) for scope in enclosing_paths], is_current=is_current)
+    return statuses
 
 
 def read_subscription_statuses(keys: Collection[tuple[str, str]]) -> dict[tuple[str, str], Status]:
     """Return the status of each subscription, given as its topic's path and its name."""
-    found = problem_metadata.read_for_subscriptions(
+    stored = problem_metadata.read_for_subscriptions(
         {_name(path) for path, _ in keys}, {name for _, name in keys}
     )
     problems: dict[tuple[str, str | None], list[Problem | None]] = defaultdict(list)
-    for problem in found:
+    for problem in stored:
         problems[problem.path, problem.subscription].append(problem)
 
     is_current = cluster.is_diagnosis_current()

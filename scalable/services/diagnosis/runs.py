@@ -21,8 +21,8 @@ from scalable.services.webhooks import delivery as webhooks
 def diagnose() -> None:
     """Bring the stored problems up to date with the last stats measurements."""
     now_ms = milliseconds(database_now())
-    overloaded = {each.problem.incarnation for each in problem_metadata.read_stored(["overload"])}
-    lagging = [each.problem for each in problem_metadata.read_stored(["lag"])]
+    overloaded = {stored.problem.incarnation for stored in problem_metadata.read_stored(["overload"])}
+    lagging = [stored.problem for stored in problem_metadata.read_stored(["lag"])]
     findings = [
         *find_lag_problems(now_ms=now_ms, stored=lagging),
         *find_topic_problems(now_ms=now_ms, overloaded=overloaded),
@@ -42,12 +42,12 @@ def diagnose_services_if_stale() -> None:
 @transaction.atomic
 def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: int) -> None:
     """Replace the problems of these kinds. Only rows that differ are written."""
-    found = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
-    by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in found}
+    new_problems = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
+    by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in new_problems}
 
     problem_metadata.lock()
     previous = {stored.problem.key: stored for stored in problem_metadata.read_stored(kinds)}
-    active = silences.read_covering([problem for problem, _ in found], now_ms=now_ms)
+    active_silences = silences.read_covering([problem for problem, _ in new_problems], now_ms=now_ms)
 
     changed: list[Stored] = []
     ended: list[Problem] = []
@@ -58,12 +58,13 @@ def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: 
             ended.append(old.problem)
 
         current = replace(
-            active.apply(problem),
+            active_silences.apply(problem),
             problem_id=old.problem.problem_id,
             started_at_ms=old.problem.started_at_ms,
             changed_at_ms=now_ms if starts_period else old.problem.changed_at_ms,
         )
-        new = Stored(current, old.found_at_ms, old.is_open or now_ms - old.found_at_ms >= wait_ms)
+        is_open = old.is_open or now_ms - old.found_at_ms >= wait_ms
+        new = Stored(current, old.found_at_ms, is_open)
         if new != old or current.problem_id is None:
             changed.append(new)
 

@@ -108,7 +108,7 @@ def list_silences(*, subject: Subject, around: Scope, limit: int, offset: int) -
 
     A note can mention anything that its silence covers, so the subject must see all of that.
     """
-    found = silence_metadata.list_visible(
+    visible = silence_metadata.list_visible(
         authorization.visible_scopes(subject=subject),
         with_cluster=subject.superuser,
         around=around,
@@ -116,7 +116,7 @@ def list_silences(*, subject: Subject, around: Scope, limit: int, offset: int) -
         limit=limit,
         offset=offset,
     )
-    return [_conceal_creator(silence, subject) for silence in found]
+    return [_conceal_creator(silence, subject) for silence in visible]
 
 
 def delete_ended() -> None:

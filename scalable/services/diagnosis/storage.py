@@ -47,7 +47,11 @@ def _find_inline_topics() -> Iterator[Finding]:
 
     stored = [row.problem for row in facts.read_stored(["quota"])]
     reported = {problem.incarnation for problem in stored if problem.subject == INLINE_SUBJECT}
-    inline = [key for key, rate in rates.items() if is_mostly_inline(rate, is_reported=key in reported)]
+    inline = [
+        incarnation
+        for incarnation, rate in rates.items()
+        if is_mostly_inline(rate, is_reported=incarnation in reported)
+    ]
 
     for incarnation, topic in facts.read_topics(inline).items():
         yield describe_inline_batches(

@@ -132,25 +132,28 @@ def request_cut_over(
     InvalidParameter, MigrationStateConflict, SubscriptionNotFound, CopyMismatch, CutOverRefused,
     or a source or Pulsar error.
     """
-    seen = migration_metadata.read(name)
-    if terminate != seen.source:
-        problem = f"it must be {source_name(seen.source)}, which the cut-over terminates permanently"
+    reviewed = migration_metadata.read(name)
+    if terminate != reviewed.source:
+        problem = f"it must be {source_name(reviewed.source)}, which the cut-over terminates permanently"
         raise InvalidParameter(parameter="terminateSource", value=source_name(terminate), problem=problem)
-    _require_copying(seen)
+    _require_copying(reviewed)
 
-    with open_source(seen.source) as source:
-        review(name, seen.details, source)
-    require_no_clients(seen, allow_consumers=force)
-    _request_modes(seen.details, modes)
-    seen.details.accepted = sorted(set(accept))
-    warnings.require_accepted(seen.details)
+    with open_source(reviewed.source) as source:
+        review(name, reviewed.details, source)
+    require_no_clients(reviewed, allow_consumers=force)
+    _request_modes(reviewed.details, modes)
+    reviewed.details.accepted = sorted(set(accept))
+    warnings.require_accepted(reviewed.details)
 
     with transaction.atomic():
-        migration = migration_metadata.take_over(seen.incarnation)
+        migration = migration_metadata.take_over(reviewed.incarnation)
         _require_copying(migration)
         details = migration.details
-        details.observed_modes, details.force, details.actor = seen.details.observed_modes, force, actor
-        details.requested_modes, details.accepted = seen.details.requested_modes, seen.details.accepted
+        details.observed_modes = reviewed.details.observed_modes
+        details.requested_modes = reviewed.details.requested_modes
+        details.accepted = reviewed.details.accepted
+        details.force = force
+        details.actor = actor
 
         for copy in details.partitions:
             copy.verified_messages = copy.verified_checksum = 0
@@ -222,11 +225,14 @@ def _check_names(namespace: NamespaceRecord, name: TopicName, source: TopicName)
 
     internal_namespaces = {"pulsar/system", settings.SCALABLE_PULSAR_NAMESPACE}
     if f"{source.tenant}/{source.namespace}" in internal_namespaces or source.name.startswith("__"):
-        problem, remedy = "it is an internal topic", "Choose the topic of an application."
+        problem = "it is an internal topic"
+        remedy = "Choose the topic of an application."
     elif re.search(r"-partition-\d+$", source.name):
-        problem, remedy = "it is a single partition", "Use the name of the partitioned topic."
+        problem = "it is a single partition"
+        remedy = "Use the name of the partitioned topic."
     elif len(migration_metadata.unfinished()) >= MAX_UNFINISHED:
-        problem, remedy = f"{MAX_UNFINISHED} migrations are unfinished", "Finish or cancel one of them."
+        problem = f"{MAX_UNFINISHED} migrations are unfinished"
+        remedy = "Finish or cancel one of them."
     else:
         return
     raise SourceNotMigratable(source=source_name(source), problem=problem, remedy=remedy)
@@ -244,7 +250,8 @@ def open_source(name: TopicName) -> Iterator[SourceTopic]:
 
 def review(name: TopicName, details: MigrationDetails, source: SourceTopic) -> list[Partition]:
     """Take a snapshot of the source, `observe` it, and look for what would not be copied."""
-    policies, partitions = source.read_policies(), source.inspect()
+    policies = source.read_policies()
+    partitions = source.inspect()
     observe(details, partitions)
     details.schema_strategy = policies.schema_strategy
 
@@ -258,25 +265,25 @@ def review(name: TopicName, details: MigrationDetails, source: SourceTopic) -> l
 def check_schemas(name: TopicName, details: MigrationDetails, source: SourceTopic) -> None:
     """Raise SourceNotMigratable unless the new topic can store all schemas. Warn of invalid ones."""
     try:
-        found = source.read_schemas(min_versions=details.schema_versions)
-        schemas.check_import(topic=name, versions=[each.schema for each in found])
+        versions = source.read_schemas(min_versions=details.schema_versions)
+        schemas.check_import(topic=name, versions=[version.schema for version in versions])
     except (SchemaInvalid, SchemaLimitExceeded) as error:
         problem = f"its schemas cannot be stored. {error}".rstrip(".")
         remedy = "Copy this topic with a consumer and a producer."
         raise SourceNotMigratable(source=source.name, problem=problem, remedy=remedy) from None
-    warnings.note_schemas(details, found)
+    warnings.note_schemas(details, versions)
 
 
 def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
     """Update `details` from a snapshot of the source. Raises SourceNotMigratable or CopyMismatch."""
-    added = len(partitions) - len(details.partitions)
-    if added < 0:
+    added_count = len(partitions) - len(details.partitions)
+    if added_count < 0:
         raise CopyMismatch(source=partitions[0].name, problem="the topic was recreated with fewer partitions")
     if details.warnings is not None:
         raise CopyMismatch(source=partitions[0].name, problem="version 0.1 copied only parts of each message")
 
     warnings.note_partitions(details, partitions)
-    details.partitions += [PartitionCopy() for _ in range(added)]
+    details.partitions += [PartitionCopy() for _ in range(added_count)]
 
     modes: dict[str, SubscriptionMode | None] = {}
     backlogs: Counter[str] = Counter()
@@ -289,10 +296,17 @@ def observe(details: MigrationDetails, partitions: Sequence[Partition]) -> None:
             modes[name] = cursor.mode or modes.get(name) or details.observed_modes.get(name)
             backlogs[name] += cursor.backlog_entries
 
-    details.observed_modes, details.backlogs = modes, dict(+backlogs)
+    details.observed_modes = modes
+    details.backlogs = {name: entries for name, entries in backlogs.items() if entries > 0}
     # A client of a partitioned topic connects to each partition, so a sum would count it several times.
-    details.producers = max((each.producers for each in partitions if not each.is_terminated), default=0)
-    details.consumers = max(sum(cursor.consumers for cursor in each.cursors.values()) for each in partitions)
+    details.producers = max(
+        (partition.producers for partition in partitions if not partition.is_terminated), default=0
+    )
+    details.consumers = max(_count_consumers(partition) for partition in partitions)
+
+
+def _count_consumers(partition: Partition) -> int:
+    return sum(cursor.consumers for cursor in partition.cursors.values())
 
 
 def require_no_clients(migration: MigrationRecord, *, allow_consumers: bool) -> None:
@@ -307,11 +321,13 @@ def require_no_clients(migration: MigrationRecord, *, allow_consumers: bool) -> 
 def check_backlog_quotas(partitions: Sequence[Partition]) -> None:
     """Raise SourceNotMigratable if the holding subscription would exceed a quota.
 
-    That subscription first holds all retained entries. Later it holds the last copied one, however old it is.
+    That subscription first holds all retained entries. Later it holds the last copied entry, however old that
+    entry is.
     """
-    limited = [each for each in partitions if not each.is_terminated]
-    for partition in limited:
-        limit_bytes, limit_seconds = partition.backlog_quota_bytes, partition.backlog_quota_seconds
+    open_partitions = [partition for partition in partitions if not partition.is_terminated]
+    for partition in open_partitions:
+        limit_bytes = partition.backlog_quota_bytes
+        limit_seconds = partition.backlog_quota_seconds
         if limit_seconds is not None:
             quota = f"{limit_seconds} seconds"
         elif limit_bytes is not None and partition.size_bytes >= limit_bytes:

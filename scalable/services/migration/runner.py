@@ -76,9 +76,10 @@ TRANSIENT_ERRORS = (PulsarUnavailable, QuotaExceeded, DiskFull, *REFUSALS)
 def advance_migrations() -> None:
     """Run steps of the migrations that are due, for about `RUN_SECONDS`."""
     deadline = time.monotonic() + RUN_SECONDS
-    while time.monotonic() < deadline and (
-        migration := migration_metadata.claim_due(lease_seconds=LEASE_SECONDS)
-    ):
+    while time.monotonic() < deadline:
+        migration = migration_metadata.claim_due(lease_seconds=LEASE_SECONDS)
+        if migration is None:
+            break
         run_step(migration)
 
 
@@ -113,7 +114,7 @@ def _run_and_record(migration: MigrationRecord) -> None:
     else:
         # Keep the reason for an abandoned cut-over until the next request.
         code = (migration.details.error or {}).get("code")
-        if migration.state.is_cutting_over or code not in {each.code for each in REFUSALS}:
+        if migration.state.is_cutting_over or code not in {refusal.code for refusal in REFUSALS}:
             migration.details.error = None
         migration_metadata.save(migration, due_in_seconds=pause_seconds)
 
@@ -129,10 +130,10 @@ def _record_failure(migration: MigrationRecord, error: ScalableError) -> None:
         logger.warning("The migration to %s cannot continue: %s", migration.topic, error)
     migration.details.error = error.to_json()
 
-    retries = isinstance(error, TRANSIENT_ERRORS) or migration.state.is_finished
-    if migration.state is MigrationState.VERIFYING and (isinstance(error, REFUSALS) or not retries):
+    will_retry = isinstance(error, TRANSIENT_ERRORS) or migration.state.is_finished
+    if migration.state is MigrationState.VERIFYING and (isinstance(error, REFUSALS) or not will_retry):
         migration.state = MigrationState.COPYING  # The operator must confirm the cut-over again.
-    migration_metadata.save(migration, due_in_seconds=POLL_SECONDS if retries else None)
+    migration_metadata.save(migration, due_in_seconds=POLL_SECONDS if will_retry else None)
 
 
 def _advance(migration: MigrationRecord, source: SourceTopic) -> None:
@@ -140,17 +141,18 @@ def _advance(migration: MigrationRecord, source: SourceTopic) -> None:
     if migration.state is MigrationState.VERIFYING:
         check_schemas(migration.topic, details, source)
     if migration.state is MigrationState.TERMINATING:  # It is too late for warnings.
-        observe(details, partitions := source.inspect())
+        partitions = source.inspect()
+        observe(details, partitions)
     else:
         partitions = review(migration.topic, details, source)
 
     create_parent_stores(migration)
     if migration.state.is_cutting_over:
-        require_no_clients(
-            migration, allow_consumers=details.force or migration.state is MigrationState.TERMINATING
-        )
+        allow_consumers = details.force or migration.state is MigrationState.TERMINATING
+        require_no_clients(migration, allow_consumers=allow_consumers)
 
-    deadline, was_idle = time.monotonic() + STEP_SECONDS, True
+    deadline = time.monotonic() + STEP_SECONDS
+    was_idle = True
     for work in _pending_work(migration, source, partitions):
         work()
         was_idle = False
@@ -168,20 +170,21 @@ def _pending_work(
     migration: MigrationRecord, source: SourceTopic, partitions: Sequence[Partition]
 ) -> Iterator[Callable[[], None]]:
     """Yield short units of work. The caller runs each before it takes the next."""
-    hold, copies = migration.details.hold, migration.details.partitions
-    indexes = range(len(partitions))
+    hold = migration.details.hold
+    copies = migration.details.partitions
     for index, partition in enumerate(partitions):
         if hold not in partition.migration_subscriptions:
             yield partial(source.subscribe, partition.name, hold, copies[index].last_copied or EARLIEST)
 
-    while any(each.remaining_entries for each in copies):
-        index = max(indexes, key=lambda each: copies[each].remaining_entries)
+    while any(copy.remaining_entries for copy in copies):
+        remaining_entries = [copy.remaining_entries for copy in copies]
+        index = remaining_entries.index(max(remaining_entries))
         yield partial(_copy_page, migration, source, index, partitions[index])
 
     if migration.state.is_cutting_over:
-        for index in indexes:
+        for index, partition in enumerate(partitions):
             while copies[index].verified_messages < copies[index].copied_messages:
-                yield partial(verify_page, migration, index, partitions[index])
+                yield partial(verify_page, migration, index, partition)
 
 
 def _copy_page(migration: MigrationRecord, source: SourceTopic, index: int, partition: Partition) -> None:
@@ -198,7 +201,8 @@ def _cut_over(migration: MigrationRecord, source: SourceTopic, partitions: Seque
         warnings.require_accepted(migration.details)
     migration.details.error = None
     if all(partition.is_terminated for partition in partitions):
-        complete(migration, partitions, source.read_schemas(min_versions=migration.details.schema_versions))
+        versions = source.read_schemas(min_versions=migration.details.schema_versions)
+        complete(migration, partitions, versions)
         return
 
     migration.state = MigrationState.TERMINATING
@@ -240,7 +244,8 @@ def create_parent_stores(migration: MigrationRecord) -> None:
 
 def store_page(migration: MigrationRecord, index: int, page: Page) -> None:
     """Commit entries together with the position after them, so that each is stored exactly once."""
-    details, headers = migration.details, [decode_header(batch) for batch in page.batches]
+    details = migration.details
+    headers = [decode_header(batch) for batch in page.batches]
     requests = list(_prepare_appends(migration, index, page.batches, headers))
     warnings.note_page(details, page)
     for header in headers:
@@ -248,11 +253,13 @@ def store_page(migration: MigrationRecord, index: int, page: Page) -> None:
             details.schema_versions = max(details.schema_versions, version + 1)
 
     copy = details.partitions[index]
-    first_offset, times_us = copy.copied_messages, dict[int, int]()
-    now_us = milliseconds(database_now()) * 1_000
+    first_offset = copy.copied_messages
     copy.last_copied = page.last
     copy.copied_entries += len(page.record_counts)
     copy.remaining_entries -= len(page.record_counts)
+
+    now_us = milliseconds(database_now()) * 1_000
+    times_us: dict[int, int] = {}
     for batch, header in zip(page.batches, headers, strict=True):
         # The times must ascend within a log, whatever the producers' clocks said.
         published_us = min(header.published_at_ms * 1_000, now_us)
@@ -280,27 +287,28 @@ def _prepare_appends(
     migration: MigrationRecord, index: int, batches: Sequence[bytes], headers: Sequence[BatchHeader]
 ) -> Iterator[AppendRequest]:
     """Apply the quota and the storage policy of the namespace, because the topic does not exist yet."""
-    name, staged_bytes = migration.topic, sum(each.copied_bytes for each in migration.details.partitions)
+    name = migration.topic
+    staged_bytes = sum(copy.copied_bytes for copy in migration.details.partitions)
     quotas.admit_staged(name, batches, staged_bytes=staged_bytes)
     policy = resolve_policy(NamespaceName(name.tenant, name.namespace))
 
-    new = [  # The records keep their sequence ids, but none of them counts as a duplicate.
+    new_batches = [  # The records keep their sequence ids, but none of them counts as a duplicate.
         NewBatch(index, batch, replace(header, first_sequence=NO_SEQUENCE, last_sequence=NO_SEQUENCE))
         for batch, header in zip(batches, headers, strict=True)
     ]
-    for start in range(0, len(new), MAX_BATCHES_PER_APPEND):
-        request = AppendRequest(migration.incarnation, new[start : start + MAX_BATCHES_PER_APPEND])
+    for start in range(0, len(new_batches), MAX_BATCHES_PER_APPEND):
+        request = AppendRequest(migration.incarnation, new_batches[start : start + MAX_BATCHES_PER_APPEND])
         yield payloads.upload(request) if policy.backend == "pulsar" else request
 
 
 def verify_page(migration: MigrationRecord, index: int, partition: Partition) -> None:
     """Read back the next stored batches and add them to the checksum. Raises CopyMismatch."""
     copy = migration.details.partitions[index]
-    key, offset = SegmentKey(migration.incarnation, index), copy.verified_messages
+    key = SegmentKey(migration.incarnation, index)
+    offset = copy.verified_messages
 
-    for batch in (
-        get_storage().read(key, offset=offset, max_bytes=PAGE_BYTES, max_batches=VERIFY_BATCHES).batches
-    ):
+    page = get_storage().read(key, offset=offset, max_bytes=PAGE_BYTES, max_batches=VERIFY_BATCHES)
+    for batch in page.batches:
         if batch.base_offset == copy.verified_messages:
             copy.verified_messages += batch.count
             copy.verified_checksum = crc32c(batch.payload, copy.verified_checksum)
@@ -319,10 +327,11 @@ def check_complete(migration: MigrationRecord, index: int, partition: Partition)
             source=partition.name, problem="the stored messages differ from those that were read"
         )
 
-    counts = migration_metadata.count_entries(migration.incarnation, index)
+    copied_counts = migration_metadata.count_entries(migration.incarnation, index)
     for ledger_id, count in partition.ledgers.items():
-        if (copied := counts.get(ledger_id, 0)) != count:
-            problem = f"ledger {ledger_id} has {count} entries, but {copied} were copied"
+        copied_count = copied_counts.get(ledger_id, 0)
+        if copied_count != count:
+            problem = f"ledger {ledger_id} has {count} entries, but {copied_count} were copied"
             raise CopyMismatch(source=partition.name, problem=problem)
 
 
@@ -336,8 +345,10 @@ def complete(
     migration: MigrationRecord, partitions: Sequence[Partition], versions: Sequence[SchemaVersion]
 ) -> None:
     """Create the topic and finish the migration in one transaction. The source must be terminated."""
-    details, source = migration.details, source_name(migration.source)
-    declared = 0 if partitions[0].name == source else len(partitions)
+    details = migration.details
+    source = source_name(migration.source)
+    is_partitioned = partitions[0].name != source
+    declared_partitions = len(partitions) if is_partitioned else 0
     migration.state = MigrationState.COMPLETED
 
     with transaction.atomic(), log_context.bind(actor=details.actor):
@@ -353,7 +364,7 @@ def complete(
         insert_topic(
             name=migration.topic,
             layout=layout,
-            properties={SOURCE_PROPERTY: source, **declare_partitions(declared)},
+            properties={SOURCE_PROPERTY: source, **declare_partitions(declared_partitions)},
             created_at=now,
             incarnation=migration.incarnation,
             actor=details.actor,
@@ -385,7 +396,8 @@ def complete(
 
 def _copy_cursor(key: SegmentKey, name: str, cursor: SourceCursor) -> None:
     """Acknowledge the entries that are completely acknowledged in Pulsar."""
-    storage, positions = get_storage(), chain([cursor.mark_delete], *cursor.acknowledged)
+    storage = get_storage()
+    positions = chain([cursor.mark_delete], *cursor.acknowledged)
     offsets = migration_metadata.offsets_after(key.incarnation, key.segment_id, positions)
     storage.skip_to(key, subscription=name, position=offsets[cursor.mark_delete])
 

@@ -22,8 +22,11 @@ def list_warnings(details: MigrationDetails) -> list[MigrationWarning]:
 
 def require_accepted(details: MigrationDetails) -> None:
     """Raise CutOverRefused if a warning is not accepted."""
-    if found := [each for each in list_warnings(details) if each.kind not in details.accepted]:
-        raise CutOverRefused(warnings=" ".join(f"[{each.kind}] {each.message}" for each in found))
+    unaccepted = [warning for warning in list_warnings(details) if warning.kind not in details.accepted]
+    if unaccepted:
+        raise CutOverRefused(
+            warnings=" ".join(f"[{warning.kind}] {warning.message}" for warning in unaccepted)
+        )
 
 
 def _check_subscriptions(details: MigrationDetails) -> Iterator[MigrationWarning]:
@@ -69,14 +72,14 @@ def compare_policies(
     quota = Quota.resolve(None, quotas.read_namespace_override(namespace_id))
     yield from _compare_lifetimes(namespace, quota, policies)
 
-    if any(each.backlog_quota_bytes is not None for each in partitions):
+    if any(partition.backlog_quota_bytes is not None for partition in partitions):
         message = "The source's backlog quota is not copied. It can stop producers if the copy falls behind."
         yield MigrationWarning("quota", message)
     if quota.limits_topic_size or quota.total_storage_bytes or quota.subscription_expiry_seconds:
         message = f"The quotas of {namespace} can reject producers, or delete messages and subscriptions."
         yield MigrationWarning("quota", message)
 
-    if any(each.is_deduplicated for each in partitions):
+    if any(partition.is_deduplicated for partition in partitions):
         yield MigrationWarning(
             "deduplication",
             "The source deduplicates messages. The new topic does not know the producers' last sequence ids, "
@@ -86,7 +89,7 @@ def compare_policies(
         message = f"Unlike the source, {namespace} drops a message whose sequence id does not ascend."
         yield MigrationWarning("deduplication", message)
 
-    if any(each.is_replicated for each in partitions):
+    if any(partition.is_replicated for partition in partitions):
         yield MigrationWarning("replication", "The source's geo-replication is not copied.")
     if policies.roles:
         yield MigrationWarning(
@@ -99,11 +102,14 @@ def compare_policies(
 def _compare_lifetimes(
     namespace: NamespaceName, quota: Quota, policies: Policies
 ) -> Iterator[MigrationWarning]:
+    """A duration of `inf` means that there is no limit, and None that Pulsar does not report it."""
     ttl_seconds = quota.message_ttl_seconds or inf
     retention_seconds = RETENTION.resolve(overrides.read(namespace, RETENTION.column)).value
+
     # Unlike in Pulsar, a TTL also deletes acknowledged messages.
     kept_seconds = min(inf if retention_seconds < 0 else retention_seconds, ttl_seconds)
-    if kept_seconds < (inf if policies.retention_seconds is None else policies.retention_seconds):
+    source_kept_seconds = inf if policies.retention_seconds is None else policies.retention_seconds
+    if kept_seconds < source_kept_seconds:
         yield MigrationWarning(
             "retention",
             f"The source's retention is {_describe(policies.retention_seconds)}, but the new topic deletes "
@@ -120,7 +126,9 @@ def _compare_lifetimes(
 
 
 def _describe(seconds: float | None) -> str:
-    return "unknown" if seconds is None else "unlimited" if seconds == inf else f"{seconds:,.0f} seconds"
+    if seconds is None:
+        return "unknown"
+    return "unlimited" if seconds == inf else f"{seconds:,.0f} seconds"
 
 
 # How applications use the source. These warnings stay when the applications stop for the cut-over.
@@ -144,7 +152,7 @@ def note_partitions(details: MigrationDetails, partitions: Sequence[Partition]) 
             _note(details, READERS)
         _note_unsupported(details, "compaction", [partition.is_compacted])
         _note_unsupported(
-            details, "sticky hash ranges", (each.is_sticky for each in partition.cursors.values())
+            details, "sticky hash ranges", (cursor.is_sticky for cursor in partition.cursors.values())
         )
 
         for name, cursor in partition.cursors.items():
@@ -154,19 +162,22 @@ def note_partitions(details: MigrationDetails, partitions: Sequence[Partition]) 
 
 
 def note_page(details: MigrationDetails, page: Page) -> None:
-    found = [each.sent.metadata for each in page.entries]
-    details.has_batches = details.has_batches or any(each.num_messages_in_batch > 1 for each in found)
-    encrypted = (each.encryption_keys and each.num_messages_in_batch > 1 for each in found)
-    _note_unsupported(details, "encrypted batches", encrypted)
-    _note_unsupported(details, "chunking", (each.num_chunks_from_msg > 1 for each in found))
-    _note_unsupported(details, "replication clusters of a message", (each.replicate_to for each in found))
+    headers = [entry.sent.metadata for entry in page.entries]
+    batch_headers = [header for header in headers if header.num_messages_in_batch > 1]
+    details.has_batches = details.has_batches or bool(batch_headers)
+
+    _note_unsupported(details, "encrypted batches", (header.encryption_keys for header in batch_headers))
+    _note_unsupported(details, "chunking", (header.num_chunks_from_msg > 1 for header in headers))
+    _note_unsupported(
+        details, "replication clusters of a message", (header.replicate_to for header in headers)
+    )
 
 
 def note_schemas(details: MigrationDetails, versions: Sequence[SchemaVersion]) -> None:
-    for each in versions:
-        if problem := find_problem(each.schema):
+    for version in versions:
+        if problem := find_problem(version.schema):
             message = (
-                f"Schema version {each.version} is invalid: {problem}. "
+                f"Schema version {version.version} is invalid: {problem}. "
                 "Its messages are copied, but consumers will not get its definition."
             )
             _note(details, MigrationWarning("unsupported", message))

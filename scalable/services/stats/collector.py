@@ -63,28 +63,37 @@ class DividedCounter:
     """Counts divided backlogs within a budget per topic, and a time limit per tenant."""
 
     def __init__(self) -> None:
-        self._seconds: dict[str, float] = defaultdict(float)
+        self._spent_seconds: dict[str, float] = defaultdict(float)
 
     def count(
         self, tenant: str, incarnation: int, records: Sequence[SubscriptionRecord]
     ) -> dict[int, Backlog]:
-        """Return the backlogs of those of a topic's subscriptions that fit, by subscription id."""
-        deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._seconds[tenant]
-        scan, backlogs = Scan(elapsed_seconds=deadline - time.monotonic()), {}
+        """Count a topic's backlogs until the budget or the tenant's time is spent. Return them by id."""
+        deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._spent_seconds[tenant]
+        scan = Scan(elapsed_seconds=deadline - time.monotonic())
+        read_layout = cache(subscriptions.read_layout)
+
+        backlogs = {}
         with suppress(TopicNotFound, SegmentStoreMissing):
-            read_layout = cache(subscriptions.read_layout)
             for record in records:
-                if scan.is_spent or (started_at := time.monotonic()) >= deadline:
+                if scan.is_spent:
                     break
+                started_at = time.monotonic()
+                if started_at >= deadline:
+                    break
+
                 backlogs[record.subscription_id] = read_backlog(record, read_layout(incarnation), scan)
-                self._seconds[tenant] += time.monotonic() - started_at
+                self._spent_seconds[tenant] += time.monotonic() - started_at
         return backlogs
 
 
 @transaction.atomic
 def record_traffic(*, traffic: Mapping[int, Traffic], at_ms: int) -> None:
     """Add one node's counts, by incarnation, to the step that contains `at_ms`."""
-    deltas = {key: astuple(traffic[key]) for key in stats_schedule.schedule_measurement(traffic)}
+    deltas = {
+        incarnation: astuple(traffic[incarnation])
+        for incarnation in stats_schedule.schedule_measurement(traffic)
+    }
     stats.add_history("topic", stats.TRAFFIC_COLUMNS, deltas, at_ms=at_ms)
 
 
@@ -94,21 +103,23 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
 
-    deadline, count, counter = time.monotonic() + seconds, 0, DividedCounter()
+    deadline = time.monotonic() + seconds
+    measured_count = 0
+    counter = DividedCounter()
     due = stats_schedule.list_due(now_ms=started_at_ms)
-    while batch := due[count : count + TOPICS_PER_BATCH]:
+    while batch := due[measured_count : measured_count + TOPICS_PER_BATCH]:
         now_ms = milliseconds(database_now())
         try:
             stats.store_measurements(measure(batch, now_ms=now_ms, counter=counter), at_ms=now_ms)
         except Exception:
             stats_schedule.postpone(batch, until_ms=now_ms + STEP_MS)  # The other topics go first next time.
             raise
-        count += len(batch)
+        measured_count += len(batch)
         if time.monotonic() >= deadline:
             break
 
     stats.record_run(milliseconds(database_now()))
-    return count
+    return measured_count
 
 
 def measure(
@@ -126,11 +137,7 @@ def measure(
     for lag in read_lags(incarnations):
         lags[lag.incarnation, lag.subscription].append(lag)
 
-    divided = [
-        each
-        for each in records
-        if any(lag.is_divided and lag.backlog for lag in lags[each.incarnation, each.name])
-    ]
+    divided = [record for record in records if _has_divided_backlog(lags[record.incarnation, record.name])]
     counted = _count_divided(divided, counter or DividedCounter()) if divided else {}
 
     by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
@@ -139,19 +146,22 @@ def measure(
         by_subscription[record.incarnation][record.subscription_id] = _subscription_levels(
             record, segments, counted.get(record.subscription_id), now_ms
         )
-    counts, attached_counts = stats.count_segments(incarnations)
-    return measure_attached(attached_counts, records) | {
-        key: Measurement(
-            traffic.get(key, Traffic()).rates(RATE_WINDOW_MS),
-            Levels(
-                sum(each.backlog for each in by_subscription[key].values()),
-                sizes.get(key, 0),
-                active_segments,
-            ),
-            by_subscription[key],
+
+    segment_counts, attached_segment_counts = stats.count_segments(incarnations)
+    measurements = measure_attached(attached_segment_counts, records)
+    for incarnation, active_segments in segment_counts.items():
+        subscription_levels = by_subscription[incarnation]
+        backlog = sum(levels.backlog for levels in subscription_levels.values())
+        measurements[incarnation] = Measurement(
+            traffic.get(incarnation, Traffic()).rates(RATE_WINDOW_MS),
+            Levels(backlog, sizes.get(incarnation, 0), active_segments),
+            subscription_levels,
         )
-        for key, active_segments in counts.items()
-    }
+    return measurements
+
+
+def _has_divided_backlog(segments: Sequence[SegmentLag]) -> bool:
+    return any(segment.is_divided and segment.backlog for segment in segments)
 
 
 def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounter) -> dict[int, Backlog]:
@@ -168,28 +178,33 @@ def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounte
 def _subscription_levels(
     record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
 ) -> SubscriptionLevels:
+    """`counted` has the backlog of divided segments, if there was time to count it."""
     unacknowledged = {segment.segment_id: segment.backlog for segment in segments}
-    is_exact = not any(each.is_divided and each.backlog for each in segments)
+    is_exact = not _has_divided_backlog(segments)
     if counted is not None:
-        unacknowledged, is_exact = unacknowledged | counted.unacknowledged, counted.exact
-    honours_delays = record.type == SubscriptionType.QUEUE or record.has_deferred
-    ages_ms = {
-        each.segment_id: now_ms - since_ms
-        for each in segments
-        if unacknowledged[each.segment_id]
-        and (since_ms := each.due_at_ms if honours_delays else each.oldest_at_ms)
-    }
+        unacknowledged |= counted.unacknowledged
+        is_exact = counted.exact
     acknowledged = {
-        str(each.segment_id): each.stable_offset - unacknowledged[each.segment_id] for each in segments
+        str(segment.segment_id): segment.stable_offset - unacknowledged[segment.segment_id]
+        for segment in segments
     }
-    behind = [
-        KeyRange(each.segment_id, (first, last))
-        for each in segments
-        for first, last, since_ms in each.ranges
-        if since_ms and min(now_ms - since_ms, ages_ms.get(each.segment_id, 0)) >= BEHIND_MS
-    ]
-    counts = read_counts(record, sum(each.set_aside for each in segments))
+
+    honours_delays = record.type == SubscriptionType.QUEUE or record.has_deferred
+    ages_ms = {}
+    for segment in segments:
+        waiting_since_ms = segment.due_at_ms if honours_delays else segment.oldest_at_ms
+        if unacknowledged[segment.segment_id] and waiting_since_ms:
+            ages_ms[segment.segment_id] = now_ms - waiting_since_ms
     lag_ms = max([0, *ages_ms.values()])
+
+    behind = []
+    for segment in segments:
+        segment_age_ms = ages_ms.get(segment.segment_id, 0)
+        for first_hash, last_hash, since_ms in segment.ranges:
+            if since_ms and min(now_ms - since_ms, segment_age_ms) >= BEHIND_MS:
+                behind.append(KeyRange(segment.segment_id, (first_hash, last_hash)))
+
+    counts = read_counts(record, sum(segment.set_aside for segment in segments))
     due = _count_due(record) if counts.pending_messages and lag_ms >= BEHIND_MS else {}
     return SubscriptionLevels(
         sum(unacknowledged.values()),
@@ -204,12 +219,18 @@ def _subscription_levels(
 
 
 def _count_due(record: SubscriptionRecord) -> dict[KeyRange, int]:
-    """Count the due pending messages of each range that has several such keys. Nobody can help with one."""
-    keys = [each for each in list_due([record.subscription_id])[record.subscription_id] if not each.attempt]
+    """Count the pending messages that are due, by key range.
+
+    A range with only one such key is left out, because another consumer could not help with it.
+    """
+    due_keys = list_due([record.subscription_id])[record.subscription_id]
+    keys = [key for key in due_keys if not key.attempt]
     if not keys:
         return {}
-    groups = group_by_range(record, subscriptions.current_ownerships(record.subscription_id).owned, keys)
-    return {key: each.total() for key, each in count_messages(record, groups).items() if len(each) > 1}
+
+    owned = subscriptions.current_ownerships(record.subscription_id).owned
+    counts_by_range = count_messages(record, group_by_range(record, owned, keys))
+    return {key_range: counts.total() for key_range, counts in counts_by_range.items() if len(counts) > 1}
 
 
 # Attached topics
@@ -237,20 +258,24 @@ def measure_attached(
     active_segments: Mapping[int, int], records: Sequence[SubscriptionRecord]
 ) -> dict[int, Measurement]:
     """Measure attached topics, given their segment counts by incarnation. A stale topic has no rates."""
-    observations, measured = attached.read_observations(list(active_segments)), {}
-    for key, attachment in attached.read_mirrors(list(observations)).items():
-        stats = observations[key].stats
+    observations = attached.read_observations(list(active_segments))
+
+    measured = {}
+    for incarnation, attachment in attached.read_mirrors(list(observations)).items():
+        stats = observations[incarnation].stats
         by_subscription = {
             record.subscription_id: SubscriptionLevels(
                 max(0, find_attached_subscription(stats, record).msg_backlog), 0, {}, backlog_exact=False
             )
             for record in records
-            if record.incarnation == key
+            if record.incarnation == incarnation
         }
 
-        backlog = sum(each.backlog for each in by_subscription.values())
-        levels = Levels(backlog, max(0, stats.storage_size), active_segments[key])
-        measured[key] = Measurement(Rates() if attachment.stale else stats.rates, levels, by_subscription)
+        backlog = sum(subscription.backlog for subscription in by_subscription.values())
+        levels = Levels(backlog, max(0, stats.storage_size), active_segments[incarnation])
+        measured[incarnation] = Measurement(
+            Rates() if attachment.stale else stats.rates, levels, by_subscription
+        )
     return measured
 
 
@@ -260,39 +285,44 @@ def find_attached_subscription(stats: RemoteStats, record: SubscriptionRecord) -
 
 def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
     unacknowledged = {
-        key: each.msg_backlog for key, each in remote.segments.items() if key in layout.segments
+        segment_id: segment.msg_backlog
+        for segment_id, segment in remote.segments.items()
+        if segment_id in layout.segments
     }
     drained = drained_segments(layout, unacknowledged)
     segments = {
-        key: SegmentBacklog(
-            layout.segments[key],
+        segment_id: SegmentBacklog(
+            layout.segments[segment_id],
             (_NO_CURSOR,),
             count,
-            (RangeBacklog(KeyRange(key), count, 0, key in drained),),
+            (RangeBacklog(KeyRange(segment_id), count, 0, segment_id in drained),),
             exact=False,
         )
-        for key, count in unacknowledged.items()
+        for segment_id, count in unacknowledged.items()
     }
 
     if remote.type is not SubscriptionType.STREAM:
         return Backlog(segments)
-    return Backlog(
-        segments, [each for _, each in sorted(layout.segments.items())], frozenset(unacknowledged) - drained
-    )
+    ordered_segments = [segment for _, segment in sorted(layout.segments.items())]
+    return Backlog(segments, ordered_segments, frozenset(unacknowledged) - drained)
 
 
 def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:
     return {
-        key: SegmentUsage(each.backlog_size, each.unacked_messages) for key, each in remote.segments.items()
+        segment_id: SegmentUsage(segment.backlog_size, segment.unacked_messages)
+        for segment_id, segment in remote.segments.items()
     }
 
 
 def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
     return tuple(
         AssignedConsumer(
-            each.consumer_name, 0, tuple(KeyRange(key) for key in each.segment_ids), not each.segment_ids
+            consumer.consumer_name,
+            0,
+            tuple(KeyRange(segment_id) for segment_id in consumer.segment_ids),
+            not consumer.segment_ids,
         )
-        for each in remote.consumers
+        for consumer in remote.consumers
     )
 
 
@@ -333,10 +363,13 @@ def topic_history(*, name: TopicName, window: TimeRange, subscription: str | Non
     now_ms = milliseconds(database_now())
     steps = history_steps(now_ms, window)
     points = _read_points([incarnation], steps, now_ms)
-    steps = steps[len(steps) - len(points) :]
-    return History(
-        steps.step, points, {key: stats.read_subscription_levels(pk, steps) for key, pk in selected.items()}
-    )
+
+    steps = steps[len(steps) - len(points) :]  # The points omit the steps before the first data.
+    levels = {
+        subscription_name: stats.read_subscription_levels(subscription_id, steps)
+        for subscription_name, subscription_id in selected.items()
+    }
+    return History(steps.step, points, levels)
 
 
 def cluster_history(*, subject: Subject, namespace: NamespaceName | None, window: TimeRange) -> History:
@@ -351,27 +384,31 @@ def _select_subscriptions(incarnation: int, name: str | None) -> dict[str, int]:
     if name is None:
         criteria = stats.SubscriptionFilter(sort="backlog", descending=True)
         largest = stats.list_subscriptions([incarnation], criteria, limit=MAX_HISTORY_SUBSCRIPTIONS)
-        return dict(sorted((each.name, each.subscription_id) for each in largest))
+        return dict(sorted((summary.name, summary.subscription_id) for summary in largest))
 
     validate_part(name, "subscription")
-    found = subscriptions.find(incarnation, name)
-    if found is None:
+    record = subscriptions.find(incarnation, name)
+    if record is None:
         raise SubscriptionNotFound(subscription=name)
-    return {name: found.subscription_id}
+    return {name: record.subscription_id}
 
 
 def _read_points(topics: stats.Topics, steps: range, now_ms: int) -> list[Point]:
     traffic = stats.sum_traffic(topics, steps, by="start_ms")
     unmeasured = stats.find_unmeasured(steps, now_ms)
+
     points: list[Point] = []
     for start_ms, levels in zip(steps, stats.read_levels(topics, steps), strict=True):
-        if points or any(levels) or start_ms in traffic:  # Omit the steps before the first data.
-            end_ms = start_ms + steps.step
-            reported_ms = min(end_ms, reported_until_ms(now_ms)) - start_ms
-            is_measured = start_ms not in unmeasured
-            counts = traffic.get(start_ms, Traffic() if is_measured else None)
-            rates = counts.rates(reported_ms) if counts and reported_ms > 0 else None
-            points.append(Point(min(end_ms, now_ms), rates, levels if is_measured else None))
+        has_data = any(levels) or start_ms in traffic
+        if not points and not has_data:  # Omit the steps before the first data.
+            continue
+
+        end_ms = start_ms + steps.step
+        reported_ms = min(end_ms, reported_until_ms(now_ms)) - start_ms
+        is_measured = start_ms not in unmeasured
+        counts = traffic.get(start_ms, Traffic() if is_measured else None)
+        rates = counts.rates(reported_ms) if counts and reported_ms > 0 else None
+        points.append(Point(min(end_ms, now_ms), rates, levels if is_measured else None))
     return points
 
 
@@ -400,14 +437,14 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         raise TopicNotFound(topic=str(name))
 
     current = [
-        replace(each, backlog=levels.backlog, backlog_exact=levels.backlog_exact, lag_ms=levels.lag_ms)
-        for each in stored
-        if (levels := measured.subscriptions.get(each.subscription_id))
+        replace(summary, backlog=levels.backlog, backlog_exact=levels.backlog_exact, lag_ms=levels.lag_ms)
+        for summary in stored
+        if (levels := measured.subscriptions.get(summary.subscription_id))
     ]
 
     if is_attached(name.tenant):
         producers = len(attached.read_observation(incarnation).stats.producers)
-        return StatsSummary(measured, producers, [replace(each, lag_ms=None) for each in current])
+        return StatsSummary(measured, producers, [replace(summary, lag_ms=None) for summary in current])
     block = get_storage().find_blocks(incarnation=incarnation).get(incarnation)
     return StatsSummary(measured, presence.count_clients(incarnation).producers, current, block)
 
@@ -415,8 +452,8 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
 def lagging_subscriptions(*, incarnation: int) -> dict[str, SubscriptionSummary]:
     """Return the last measurement of a topic's lagging subscriptions, by name."""
     criteria = SubscriptionFilter(lagging=True)
-    found = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
-    return {each.name: each for each in found}
+    summaries = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
+    return {summary.name: summary for summary in summaries}
 
 
 def cluster_totals(*, subject: Subject, namespace: NamespaceName | None) -> Totals:

@@ -73,9 +73,8 @@ def read_metrics() -> ClusterMetrics:
     selected = metric_metadata.topics(limit=settings.SCALABLE_METRICS_TOPICS)
 
     rates: dict[int, dict[int, tuple[float | None, ...]]] = {record.incarnation: {} for record in selected}
-    for incarnation, segment_id, values in metric_metadata.segment_rates(
-        list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS
-    ):
+    segment_rates = metric_metadata.segment_rates(list(rates), limit=settings.SCALABLE_METRICS_SEGMENTS)
+    for incarnation, segment_id, values in segment_rates:
         rates[incarnation][segment_id] = values
     by_topic = _read_subscriptions(list(rates))
 
@@ -101,32 +100,40 @@ def read_metrics() -> ClusterMetrics:
 
 def _read_subscriptions(incarnations: Sequence[int]) -> dict[int, list[SubscriptionMetrics]]:
     """Measure the first subscriptions of each topic. Only divided backlogs need queries of their own."""
-    found = topics.read_many(incarnations)
-    selected: dict[int, list[SubscriptionRecord]] = {topic.incarnation: [] for topic in found}
-    for record in sorted(subscriptions.list_for_topics(selected), key=lambda each: each.name):
+    topic_records = topics.read_many(incarnations)
+    selected: dict[int, list[SubscriptionRecord]] = {topic.incarnation: [] for topic in topic_records}
+    for record in sorted(subscriptions.list_for_topics(selected), key=lambda record: record.name):
         if len(selected[record.incarnation]) < SUBSCRIPTIONS_PER_TOPIC:
             selected[record.incarnation].append(record)
 
-    ids = [record.subscription_id for records in selected.values() for record in records]
-    consumers, drained = metric_metadata.count_registrations(ids), subscriptions.read_drained(ids)
+    subscription_ids: list[int] = []
+    for topic_subscriptions in selected.values():
+        subscription_ids += [record.subscription_id for record in topic_subscriptions]
+    consumer_counts = metric_metadata.count_registrations(subscription_ids)
+    drained = subscriptions.read_drained(subscription_ids)
     cursors = get_storage().backlogs_by_topic(incarnations=list(selected))
     scan = Scan(elapsed_seconds=SCAN_SECONDS)
 
     def measure(topic: TopicRecord) -> Iterator[SubscriptionMetrics]:
         records = selected[topic.incarnation]
         names = {record.name for record in records}
-        rows = [each for each in cursors[topic.incarnation] if each.subscription in names]
+        rows = [cursor for cursor in cursors[topic.incarnation] if cursor.subscription in names]
         backlogs = count_backlogs(topic.incarnation, topic.layout, rows, scan)
 
         for record in records:
-            key, is_queue = record.subscription_id, record.type is SubscriptionType.QUEUE
-            undrained = map(KeyRange, topic.layout.segments.keys() - drained.get(key, ()))
-            readable = topic.layout.active if is_queue else find_readable(topic.layout, list(undrained))
+            if record.type is SubscriptionType.QUEUE:
+                assignable_count = len(topic.layout.active)
+            else:
+                undrained_ids = topic.layout.segments.keys() - drained.get(record.subscription_id, ())
+                undrained = [KeyRange(segment_id) for segment_id in undrained_ids]
+                assignable_count = len(find_readable(topic.layout, undrained))
+
+            consumer_count = consumer_counts.get(record.subscription_id, 0)
             yield SubscriptionMetrics(
-                record.name, record.type.value, consumers.get(key, 0), len(readable), backlogs[record.name]
+                record.name, record.type.value, consumer_count, assignable_count, backlogs[record.name]
             )
 
-    return {topic.incarnation: list(measure(topic)) for topic in found}
+    return {topic.incarnation: list(measure(topic)) for topic in topic_records}
 
 
 def read_lags() -> list[SubscriptionLag]:
@@ -153,22 +160,29 @@ class StorageMetrics:
 
 def read_storage_metrics() -> StorageMetrics:
     """Read the totals, the largest topics, and the largest topics that have a quota."""
-    sizes, count = get_storage().topic_sizes(), settings.SCALABLE_METRICS_TOPICS
+    max_topics = settings.SCALABLE_METRICS_TOPICS
+    sizes = get_storage().topic_sizes()
     limited = set(quotas.limited_topic_ids())
-    largest = [key for key, size_bytes in sizes.items() if size_bytes][:count]
-    selected = quotas.read_many(largest + [key for key in sizes if key in limited][:count])
+
+    largest = [incarnation for incarnation, size_bytes in sizes.items() if size_bytes][:max_topics]
+    largest_limited = [incarnation for incarnation in sizes if incarnation in limited][:max_topics]
+    selected = quotas.read_many(largest + largest_limited)
     usages = measure_topics([topic.incarnation for topic in selected])
+
+    counters = quotas.read_totals()
+
+    namespaces = {}
+    for namespace_id, name, limit_bytes in quotas.limited_namespaces():
+        used_bytes = sum(sizes.get(incarnation, 0) for incarnation in quotas.topic_ids(namespace_id))
+        namespaces[name] = QuotaUsage("total_storage", used_bytes, limit_bytes)
 
     return StorageMetrics(
         storage_bytes=sum(sizes.values()),
-        counters=quotas.read_totals(),
+        counters=counters,
         topics=[(topic, usages[topic.incarnation]) for topic in selected if topic.incarnation in usages],
-        namespaces={
-            name: QuotaUsage("total_storage", sum(sizes.get(key, 0) for key in quotas.topic_ids(pk)), limit)
-            for pk, name, limit in quotas.limited_namespaces()
-        },
+        namespaces=namespaces,
         disk=disk.measure() if disk.is_monitored() else None,
         dead_rows=disk.count_dead_rows(),
         payload_tables=payload_tables.read_all(),
-        losses=quotas.list_losses(SUBSCRIPTIONS_PER_TOPIC * count),
+        losses=quotas.list_losses(SUBSCRIPTIONS_PER_TOPIC * max_topics),
     )

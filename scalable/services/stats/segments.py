@@ -67,56 +67,65 @@ class SegmentDetails:
 
 def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
     """Return a segment's stats. Raises TopicNotFound, SegmentNotFound or SegmentStoreMissing."""
-    topic, loads = topics.read(name), topic_loads(name=name)
+    topic = topics.read(name)
+    loads = topic_loads(name=name)
     segment = topic.layout.get(segment_id)
     store = get_storage().stats(SegmentKey(topic.incarnation, segment_id))
 
     records = subscriptions.list_for_topic(topic.incarnation)
     consumers = subscriptions.list_consumers(topic.incarnation)
     connected = presence.list_consumers(topic.incarnation)
-    suffix = segment_suffix(segment_id)
-    subscription_stats = tuple(
-        SegmentSubscription(
-            subscription,
-            backlog.segments[segment_id],
-            _estimate_bytes(store, backlog.segments[segment_id].messages),
-            _readers(consumers, subscription, segment_id)
-            + _queue_consumers(connected, subscription, segment_id),
+
+    subscription_stats = []
+    for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True):
+        segment_backlog = backlog.segments.get(segment_id)
+        if segment_backlog is None:
+            continue
+        backlog_bytes = _estimate_bytes(store, segment_backlog.messages)
+        names = _readers(consumers, subscription, segment_id) + _queue_consumers(
+            connected, subscription, segment_id
         )
-        for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True)
-        if segment_id in backlog.segments
+        subscription_stats.append(SegmentSubscription(subscription, segment_backlog, backlog_bytes, names))
+
+    node_url = current_placement(topic).get(segment_id)
+    suffix = segment_suffix(segment_id)
+    producers = tuple(
+        producer.name
+        for producer in presence.list_producers(topic.incarnation)
+        if producer.client_version and producer.name.endswith(suffix)
     )
+
     return SegmentDetails(
-        name,
-        segment,
-        store,
-        loads.loads.get(segment_id, _NO_LOAD),
-        loads.known and (segment_id in loads.loads or not segment.is_active),
-        subscription_stats,
-        current_placement(topic).get(segment_id),
-        tuple(
-            each.name
-            for each in presence.list_producers(topic.incarnation)
-            if each.client_version and each.name.endswith(suffix)
-        ),
+        topic=name,
+        segment=segment,
+        store=store,
+        load=loads.loads.get(segment_id, _NO_LOAD),
+        load_known=loads.known and (segment_id in loads.loads or not segment.is_active),
+        subscriptions=tuple(subscription_stats),
+        node_url=node_url,
+        producers=producers,
     )
 
 
 def _estimate_bytes(store: SegmentStats, messages: int) -> int:
-    stored = max(1, store.end_offset - store.start_offset)
-    return round(store.bytes_stored * min(1.0, messages / stored))
+    stored_count = max(1, store.end_offset - store.start_offset)
+    return round(store.bytes_stored * min(1.0, messages / stored_count))
 
 
 def _queue_consumers(
     connected: Mapping[int, Sequence[ConnectedClient]], subscription: SubscriptionRecord, segment_id: int
 ) -> tuple[str, ...]:
     """Return the names under which a queue's consumers read the segment."""
-    is_queue = subscription.type is SubscriptionType.QUEUE
-    return tuple(
-        each.name + segment_suffix(segment_id) if each.segment_ids else each.name
-        for each in connected.get(subscription.subscription_id, ())
-        if is_queue and (not each.segment_ids or segment_id in each.segment_ids)
-    )
+    if subscription.type is not SubscriptionType.QUEUE:
+        return ()
+
+    names = []
+    for consumer in connected.get(subscription.subscription_id, ()):
+        if not consumer.segment_ids:  # It reads the whole topic.
+            names.append(consumer.name)
+        elif segment_id in consumer.segment_ids:
+            names.append(consumer.name + segment_suffix(segment_id))
+    return tuple(names)
 
 
 def _readers(
@@ -124,8 +133,8 @@ def _readers(
     subscription: SubscriptionRecord,
     segment_id: int,
 ) -> tuple[str, ...]:
-    attendants = consumers.get(subscription.subscription_id, ())
-    return tuple(consumer.name for consumer in attendants if segment_id in consumer.segment_ids)
+    assigned = consumers.get(subscription.subscription_id, ())
+    return tuple(consumer.name for consumer in assigned if segment_id in consumer.segment_ids)
 
 
 # Key lookups and lineage
@@ -175,30 +184,31 @@ class Lineage:
     def edges(self) -> list[tuple[int, int]]:
         """The (parent, child) pairs among the included segments."""
         included = {segment.segment_id for segment in self.segments}
-        return [
-            (segment.segment_id, child)
-            for segment in self.segments
-            for child in segment.child_ids
-            if child in included
-        ]
+        edges: list[tuple[int, int]] = []
+        for segment in self.segments:
+            edges += [
+                (segment.segment_id, child_id) for child_id in segment.child_ids if child_id in included
+            ]
+        return edges
 
 
 def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> KeyLocation:
     """Find the segment for a key hash, now or at `at_time_ms`. Raises TopicNotFound."""
-    topic, hash16 = topics.read(name), segment_hash(hash32)
+    topic = topics.read(name)
+    hash16 = segment_hash(hash32)
     retained = [segment for segment in topic.layout.segments.values() if segment.hash_range.contains(hash16)]
-    past = segment_metadata.pruned_containing_hash(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
-    candidates: list[AnySegment] = [*past, *retained]
+    pruned = segment_metadata.pruned_containing_hash(topic.incarnation, hash16, limit=LINEAGE_LIMIT)
+    candidates: list[AnySegment] = [*pruned, *retained]
     segments = sorted(candidates, key=_creation_order)[-LINEAGE_LIMIT:]
 
     segment = _active_at(segments, at_time_ms)
     bucket = _bucket(segment, hash32) if isinstance(segment, Segment) else None
 
-    found = subscriptions.list_for_topic(topic.incarnation)
+    records = subscriptions.list_for_topic(topic.incarnation)
     owners = segment_metadata.owners(topic.incarnation, [segment.segment_id for segment in retained])
     readings = tuple(
         (subscription, _readings(subscription, backlog, hash32, segments, owners))
-        for subscription, backlog in zip(found, read_backlogs(topic, found), strict=True)
+        for subscription, backlog in zip(records, read_backlogs(topic, records), strict=True)
     )
     return KeyLocation(topic.epoch, hash32, segment, bucket, tuple(segments), readings)
 
@@ -206,13 +216,13 @@ def locate(*, name: TopicName, hash32: int, at_time_ms: int | None = None) -> Ke
 def lineage(*, name: TopicName, pruned_limit: int, pruned_offset: int = 0) -> Lineage:
     """Return a topic's segment graph. Raises TopicNotFound."""
     topic = topics.read(name)
-    past, total = segment_metadata.list_pruned(topic.incarnation, limit=pruned_limit, offset=pruned_offset)
+    pruned, total = segment_metadata.list_pruned(topic.incarnation, limit=pruned_limit, offset=pruned_offset)
     retained = topic.layout.segments
     included: list[AnySegment] = [
         *retained.values(),
-        *(segment for segment in past if segment.segment_id not in retained),
+        *(segment for segment in pruned if segment.segment_id not in retained),
     ]
-    segments = sorted(included, key=lambda one: one.segment_id)
+    segments = sorted(included, key=lambda segment: segment.segment_id)
     return Lineage(topic.epoch, tuple(segments), total)
 
 
@@ -244,17 +254,25 @@ def _readings(
     segments: Iterable[AnySegment],
     owners: dict[tuple[int, int, int], str],
 ) -> tuple[KeyReading, ...]:
-    found = []
+    readings = []
     for segment in segments:
-        one = backlog.segments.get(segment.segment_id)
-        if isinstance(segment, Segment) and one is not None:
-            for each in one.ranges:
-                if each.key.has_hash(bucket_hash(hash32)):
-                    owner = owners.get((subscription.subscription_id, segment.segment_id, each.key.hashes[0]))
-                    found.append(
-                        KeyReading(segment.segment_id, each.position, one.end_offset, each.messages, owner)
+        segment_backlog = backlog.segments.get(segment.segment_id)
+        if not isinstance(segment, Segment) or segment_backlog is None:
+            continue
+
+        for range_backlog in segment_backlog.ranges:
+            if range_backlog.key.has_hash(bucket_hash(hash32)):
+                first_hash, _ = range_backlog.key.hashes
+                readings.append(
+                    KeyReading(
+                        segment_id=segment.segment_id,
+                        position=range_backlog.position,
+                        end_offset=segment_backlog.end_offset,
+                        messages=range_backlog.messages,
+                        owner=owners.get((subscription.subscription_id, segment.segment_id, first_hash)),
                     )
-    return tuple(found)
+                )
+    return tuple(readings)
 
 
 # Load map
@@ -280,42 +298,55 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
 
     Raises TopicNotFound.
     """
-    topic, now_ms = find_policies(name), milliseconds(database_now())
-    thresholds = resolve_auto_scale_policy(
-        topic=topic.topic, namespace=topic.namespace
-    ).policy.split_thresholds.values()
+    topic = find_policies(name)
+    now_ms = milliseconds(database_now())
+    policy = resolve_auto_scale_policy(topic=topic.topic, namespace=topic.namespace).policy
+    thresholds = policy.split_thresholds.values()
+
     start_ms, to_ms = window.resolve(now_ms)
     tier = next((tier for tier in TIERS if tier.retention_ms >= now_ms - start_ms), TIERS[-1])
     from_ms = tier.block_ms(start_ms)
 
     segments: dict[int, AnySegment] = dict(subscriptions.read_layout(topic.incarnation).segments)
     pruned = segment_metadata.sealed_since([topic.incarnation], to_datetime(max(0, min(from_ms, now_ms))))
-    segments |= {each.segment_id: each for each in pruned[topic.incarnation]}
-    sealed_at_ms = {key: each.sealed_at_ms for key, each in segments.items() if each.sealed_at_ms >= 0}
-    divided = [
-        key for key, each in segments.items() if within_segments and each.hash_range.size > BAND_HASHES
+    segments |= {segment.segment_id: segment for segment in pruned[topic.incarnation]}
+    sealed_at_ms = {
+        segment_id: segment.sealed_at_ms
+        for segment_id, segment in segments.items()
+        if segment.sealed_at_ms >= 0
+    }
+
+    wide_ids = [
+        segment_id for segment_id, segment in segments.items() if segment.hash_range.size > BAND_HASHES
     ]
+    rollups = load.read_totals(
+        topic.incarnation,
+        tier,
+        from_ms=from_ms,
+        to_ms=to_ms,
+        with_parts=wide_ids if within_segments else [],
+        limit=MAX_LOAD_MAP_ROLLUPS,
+    )
+
     cells: dict[int, dict[int, Cell]] = {}
-    for stored in load.read_totals(
-        topic.incarnation, tier, from_ms=from_ms, to_ms=to_ms, with_parts=divided, limit=MAX_LOAD_MAP_ROLLUPS
-    ):
-        key = stored.segment_id
-        if key not in segments or stored.minute_ms > sealed_at_ms.get(key, now_ms):
+    for rollup in rollups:
+        segment_id = rollup.segment_id
+        if segment_id not in segments or rollup.minute_ms > sealed_at_ms.get(segment_id, now_ms):
             continue
-        rollup = (
-            until_sealed(stored, segments[key].created_at_ms, sealed_at_ms[key])
-            if key in sealed_at_ms
-            else stored
-        )
+        if segment_id in sealed_at_ms:
+            rollup = until_sealed(rollup, segments[segment_id].created_at_ms, sealed_at_ms[segment_id])
+
         ratio = max(rate / threshold for rate, threshold in zip(rollup.rates, thresholds, strict=True))
         step = (rollup.minute_ms - from_ms) // tier.width_ms
-        cells.setdefault(key, {})[step] = Cell(min(ratio, MAX_LOAD_RATIO), rollup.mean)
+        cells.setdefault(segment_id, {})[step] = Cell(min(ratio, MAX_LOAD_RATIO), rollup.mean)
+
     histories = (
-        SegmentHistory(segment.hash_range, segment.created_at_ms, sealed_at_ms.get(key, now_ms), cells[key])
-        for key, segment in sorted(segments.items())
-        if key in cells
+        SegmentHistory(
+            segment.hash_range, segment.created_at_ms, sealed_at_ms.get(segment_id, now_ms), cells[segment_id]
+        )
+        for segment_id, segment in sorted(segments.items())
+        if segment_id in cells
     )
-    rows = build_load_map_rows(
-        histories, steps=(to_ms - from_ms) // tier.width_ms + 1, within_segments=within_segments
-    )
+    step_count = (to_ms - from_ms) // tier.width_ms + 1
+    rows = build_load_map_rows(histories, steps=step_count, within_segments=within_segments)
     return LoadMap(from_ms, to_ms, tier.width_ms, newest_watermark_ms(), rows)

@@ -108,7 +108,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
 
     One statement reads them. Only a backlog in a divided segment needs more.
     """
-    topic, read = topics.read_with(
+    topic, results = topics.read_with(
         name,
         _TOPIC_QUERIES,
         node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS,
@@ -118,18 +118,21 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         offset=0,
     )
 
-    found, consumers = read[subscription_metadata.OF_TOPIC], read[subscription_metadata.CONSUMERS]
-    lease, clients = read[controller.LEASE], read[presence.CONSUMERS]
-    sizes, usages = read[storage_stats.SIZES], by_cursor(read[storage_stats.USAGE])
+    records = results[subscription_metadata.OF_TOPIC]
+    consumers = results[subscription_metadata.CONSUMERS]
+    lease = results[controller.LEASE]
+    clients = results[presence.CONSUMERS]
+    sizes = results[storage_stats.SIZES]
+    usages = by_cursor(results[storage_stats.USAGE])
     backlogs = build_backlogs(
-        topic, found, read[storage_stats.BACKLOGS], read[subscription_metadata.DRAINED_SEGMENTS]
+        topic, records, results[storage_stats.BACKLOGS], results[subscription_metadata.DRAINED_SEGMENTS]
     )
 
     policy = resolve_auto_scale_policy(topic=topic.auto_scale_policy, namespace=topic.namespace_policy)
-    watermark_ms = read[load.NEWEST_WATERMARK_MS]
+    watermark_ms = results[load.NEWEST_WATERMARK_MS]
     is_known = load_known(
         watermark_ms=watermark_ms,
-        now_ms=milliseconds(read[NOW]),
+        now_ms=milliseconds(results[NOW]),
         rate_window_seconds=policy.policy.rate_window_seconds,
     )
 
@@ -138,14 +141,16 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         term=lease.term,
         leader_url=_url(lease),
         policy=policy,
-        loads=TopicLoads(read[load.ACTIVE_LOADS], watermark_ms, is_known),
+        loads=TopicLoads(results[load.ACTIVE_LOADS], watermark_ms, is_known),
         sizes=sizes,
         storage_bytes=sum(sizes.values()),
-        node_urls=current_placement(topic, read[controller.LIVE_URLS]),
-        last_sequences={each.name: each.last_sequence for each in read[storage_stats.PRODUCERS]},
-        connected_producers=read[presence.PRODUCERS],
+        node_urls=current_placement(topic, results[controller.LIVE_URLS]),
+        last_sequences={
+            producer.name: producer.last_sequence for producer in results[storage_stats.PRODUCERS]
+        },
+        connected_producers=results[presence.PRODUCERS],
         readers=clients.get(presence.NO_SUBSCRIPTION, ()),
-        newest_operation=next(iter(read[operations.NEWEST]), None),
+        newest_operation=next(iter(results[operations.NEWEST]), None),
         subscriptions=tuple(
             SubscriptionStats(
                 subscription,
@@ -155,7 +160,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
                 clients.get(subscription.subscription_id, ()),
                 _url(lease),
             )
-            for subscription, backlog in zip(found, backlogs, strict=True)
+            for subscription, backlog in zip(records, backlogs, strict=True)
         ),
     )
     return _with_pulsar_stats(stats) if is_attached(name.tenant) else stats
@@ -167,9 +172,9 @@ def _with_pulsar_stats(stats: TopicStats) -> TopicStats:
         stats,
         storage_bytes=remote.storage_size,
         node_urls={},
-        connected_producers=[ConnectedClient(each.producer_name, 0) for each in remote.producers],
+        connected_producers=[ConnectedClient(producer.producer_name, 0) for producer in remote.producers],
         subscriptions=tuple(
-            _from_pulsar(stats.topic, each.subscription, remote) for each in stats.subscriptions
+            _from_pulsar(stats.topic, entry.subscription, remote) for entry in stats.subscriptions
         ),
     )
 
@@ -184,21 +189,21 @@ def _from_pulsar(topic: TopicRecord, record: SubscriptionRecord, stats: RemoteSt
 
 def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionStats:
     """Return a subscription's stats. Raises TopicNotFound, InvalidName or SubscriptionNotFound."""
-    topic, found = _find(name, subscription)
+    topic, record = _find(name, subscription)
     if is_attached(name.tenant):
-        return _from_pulsar(topic, found, attached.read_observation(topic.incarnation).stats)
+        return _from_pulsar(topic, record, attached.read_observation(topic.incarnation).stats)
 
     consumers = subscription_metadata.list_consumers(topic.incarnation)
-    clients = presence.list_consumers(topic.incarnation, subscription_id=found.subscription_id)
-    backlog = read_backlog(found, topic.layout)
-    usages = get_storage().usage(incarnation=topic.incarnation, subscription=found.name)
+    clients = presence.list_consumers(topic.incarnation, subscription_id=record.subscription_id)
+    backlog = read_backlog(record, topic.layout)
+    usages = get_storage().usage(incarnation=topic.incarnation, subscription=record.name)
 
     return SubscriptionStats(
-        found,
+        record,
         backlog,
-        compute_usage(found, backlog, by_cursor(usages)),
-        consumers.get(found.subscription_id, ()),
-        clients.get(found.subscription_id, ()),
+        compute_usage(record, backlog, by_cursor(usages)),
+        consumers.get(record.subscription_id, ()),
+        clients.get(record.subscription_id, ()),
         _url(_lease(topic)),
     )
 
@@ -206,38 +211,47 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
 def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[RangeProgress]:
     """Add the owner and the age to each key range of a backlog."""
     owned = subscription_metadata.ownerships(subscription.subscription_id).owned
+    heads = {}
     # A queue's oldest message may not be due yet, and retains only its own batch.
-    heads = (
-        {} if subscription.type is SubscriptionType.QUEUE else read_heads(subscription.incarnation, backlog)
-    )
-    now_ms, found = milliseconds(database_now()), []
-    for each in chain.from_iterable(segment.ranges for segment in backlog.segments.values()):
-        ownership, head = owned.get(each.key, Ownership()), heads.get(each.key)
-        blockers = NO_BLOCKERS if ownership.owner or each.is_drained else backlog.find_blockers(each.key)
-        due_at_ms = head.deliver_at_ms if head and subscription.has_deferred else 0
-        found.append(
+    if subscription.type is not SubscriptionType.QUEUE:
+        heads = read_heads(subscription.incarnation, backlog)
+    now_ms = milliseconds(database_now())
+
+    progress = []
+    for range_backlog in chain.from_iterable(segment.ranges for segment in backlog.segments.values()):
+        key = range_backlog.key
+        ownership = owned.get(key, Ownership())
+        blockers = NO_BLOCKERS if ownership.owner or range_backlog.is_drained else backlog.find_blockers(key)
+
+        lag_ms = retained_bytes = None
+        if head := heads.get(key):
+            due_at_ms = head.deliver_at_ms if subscription.has_deferred else 0
+            lag_ms = max(0, now_ms - max(head.stored_at_ms, due_at_ms))
+            retained_bytes = head.retained_bytes
+
+        progress.append(
             RangeProgress(
-                key=each.key,
+                key=key,
                 owner=ownership.owner,
                 next_owner=ownership.next_owner or None,
-                messages=each.messages - each.set_aside,
-                set_aside=each.set_aside,
-                position=each.position,
-                lag_ms=max(0, now_ms - max(head.stored_at_ms, due_at_ms)) if head else None,
-                retained_bytes=head.retained_bytes if head else None,
-                is_drained=each.is_drained,
-                is_sealed=not backlog.segments[each.key.segment_id].segment.is_active,
+                messages=range_backlog.messages - range_backlog.set_aside,
+                set_aside=range_backlog.set_aside,
+                position=range_backlog.position,
+                lag_ms=lag_ms,
+                retained_bytes=retained_bytes,
+                is_drained=range_backlog.is_drained,
+                is_sealed=not backlog.segments[key.segment_id].segment.is_active,
                 blockers=blockers,
             )
         )
-    return found
+    return progress
 
 
 def is_at_range_limit(subscription: SubscriptionRecord, ranges: Sequence[RangeProgress]) -> bool:
     """Return whether a subscription that shares segments has no room for another key range."""
     if not subscription.shares_segments:
         return False
-    spare = count_spare_divisions([each.key for each in ranges])
+    spare = count_spare_divisions([progress.key for progress in ranges])
     return min(spare, count_free_cursors(subscription.incarnation)) < 1
 
 
@@ -246,17 +260,17 @@ def assignments(*, name: TopicName, subscription: str) -> Assignments:
 
     Raises TopicNotFound, InvalidName or SubscriptionNotFound.
     """
-    _, found = _find(name, subscription)
-    return Assignments(found, membership(subscription_id=found.subscription_id))
+    _, record = _find(name, subscription)
+    return Assignments(record, membership(subscription_id=record.subscription_id))
 
 
 def _find(name: TopicName, subscription: str) -> tuple[TopicRecord, SubscriptionRecord]:
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = subscription_metadata.find(topic.incarnation, subscription)
-    if found is None:
+    record = subscription_metadata.find(topic.incarnation, subscription)
+    if record is None:
         raise SubscriptionNotFound(subscription=subscription)
-    return topic, found
+    return topic, record
 
 
 def _lease(topic: TopicRecord) -> ControllerLeaseRecord:

@@ -34,15 +34,15 @@ def announce() -> None:
 
     Every diagnosis calls this, which also starts retries and makes up for lost tasks.
     """
-    found = webhooks.list_webhooks(lock=True)
-    if not found:
+    records = webhooks.list_webhooks(lock=True)
+    if not records:
         return
 
     webhooks.mark_silenced()
-    pending = webhooks.count_pending()
-    for webhook in found:
+    pending_counts = webhooks.count_pending()
+    for webhook in records:
         webhooks.enqueue_ends(webhook)
-        room = MAX_PENDING - pending.get(webhook.webhook_id, 0)
+        room = MAX_PENDING - pending_counts.get(webhook.webhook_id, 0)
         if room > 0 and not webhook.muted_until_ms:
             webhooks.enqueue_escalations(webhook, limit=room)
             webhooks.enqueue_starts(webhook, limit=room)
@@ -91,7 +91,8 @@ def _claim(name: str) -> _Claim | None:
 
 def _send_all(claim: _Claim | None) -> None:
     while claim is not None:
-        name, outcome = claim.webhook.name, _attempt(claim.webhook, claim.delivery)
+        name = claim.webhook.name
+        outcome = _attempt(claim.webhook, claim.delivery)
         if outcome.error:
             logger.warning("Could not notify webhook %s: %s", name, outcome.error)
 
@@ -109,7 +110,8 @@ def _send_all(claim: _Claim | None) -> None:
 
 @transaction.atomic
 def _record(claim: _Claim, outcome: _Outcome) -> None:
-    webhook_id, delivery = claim.webhook.webhook_id, claim.delivery
+    webhook_id = claim.webhook.webhook_id
+    delivery = claim.delivery
     retry_seconds = retry_delay_seconds(
         delivery.event,
         attempts=delivery.attempts + 1,
@@ -141,7 +143,8 @@ def _attempt(webhook: WebhookRecord, delivery: DeliveryRecord) -> _Outcome:
     body = json.dumps(payload).encode()
 
     try:
-        secret, now_seconds = webhook.secret.reveal(), int(time.time())
+        secret = webhook.secret.reveal()
+        now_seconds = int(time.time())
         headers = sign(secret, message_id=delivery.message_id, time_seconds=now_seconds, body=body)
         return asyncio.run(_post(webhook.url.reveal(), body, headers))
     except CredentialUnreadable as error:
@@ -164,12 +167,13 @@ async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
         httpx.AsyncClient(verify=_load_certificates(), timeout=None) as client,
         client.stream("POST", url, content=body, headers=headers) as response,
     ):
-        status, retry_after = response.status_code, response.headers.get("Retry-After", "")
+        status = response.status_code
+        retry_after = response.headers.get("Retry-After", "")
 
     if response.is_success:
         return _Outcome(None, status)
-    seconds = int(retry_after[:9]) if retry_after.isdecimal() else 0
-    return _Outcome(f"The receiver responded with status {status}.", status, seconds)
+    retry_after_seconds = int(retry_after[:9]) if retry_after.isdecimal() else 0
+    return _Outcome(f"The receiver responded with status {status}.", status, retry_after_seconds)
 
 
 @cache

@@ -26,8 +26,8 @@ MAX_PORT = 65_535
 def list_webhooks() -> list[tuple[WebhookRecord, int]]:
     """Return the webhooks by name, each with its number of pending deliveries."""
     pending = webhooks.count_pending()
-    found = sorted(webhooks.list_webhooks(), key=lambda webhook: webhook.name)
-    return [(webhook, pending.get(webhook.webhook_id, 0)) for webhook in found]
+    records = sorted(webhooks.list_webhooks(), key=lambda webhook: webhook.name)
+    return [(webhook, pending.get(webhook.webhook_id, 0)) for webhook in records]
 
 
 def list_deliveries(*, name: str, limit: int, offset: int) -> list[DeliveryRecord]:
@@ -47,10 +47,10 @@ def create_webhook(*, name: str, **values: Any) -> str:
     _check_kinds(columns["scope"], columns["kinds"])
 
     webhooks.lock_creation()
-    taken = [webhook.name for webhook in webhooks.list_webhooks()]
-    if name in taken:
+    taken_names = [webhook.name for webhook in webhooks.list_webhooks()]
+    if name in taken_names:
         raise WebhookConflict(webhook=name, problem="the name is in use")
-    if len(taken) >= MAX_WEBHOOKS:
+    if len(taken_names) >= MAX_WEBHOOKS:
         raise WebhookConflict(webhook=name, problem=f"the limit is {MAX_WEBHOOKS} webhooks")
 
     secret = _create_secret()
@@ -62,7 +62,8 @@ def create_webhook(*, name: str, **values: Any) -> str:
 @transaction.atomic
 def update_webhook(*, name: str, **changes: Any) -> None:
     """Change the values of `create_webhook` that are not None, and retry a waiting delivery at once."""
-    before, columns = _lock(name), _parse_settings(**changes)
+    before = _lock(name)
+    columns = _parse_settings(**changes)
     _check_kinds(columns.get("scope", before.scope), columns.get("kinds", before.kinds))
 
     webhooks.update(before.webhook_id, **columns)
@@ -102,9 +103,10 @@ def mute(*, name: str, seconds: float) -> None:
 def send_test(*, name: str) -> DeliveryRecord:
     """Queue a test notification, unless one is pending, and return its delivery."""
     webhook_id = _lock(name).webhook_id
-    delivery = (
-        webhooks.find_pending_test(webhook_id) or webhooks.enqueue(webhook_id, "webhook.test", [None])[0]
-    )
+    delivery = webhooks.find_pending_test(webhook_id)
+    if delivery is None:
+        delivery = webhooks.enqueue(webhook_id, "webhook.test", [None])[0]
+
     audit.record("webhook.test", _target(name))
     events.publish(events.WebhookDue(name))
     return delivery
