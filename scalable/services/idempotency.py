@@ -85,9 +85,9 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
             seconds=RESERVATION_SECONDS,
             retention_seconds=RETENTION_SECONDS,
         )
-
         if row_id is not None:
             return row_id
+
         stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
     return _stored_response(stored, key=key, fingerprint=fingerprint)
 

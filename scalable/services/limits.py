@@ -243,7 +243,7 @@ def check_operation(topic: TopicRecord, *, active_segments: int) -> None:
     if stored is None:
         return
 
-    # An operation that adds no segments is always allowed, even if the topic is above the limit.
+    # This limit never refuses an operation that adds no segments, even if the topic is above it.
     if active_segments > max(len(topic.layout.active), _get_segment_limit(stored, name, max_segments=0)):
         max_segments = _resolve_max_segments(topic.auto_scale_policy, topic.namespace_policy)
         _check(name, "segmentsPerTopic", active_segments, _get_segment_limit(stored, name, max_segments))
@@ -331,9 +331,8 @@ def _check_counts(tenant: str, namespace: str, *names: Limit, factor: int = 1) -
     # Counting takes longest where an operator has lifted the limits, so skip it there.
     limited_names = [name for name in names if any(stored.get(path, name) < MAX_VALUE for path in paths)]
     if limited_names:
-        use = limit_metadata.count(
-            limited_names, tenant=tenant
-        )  # This statement sees what the lock waited for.
+        # This statement sees what the lock waited for.
+        use = limit_metadata.count(limited_names, tenant=tenant)
         for name, path in product(limited_names, paths):
             _check(path, name, use[path].get(name, 0), stored.get(path, name) * factor)
     return stored

@@ -86,6 +86,5 @@ def acknowledge(*, name: TopicName) -> None:
     incarnation = topics.lock(name).incarnation
     if ranges := losses.read_unacknowledged(incarnation).get(incarnation):
         losses.acknowledge(incarnation)
-        audit.record(
-            "topic.acknowledge_loss", name, before={"ranges": [lost_range.to_json() for lost_range in ranges]}
-        )
+        before = {"ranges": [lost_range.to_json() for lost_range in ranges]}
+        audit.record("topic.acknowledge_loss", name, before=before)

@@ -47,9 +47,8 @@ def acquire(*, incarnation: int, applicant: Applicant, place: Ticket | None = No
     leases = [record for record in records if record.epoch is not None]
     queue = [record for record in records if record.epoch is None]
     queued_ahead = takewhile(lambda record: place is None or record.lease_id != place.lease_id, queue)
-    has_rivals = any(record.is_live for record in queued_ahead) or _has_shared_producers(
-        incarnation, leases, place
-    )
+    must_wait_in_queue = any(record.is_live for record in queued_ahead)
+    has_rivals = must_wait_in_queue or _has_shared_producers(incarnation, leases, place)
 
     if applicant.mode is AccessMode.EXCLUSIVE_WITH_FENCING and leases and _is_new_child(layout, applicant):
         # A V5 producer asks for each new segment even after it was fenced, and would take the keys back.

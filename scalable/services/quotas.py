@@ -333,10 +333,8 @@ def admit(incarnation: int, batches: Sequence[bytes], *, from_peer: bool = False
 def admit_staged(name: TopicName, batches: Sequence[bytes], *, staged_bytes: int) -> None:
     """Like `admit`, for a topic that a migration has filled with `staged_bytes` but not yet created."""
     namespace_key = namespace_id(name.tenant, name.namespace)
-    total_bytes = Quota.resolve(
-        None, quota_metadata.read_namespace_override(namespace_key)
-    ).total_storage_bytes
-
+    override = quota_metadata.read_namespace_override(namespace_key)
+    total_bytes = Quota.resolve(None, override).total_storage_bytes
     if total_bytes is not None:
         used_bytes = staged_bytes + sum(measure_namespace(namespace_key).values())
         _require_space(
@@ -549,7 +547,7 @@ def _find_largest_tenant() -> Mapping[str, int]:
     sizes: Counter[str] = Counter()
     for incarnation, size_bytes in get_storage().topic_sizes(incarnations=list(tenants)).items():
         sizes[tenants[incarnation]] += size_bytes
-    nonempty_sizes = +sizes
+    nonempty_sizes = +sizes  # The plus sign drops the counts of zero.
     return dict(nonempty_sizes.most_common(1))
 
 

@@ -58,7 +58,7 @@ def ensure_segment(*, name: SegmentName, subscribed: Collection[str] = ()) -> No
         for subscription in subscribed:
             _subscription(topic, subscription)
         if not segment.is_active:
-            get_storage().stats(_key(topic, segment))  # This raises SegmentStoreMissing.
+            get_storage().stats(_key(topic, segment))  # This raises SegmentStoreMissing if it is gone.
 
         subscription_ids = [
             record.subscription_id for record in subscriptions.list_for_topic(topic.incarnation)

@@ -100,7 +100,6 @@ def begin(
 
     if epoch is None and attempt_key is not None:
         raise InvalidParameter(parameter="attempt_key", value=attempt_key, problem="it requires an epoch")
-
     if epoch is None:
         return _insert(transaction_id, subject, timeout_seconds, label, epoch)
     if label is None:
@@ -262,9 +261,10 @@ def _is_allowed(needed: TransactionAccess, access_rules: AccessRules) -> bool:
         )
 
     permission = Permission.PRODUCE if subscription_roles is None else Permission.CONSUME
-    if not authorization.has_permission(
+    may_use_topic = authorization.has_permission(
         subject=subject, permission=permission, scope=topic, known=access_rules
-    ):
+    )
+    if not may_use_topic:
         return False
     return not subscription_roles or roles.may_use(subject, topic, subscription_roles, access_rules)
 
@@ -522,12 +522,10 @@ def after_commit(applied: Sequence[ResolvedReservation]) -> None:
 
     positions_by_subscription: dict[tuple[int, int], dict[int, int]] = {}
     for reservation in applied:
-        positions = positions_by_subscription.setdefault(
-            (reservation.incarnation, reservation.subscription_id), {}
-        )
-        positions[reservation.segment_id] = max(
-            reservation.position, positions.get(reservation.segment_id, 0)
-        )
+        subscription_key = reservation.incarnation, reservation.subscription_id
+        positions = positions_by_subscription.setdefault(subscription_key, {})
+        segment_id = reservation.segment_id
+        positions[segment_id] = max(reservation.position, positions.get(segment_id, 0))
 
     for (incarnation, subscription_id), positions in positions_by_subscription.items():
         drained_ids = get_storage().find_ended(incarnation=incarnation, positions=positions)

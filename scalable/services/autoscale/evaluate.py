@@ -145,7 +145,7 @@ def list_decisions(
     """Return a page of a topic's decisions, newest first. Raises TopicNotFound."""
     decisions = autoscale.newest_decisions(name, limit=limit, offset=offset, before=before)
     if not decisions:
-        topics.read(name)  # This raises TopicNotFound.
+        topics.read(name)  # This raises TopicNotFound if the topic does not exist.
     return decisions
 
 

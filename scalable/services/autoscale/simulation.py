@@ -151,15 +151,16 @@ def _to_recording(
     active_count = sum(_was_active(segment, from_ms) for segment in segments.values())
     volumes = np.dot([rollup.observed_ms for rollup in history], [rollup.rates for rollup in history])
     retention_seconds = resolve_retention(incarnation=topic.incarnation).value
+    if retention_seconds == INFINITE_RETENTION_SECONDS:
+        retention_seconds = MAX_SECONDS
+
     return Recording(
         from_ms=from_ms,
         load=resample(periods),
         keys=traces.from_histograms(histograms.items()),
         initial_segments=max(1, active_count),
         change_threshold=settings.SCALABLE_LOAD_CHANGE_THRESHOLD,
-        retention_seconds=MAX_SECONDS
-        if retention_seconds == INFINITE_RETENTION_SECONDS
-        else retention_seconds,
+        retention_seconds=retention_seconds,
         totals=dict(zip(METRICS, volumes.tolist(), strict=True)),
     )
 
@@ -190,10 +191,10 @@ def _find_busiest(
     recording: Recording, history: Sequence[RollupRecord], segments: Segments, interval_ms: int
 ) -> Series:
     """Return the recorded rate of the busiest segment at each step, with bursts as in the topic's load."""
+    by_period = groupby(history, key=lambda rollup: (rollup.minute_ms, rollup.span_minutes))
+
     periods = []
-    for (at_ms, minutes), group in groupby(
-        history, key=lambda rollup: (rollup.minute_ms, rollup.span_minutes)
-    ):
+    for (at_ms, minutes), group in by_period:
         means = np.zeros(minutes * MINUTE_MS // STEP_MS)
         peaks = []
         for rollup in group:
@@ -239,9 +240,9 @@ def _active_steps(segment: Segment | PrunedSegmentRecord, from_ms: int) -> slice
     """Return the steps since `from_ms` at whose end the segment was active."""
     created_step = max(0, segment.created_at_ms - from_ms) // STEP_MS
     sealed_step = max(0, segment.sealed_at_ms - from_ms) // STEP_MS
-    return slice(
-        created_step if segment.created_epoch else 0, sealed_step if segment.sealed_at_ms > 0 else None
-    )
+    start = created_step if segment.created_epoch else 0
+    stop = sealed_step if segment.sealed_at_ms > 0 else None
+    return slice(start, stop)
 
 
 def _was_active(segment: Segment | PrunedSegmentRecord, at_ms: int) -> bool:

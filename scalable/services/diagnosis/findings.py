@@ -135,9 +135,9 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
 
     for topic_json, namespace_json, incarnations in facts.group_by_policy():
         try:
-            policy = resolve_auto_scale_policy(
-                json.loads(topic_json or "{}"), json.loads(namespace_json or "{}")
-            ).policy
+            topic_override = json.loads(topic_json or "{}")
+            namespace_override = json.loads(namespace_json or "{}")
+            policy = resolve_auto_scale_policy(topic_override, namespace_override).policy
             violation = "; ".join(violations(policy))
         except MALFORMED_POLICY_ERRORS:
             violation = "it cannot be read"
@@ -295,7 +295,6 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
     stored_counts = get_storage().count_messages(incarnations=unhandled) if unhandled else {}
 
     deadline = monotonic() + COMPARING_SECONDS
-
     for (resource, thresholds), backlogs in topics:
         standby = standbys.get("/".join(resource[:3]))  # The key is tenant/namespace/topic.
         if standby and not standby.has_had_consumers:

@@ -254,12 +254,12 @@ def store_page(migration: MigrationRecord, index: int, page: Page) -> None:
 
     copy = details.partitions[index]
     first_offset = copy.copied_messages
+    now_us = milliseconds(database_now()) * 1_000
     copy.last_copied = page.last
     copy.copied_entries += len(page.record_counts)
     copy.remaining_entries -= len(page.record_counts)
 
-    now_us = milliseconds(database_now()) * 1_000
-    times_us: dict[int, int] = {}
+    times_us: dict[int, int] = {}  # By the offset of the batch
     for batch, header in zip(page.batches, headers, strict=True):
         # The times must ascend within a log, whatever the producers' clocks said.
         published_us = min(header.published_at_ms * 1_000, now_us)

@@ -85,9 +85,8 @@ def authorize_source(
             command = f"scalable-topics replication rebind {name.path} {lineage_id} {role}"
             remedy = f"Check the peer's audit log. To accept this role there, run `{command}`."
             raise ReplicationSourceTaken(source=lineage_id, topic=str(name), remedy=remedy)
-        if installation_id and any(
-            installation_id in source.installation_ids for source in other_sources.values()
-        ):
+        is_id_taken = any(installation_id in source.installation_ids for source in other_sources.values())
+        if installation_id and is_id_taken:
             remedy = "Find the role in the peer's audit log, revoke it, and recreate the topic there."
             raise ReplicationSourceTaken(source=installation_id, topic=str(name), remedy=remedy)
         if installation_id == installation.installation_id or lineage_id == installation.lineage_id:
@@ -318,11 +317,8 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     before = LinkPosition()
     stored_starts: OriginStarts = {}
     stored = record.state
-    if (
-        stored
-        and stored.installation_id == source.installation_id
-        and stored.incarnation == source.incarnation
-    ):
+    source_topic = source.installation_id, source.incarnation
+    if stored and (stored.installation_id, stored.incarnation) == source_topic:
         before = stored.progress
         stored_starts = record.origin_starts
     _check_offsets(before, shipment, headers)

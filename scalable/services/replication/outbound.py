@@ -134,7 +134,7 @@ def read_outbound(
     oldest = _list_oldest(incarnation, unsent, parent_ids, scale)
     pages = _read_pages(incarnation, _plan_reads(oldest, unsent), scale) if oldest else {}
 
-    starts = {}
+    starts = {}  # See `Outbound.starts`.
     for segment_id in readable_ids:
         passed = range(first_needed[segment_id], unsent[segment_id].start)
         starts[segment_id] = _find_start(incarnation, segment_id, passed, pages.get(segment_id))
@@ -147,10 +147,8 @@ def read_outbound(
     ended_ids = [
         segment_id for segment_id in sealed_ids if offsets[segment_id] >= cursors[segment_id].end_offset
     ]
-    finished = [
-        (segment_id, segment_id + 1)
-        for segment_id in (*ended_ids, *_find_pruned(incarnation, layout, reached))
-    ]
+    pruned_ids = _find_pruned(incarnation, layout, reached)
+    finished = [(segment_id, segment_id + 1) for segment_id in (*ended_ids, *pruned_ids)]
     # The lowest unfinished segment is always readable, and all future segments will have higher ids.
     finished.append((0, min(layout.segments, default=0)))
 
@@ -440,13 +438,11 @@ class LinkCursors:
         incarnation = self._lease.incarnation
         acks = []
         for segment_id, cursor in cursors.items():
-            position = (
-                cursor.end_offset if reached.is_finished(segment_id) else reached.offsets.get(segment_id, 0)
-            )
+            is_finished = reached.is_finished(segment_id)
+            position = cursor.end_offset if is_finished else reached.offsets.get(segment_id, 0)
             if position > cursor.position:
-                acks.append(
-                    CursorAck(incarnation, segment_id, self._name, self._generation(segment_id), position)
-                )
+                generation = self._generation(segment_id)
+                acks.append(CursorAck(incarnation, segment_id, self._name, generation, position))
 
         self._unconfirmed = {ack.segment_id for ack in acks}
         if not acks:

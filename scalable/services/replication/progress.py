@@ -187,7 +187,6 @@ class TopicStreams:
         """Like `identify`, but read the payload. That can wait for Pulsar, so hold no lock."""
         key = SegmentKey(self.incarnation, batch.segment_id)
         page = get_storage().read(key, offset=batch.base_offset, max_bytes=1, max_batches=1, kept=True)
-
         if not page.batches or page.batches[0].base_offset != batch.base_offset:  # It has just been trimmed.
             return []
 
@@ -227,14 +226,13 @@ class TopicStreams:
             # The summary has only the batches that lie completely within a span.
             for batch in self._list_edges(spans):
                 segment_id = batch.segment_id
+                offsets = acknowledged[segment_id]
                 batch_range = batch.base_offset, batch.end_offset
                 # The local stream also takes the offsets of other batches, so that its ranges join.
-                local_ranges = clip_ranges(acknowledged[segment_id], *batch_range)
+                local_ranges = clip_ranges(offsets, *batch_range)
                 source_ranges[segment_id, self.local_stream(segment_id)] += local_ranges
 
-                batch_sources = (
-                    () if batch.aborted else find_sources(batch, acknowledged[segment_id], identify)
-                )
+                batch_sources = () if batch.aborted else find_sources(batch, offsets, identify)
                 if batch_sources is None:  # The batch is unreadable, so the next scan tries again.
                     scanned[segment_id] = subtract_ranges(scanned[segment_id], (batch_range,))
                 else:
@@ -756,8 +754,8 @@ def store_locked(
     if state is None:
         return
 
-    # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
     topic = TopicStreams(subscription.incarnation)
+    # Read no payloads under the locks. A batch needs one only while it is partly acknowledged.
     progress, scans, finished, *_ = collect(topic, subscription, state, identify=lambda _: (), among=among)
 
     for segment_id, replay_end in replay_ends.items():
@@ -887,9 +885,9 @@ class DeliveryFilter:
             {(segment_id, range(batch.base_offset, batch.base_offset + 1)) for segment_id, batch in batches}
         )
         segment_ids = {segment_id for segment_id, _ in spans}
-        replay_ends = (
-            progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids) if spans else {}
-        )
+        replay_ends: dict[int, int] = {}  # It stays empty if the subscription is not replicated.
+        if spans:
+            replay_ends = progress_metadata.read_replay_ends(subscription.subscription_id, segment_ids)
         pages = self._topic.list_batches(spans, limit=1) if replay_ends else {}
 
         self._sources: dict[tuple[int, int], SourceBatch] = {}

@@ -133,9 +133,8 @@ class RemotePeer:
         if not (identity.superuser or granted_paths):
             raise self._invalid("peer", f"its token lacks the replicate permission on {scope.path}", _GRANT)
 
-        if not any(
-            "/" in path for path in granted_paths
-        ):  # A grant inside a namespace proves that it exists.
+        # A grant inside a namespace proves that the namespace exists.
+        if not any("/" in path for path in granted_paths):
             self._request("GET", namespace_path(f"{scope.tenant}/{scope.namespace}"))
 
     def enable_reverse(self, scope: SettingScope, *, backlog_quota_bytes: int | None) -> None:

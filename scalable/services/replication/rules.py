@@ -196,7 +196,7 @@ def _measure(link: LinkRecord) -> int:
     oldest_ms = min([now_ms, *(lag.oldest_at_ms for lag in lags if lag.oldest_at_ms is not None)])
 
     usage = storage.usage(incarnation=link.incarnation, subscription=link.subscription)
-    # `usage` counts a drained log's last batch.
+    # Leave out the drained segments, because `usage` counts their last batch.
     undrained_ids = {lag.segment_id for lag in lags if lag.backlog}
     size_bytes = sum(cursor.bytes_ahead for cursor in usage if cursor.segment_id in undrained_ids)
 

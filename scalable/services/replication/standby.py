@@ -52,11 +52,8 @@ def store_report(
         # A restore has given the peer a new id, under which it reports any conflict that remains.
         progress_metadata.record_conflict(subscription_id, last_report.installation_id, "")
 
-    if last_report and (last_report.status, last_report.installation_id, last_report.is_removed) == (
-        status,
-        installation_id,
-        False,
-    ):
+    has_same_status = last_report is not None and last_report.status == status and not last_report.is_removed
+    if last_report and has_same_status and last_report.installation_id == installation_id:
         # During an upgrade, only one of the two links between the installations may carry the activity.
         if last_report.activity and activity is None and last_report.is_recent(record.now_ms):
             return

@@ -135,12 +135,10 @@ def _synchronize(subscription: SubscriptionRecord) -> None:
     covered_jobs: dict[int, Ranges] = {}
     targets: dict[int, int] = {}
     if subscription.type is SubscriptionType.QUEUE:
-        waiting_jobs = {
-            segment_id: subtract_ranges(
-                [(scans[segment_id].replay_end, cursor.stable_offset)], acknowledged[segment_id]
-            )
-            for segment_id, cursor in cursors.items()
-        }
+        waiting_jobs = {}
+        for segment_id, cursor in cursors.items():
+            after_replay = scans[segment_id].replay_end, cursor.stable_offset
+            waiting_jobs[segment_id] = subtract_ranges([after_replay], acknowledged[segment_id])
         covered_jobs = topic.find_covered(waiting_jobs, partial(progress_metadata.read, subscription_id))
     else:
         targets = _find_targets(topic, subscription, cursors, scans)
@@ -323,7 +321,6 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
     """
     topic = TopicStreams(subscription_metadata.get_incarnation(name))
     report = request.report
-
     authorize_source(
         name, topic.incarnation, report.lineage_id, role=role, installation_id=report.installation_id
     )

@@ -168,7 +168,6 @@ def read_storage_metrics() -> StorageMetrics:
     largest_limited = [incarnation for incarnation in sizes if incarnation in limited][:max_topics]
     selected = quotas.read_many(largest + largest_limited)
     usages = measure_topics([topic.incarnation for topic in selected])
-
     counters = quotas.read_totals()
 
     namespaces = {}

@@ -82,9 +82,8 @@ def get_segment_details(*, name: TopicName, segment_id: int) -> SegmentDetails:
         if segment_backlog is None:
             continue
         backlog_bytes = _estimate_bytes(store, segment_backlog.messages)
-        names = _readers(consumers, subscription, segment_id) + _queue_consumers(
-            connected, subscription, segment_id
-        )
+        names = _readers(consumers, subscription, segment_id)
+        names += _queue_consumers(connected, subscription, segment_id)
         subscription_stats.append(SegmentSubscription(subscription, segment_backlog, backlog_bytes, names))
 
     node_url = current_placement(topic).get(segment_id)
