@@ -45,15 +45,18 @@ async def take_turn(
     if group in _joining_groups:
         yield
         return
+
     pool = _follow_ups if is_follow_up else _joins
     with pool.reservation() as turn:
         is_queued = not pool.has_room(turn.caller)
         await turn.acquire()
+
         if is_queued and is_abandoned():
             raise Unavailable(reference="closed while waiting to join")
         # Without its database, the node would make each client in the queue wait for another timeout.
         if is_queued and node.timeline and (reason := node.not_ready_reason):
             raise Unavailable(reference=reason)
+
         fairness.set_refusable(False)
         if group is not None:
             _joining_groups.add(group)

@@ -59,8 +59,10 @@ class Lifetime:
         connection_registry.admit(
             self, credentials, is_follow_up=self.is_follow_up, reader=self.segment_connection
         )
+
         self.subject = credentials.subject
         fairness.set_refusable(False)  # A refused client would join again, which costs more than any call.
+
         if credentials.permission is not Permission.LOOKUP:
             if settings.SCALABLE_READ_ONLY:
                 raise ReadOnly
@@ -77,6 +79,7 @@ class Lifetime:
         expires_at = self.subject.expires_at_seconds
         if expires_at is None:
             return
+
         remaining_seconds = expires_at - time.time()
         if remaining_seconds > 0:
             self.call_later("expiry", min(remaining_seconds, EXPIRY_RECHECK_SECONDS), self.watch_expiry)
@@ -117,6 +120,7 @@ class Lifetime:
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
+
         try:
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:

@@ -14,4 +14,5 @@ def parse_start(request: Register | Subscribe) -> Start:
     if request.checkpoint is not None:
         checkpoint = parse_checkpoint(request.checkpoint)
         return AtPositions(checkpoint.positions, checkpoint.incarnation, checkpoint.timeline)
+
     return request.initial_position if request.start_time_ms is None else AtTime(request.start_time_ms)

@@ -47,6 +47,7 @@ class OwnershipVerifier:
         """Check the claims in the database. Return the read position or the error of each."""
         if not claims:
             return []
+
         try:
             outcomes = await node.coalesced.grouped.call(
                 self.subscription.incarnation,
@@ -58,6 +59,7 @@ class OwnershipVerifier:
             )
         except ScalableError as error:
             return [error] * len(claims)
+
         if len(self._verified) >= MAX_VERIFIED:
             self._verified.clear()
         for claim, outcome in zip(claims, outcomes, strict=True):
@@ -103,9 +105,11 @@ class Acknowledgements:
         """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid."""
         if self._subscription.type is SubscriptionType.CHECKPOINT:
             raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
+
         key = KeyRange(ack.segment_id, ack.hashes)
         if not self._has_capacity(key):
             await self.flush()
+
         previous = self._waiting.get(key)
         if previous is not None and previous.generation == ack.generation:
             ack = _merged(previous, ack)
@@ -130,6 +134,7 @@ class Acknowledgements:
             self._has_unwritten.clear()
             self._unconfirmed += self._waiting.values()
             self._waiting = {}
+
             while acks := self._unconfirmed[:MAX_GROUPED_FRAMES]:
                 await self._write(acks)
                 del self._unconfirmed[: len(acks)]  # After a cancellation, the next flush repeats them.
@@ -149,6 +154,7 @@ class Acknowledgements:
                 self._reject(ack, outcome)
             else:
                 confirmed.append(_confirmation(ack, outcome))
+
         if confirmed:
             self._push(Confirmations(frames=confirmed))
 
@@ -179,6 +185,7 @@ class Acknowledgements:
                 owned.append(ack)
             else:
                 unverified.append((OwnershipClaim(key, ack.generation), ack))
+
         outcomes = await self._ownership.verify([claim for claim, _ in unverified])
         for (_, ack), outcome in zip(unverified, outcomes, strict=True):
             if isinstance(outcome, ScalableError):

@@ -181,6 +181,7 @@ class SegmentReader:
     def on_page(self, page: ReadResult) -> None:
         """Record the bounds of the log, and move past any trimmed or aborted messages."""
         self.pass_invisible(page)
+
         self.informed_at = next(shared_reads.ticks)
         self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
         self.end_offset, self._terminated = max(self.end_offset, page.end_offset), page.terminated
@@ -345,8 +346,10 @@ class Dispatcher:
         """Create a reader without permits. It replaces any reader of the same key range."""
         reader = SegmentReader(frame, self._on_ready, self._on_passed)
         self.detach(reader.key)
+
         self.readers[reader.key] = reader
         tail_cache.follow(self._incarnation, frame.segment_id, reader)
+
         self._starting[reader] = None
         self._has_starting.set()
         return reader
@@ -391,9 +394,11 @@ class Dispatcher:
                 await self.stages.wait_for_room()
                 await self._sink.wait_until_ready()
                 await self.window.wait_until_open()
+
                 await self._run_round()
                 if self._needs_whole_segments:
                     await self._make_exclusive()
+
                 if self._ready:
                     await asyncio.sleep(0)  # Rounds from the cache never suspend.
             self._has_ready.clear()
@@ -419,11 +424,13 @@ class Dispatcher:
         while True:
             await self._has_skipping.wait()
             self._has_skipping.clear()
+
             readers, self._skipping = self._skipping, set()
             for reader in readers:
                 await self._sink.wait_until_ready()
                 if reader.active and reader.offset > reader.reported_offset:
                     self._send_skipped(reader)
+
             await asyncio.sleep(SKIPPED_SECONDS)
 
     def _on_ready(self, reader: SegmentReader) -> None:
@@ -618,6 +625,7 @@ class Dispatcher:
         """Select a large batch's records outside the event loop, and send them as a round of their own."""
         if reader.offset >= batch.base_offset + batch.count:  # It is acknowledged.
             return
+
         try:
             selection = await decoding.run(
                 partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
@@ -625,6 +633,7 @@ class Dispatcher:
         except KeysHidden:
             self._postpone_until_whole(reader)
             return
+
         if reader.active and not self.stages.is_paused:
             current = _Round(self.window, self.stages)
             self._add_batch(reader, batch, selection, current)
@@ -634,6 +643,7 @@ class Dispatcher:
         if current.deliveries:
             self.stages.record(current.sent)
             self._sink.deliver(current.deliveries)
+
         for reader in served:
             self._finish_round(reader)
 
@@ -660,6 +670,7 @@ class Dispatcher:
         """Yield a reader's next batches. A part of a segment tries the cache first, for its index by hash."""
         if page is None or not reader.is_whole:
             yield from self._cached_batches(reader)
+
         for batch in page.batches if page else ():
             if batch.base_offset + batch.count > reader.offset:
                 yield batch

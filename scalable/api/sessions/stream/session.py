@@ -64,6 +64,7 @@ class StreamSession(SubscriptionSession):
             consumer=consumer,
             session_id=hello.session_id,
         )
+
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
         self._acks = Acknowledgements(self._ownership, push=self.sink.push, send_error=self._reject_ack)
         self.dispatcher = Dispatcher(
@@ -75,6 +76,7 @@ class StreamSession(SubscriptionSession):
         )
         self.dispatcher.window.set_limit(hello.window_bytes)
         self._is_open = True
+
         self.follow(self.subscription.incarnation)
         self.spawn(self.run_unless_deleted(self._watch_assignment()))
         self.spawn(self._acks.write())
