@@ -21,9 +21,8 @@ class AckBatch:
         self.acknowledged.setdefault(frame.incarnation, []).extend(frame.ranges)
 
     def return_claims(self, frame: NegativeAck) -> None:
-        self.returned.setdefault((frame.delay_ms, frame.count_delivery, frame.suspect), []).extend(
-            frame.ranges
-        )
+        options = frame.delay_ms, frame.count_delivery, frame.suspect
+        self.returned.setdefault(options, []).extend(frame.ranges)
 
     def renew(self, frame: Renew) -> None:
         self.renewals.setdefault(frame.attempt, []).append(frame)

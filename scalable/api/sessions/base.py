@@ -1,7 +1,11 @@
 """The interface between a session and the protocol that carries it.
 
-The protocol's adapter calls `open` once, `receive` for each request in order, and finally `release`.
-The session answers through a `Sink`.
+A *session* is what a node does for one connected client, such as a consumer. It takes frames as structs and
+knows no transport, so the same sessions serve the WebSockets and Pulsar's binary protocol.
+
+The protocol's *adapter* calls `open` once, `receive` for each request in order, and finally `release`.
+The session answers through a `Sink`, which the adapter implements. A sink queues what it gets and never makes
+the session wait. A session that can produce much output therefore calls `wait_until_ready` first.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -69,7 +73,8 @@ class Session(Lifetime):
 
     def __init__(self, sink: Sink, subject: Subject) -> None:
         super().__init__()
-        self.sink, self.subject = sink, subject
+        self.sink = sink
+        self.subject = subject
 
     async def open(self, hello: Hello) -> None:
         """Start the session. After a ScalableError, it can only be released."""
@@ -89,9 +94,9 @@ class Session(Lifetime):
         self.sink.push(error_frame(error, segment_id=segment_id, hashes=hashes, request_id=request_id))
 
     def fail(self, error: BaseException) -> None:
-        known = known_error(error)
-        self.send_error(known)
-        self.sink.end(known)
+        client_error = known_error(error)
+        self.send_error(client_error)
+        self.sink.end(client_error)
 
 
 class SubscriptionSession(Session):
@@ -102,7 +107,8 @@ class SubscriptionSession(Session):
 
     def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject)
-        self.topic, self.subscription_name = topic, subscription_name
+        self.topic = topic
+        self.subscription_name = subscription_name
         self.incarnation = 0
 
     async def authorize(self) -> None:

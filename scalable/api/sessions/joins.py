@@ -54,8 +54,9 @@ async def take_turn(
         if is_queued and is_abandoned():
             raise Unavailable(reference="closed while waiting to join")
         # Without its database, the node would make each client in the queue wait for another timeout.
-        if is_queued and node.timeline and (reason := node.not_ready_reason):
-            raise Unavailable(reference=reason)
+        not_ready_reason = node.not_ready_reason if is_queued and node.timeline else None
+        if not_ready_reason:
+            raise Unavailable(reference=not_ready_reason)
 
         fairness.set_refusable(False)
         if group is not None:

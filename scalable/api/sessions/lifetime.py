@@ -1,4 +1,13 @@
-"""Own the registration, tasks and timers of a connection or session, and release them together."""
+"""Own the registration, tasks and timers of a connection or session, and release them together.
+
+A connection can end at any `await`: the client leaves, its token expires, its access is revoked or one of its
+tasks fails. A subclass of `Lifetime` starts its tasks with `spawn` and its timers with `call_later`, so that
+none of them outlives it.
+
+Every end takes the same two steps. `fail` or `evict` tells the client why, and makes the transport close.
+The owner of the transport then calls `release`, which stops the tasks and lets the subclass clean up in
+`closed`.
+"""
 
 import asyncio
 import time

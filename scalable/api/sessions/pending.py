@@ -33,7 +33,7 @@ from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.subscriptions.pending import Claim, Location, SyncRequest, SyncResponse
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import decoding, memory
-from scalable.node.delivery import DeliveryStages, PageRead
+from scalable.node.delivery import DeliveryStages, PageRead, Pages, Sent
 from scalable.node.runtime import node
 from scalable.node.selection import estimate_decoded_bytes, select
 from scalable.services.subscriptions import pending
@@ -49,14 +49,16 @@ READ_BATCHES = 1_024
 MAX_PAGES = 16
 
 _locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-"""By subscription id. A request that waited for the subscription's row would occupy a service thread."""
+"""By subscription id. Requests wait here, because waiting for the subscription's row would occupy a thread."""
 
 
 class PendingSession:
     """Serves one consumer, on the topic's leader."""
 
     def __init__(self, topic: TopicName, subscription: SubscriptionRecord, consumer: str) -> None:
-        self._topic, self._subscription, self._consumer = topic, subscription, consumer
+        self._topic = topic
+        self._subscription = subscription
+        self._consumer = consumer
         self._stages = DeliveryStages(topic, subscription.incarnation, subscription)
         self._lock = _locks.setdefault(subscription.subscription_id, asyncio.Lock())
 
@@ -67,126 +69,175 @@ class PendingSession:
         acknowledges it.
         """
         # A paused subscription claims nothing, but must go on storing acknowledgements and failures.
-        room = 0 if self._stages.is_paused else self._stages.measure_room()[0]
+        room_messages = 0
+        if not self._stages.is_paused:
+            room_messages, _ = self._stages.measure_room()
+        request = msgspec.structs.replace(request, max_messages=min(room_messages, request.max_messages))
+
         async with self._lock:
-            response, batches = await node.call(
+            response, base_offsets = await node.call(
                 pending.sync,
                 subscription_id=self._subscription.subscription_id,
                 consumer=self._consumer,
-                request=msgspec.structs.replace(request, max_messages=min(room, request.max_messages)),
+                request=request,
             )
-        if not batches:
+        if not base_offsets:
             return response, []
-        read = _Read(response.claims, batches)
+
+        read = _ClaimedRead(response.claims, base_offsets)
         if not self._stages.is_paused:
             await self._stages.wait_for_room()
-            await self._read(read)
+            await self._read_pages(read)
         if self._stages.is_paused:  # The claims lapse, because the consumer never confirms them.
             return msgspec.structs.replace(response, claims=[], wait_ms=None), []
+
         if read.error:
             logger.warning("Cannot read pending messages of %s: %s", self._topic, read.error.reason)
-        if sent := [
-            (each.segment_id, len(each.positions) or each.stored_count, len(each.batch))
-            for each in read.deliveries
-        ]:
-            self._stages.record(sent)
-        claims, wait_ms = read.list_claims(), response.wait_ms
+        if read.deliveries:
+            self._stages.record([_measure_sent(delivery) for delivery in read.deliveries])
+
+        claims = read.list_claims()
+        wait_ms = response.wait_ms
         if claims != response.claims:
             # The rest is due at once. But if nothing could be read, asking again at once would only spin.
             wait_ms = 0 if claims else None
         return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
 
-    async def _read(self, read: "_Read") -> None:
+    async def _read_pages(self, read: "_ClaimedRead") -> None:
         """Read pages until the response is full. Claimed messages can be a small part of their batches."""
-        max_bytes = min(READ_BYTES, self._stages.measure_room()[1])
+        _, room_bytes = self._stages.measure_room()
+        max_bytes = min(READ_BYTES, room_bytes)
+
         for _ in range(MAX_PAGES):
-            if not (requests := read.list_requests()) or read.error or read.size_bytes >= max_bytes:
+            requests = read.list_requests()
+            if not requests or read.error or read.size_bytes >= max_bytes:
                 return
+
             with memory.outgoing.reservation() as reservation:
                 await reservation.acquire(READ_BYTES)
-                wanted = PageRead(
+                page_read = PageRead(
                     self._topic, self._subscription.incarnation, requests, max_bytes, READ_BATCHES
                 )
-                pages = await self._stages.read(wanted, reservation)
-                stored = [batch for page in pages if isinstance(page, ReadResult) for batch in page.batches]
-                size_bytes = sum(map(estimate_decoded_bytes, stored))
-                await decoding.run(partial(read.add, pages), size_bytes=size_bytes)
+                pages = await self._stages.read(page_read, reservation)
+                await decoding.run(partial(read.add, pages), size_bytes=_estimate_pages_bytes(pages))
 
 
-class _Read:
-    """Selects claimed messages from their batches. A key's claim ends before its first unread message."""
+def _measure_sent(delivery: Delivery) -> Sent:
+    messages = len(delivery.positions) or delivery.stored_count  # A whole batch has no positions.
+    return delivery.segment_id, messages, len(delivery.batch)
 
-    def __init__(self, claims: Sequence[Claim], batches: Mapping[Location, int]) -> None:
+
+def _estimate_pages_bytes(pages: Pages) -> int:
+    size_bytes = 0
+    for page in pages:
+        if isinstance(page, ReadResult):
+            size_bytes += sum(map(estimate_decoded_bytes, page.batches))
+    return size_bytes
+
+
+class _ClaimedRead:
+    """Selects claimed messages from their batches. A key's claim ends before its first unread message.
+
+    `base_offsets` has the base offset of the stored batch that contains each claimed message.
+    """
+
+    def __init__(self, claims: Sequence[Claim], base_offsets: Mapping[Location, int]) -> None:
         self._claims = claims
-        self._key_ids = {location: each.key_id for each in claims for location in each.locations}
-        by_batch: dict[Location, list[Location]] = {}
-        for location in sorted(batches):
-            by_batch.setdefault((location[0], batches[location]), []).append(location)
-        self._unread = deque(by_batch.values())
+        self._key_ids: dict[Location, int] = {}
+        for claim in claims:
+            self._key_ids.update(dict.fromkeys(claim.locations, claim.key_id))
+
+        locations_by_batch: dict[Location, list[Location]] = {}
+        for location in sorted(base_offsets):
+            segment_id, _ = location
+            locations_by_batch.setdefault((segment_id, base_offsets[location]), []).append(location)
+        self._unread = deque(locations_by_batch.values())
         """The claimed locations, with one list for each stored batch."""
-        self._ended: set[int] = set()
-        """The keys with a message that was not read. Their later messages must not overtake it."""
-        self.size_bytes = 0
-        self.deliveries: list[Delivery] = []
-        self.error: ScalableError | None = None
+
         self._done: set[Location] = set()
         """The messages that have a delivery, or that turned out to be gone."""
+        self._stopped_keys: set[int] = set()
+        """The keys with a message that was not read. Their later messages must not overtake it."""
+
+        self.deliveries: list[Delivery] = []
+        self.size_bytes = 0
+        self.error: ScalableError | None = None
 
     def list_requests(self) -> list[ReadRequest]:
-        return [ReadRequest(*group[0], 1) for group in islice(self._unread, READ_BATCHES)]
+        """Return a request for each of the next unread batches. A page for one message is that batch."""
+        first_locations = (locations[0] for locations in islice(self._unread, READ_BATCHES))
+        return [ReadRequest(segment_id, offset, max_messages=1) for segment_id, offset in first_locations]
 
-    def add(self, pages: Sequence[ReadResult | ScalableError]) -> None:
-        """Take the pages for the first of `list_requests`. Those beyond the budget stay unread."""
-        budget, ended = Budget(), self._ended
+    def add(self, pages: Pages) -> None:
+        """Select the claimed messages from the pages that were read for `list_requests`.
+
+        There may be fewer pages than requests. Pages beyond the budget for decoding stay unread too.
+        """
+        budget = Budget()
+        key_ids = self._key_ids
         for page in pages:
             if budget.is_spent:
                 return
-            group = self._unread.popleft()
+
+            locations = self._unread.popleft()
+            segment_id, _ = locations[0]
+            offsets = [
+                offset for _, offset in locations if key_ids[segment_id, offset] not in self._stopped_keys
+            ]
+
             if isinstance(page, ScalableError):
                 self.error = page
-            elif wanted := [each for each in group if self._key_ids[each] not in ended]:
-                end = self._select(wanted[0][0], [offset for _, offset in wanted], page, budget)
-                self._done.update(each for each in wanted if each[1] < end)
-            ended.update(self._key_ids[each] for each in group if each not in self._done)
+            elif offsets:
+                complete_until = self._select(segment_id, offsets, page, budget)
+                self._done.update((segment_id, offset) for offset in offsets if offset < complete_until)
+
+            self._stopped_keys.update(
+                key_ids[location] for location in locations if location not in self._done
+            )
 
     def _select(self, segment_id: int, offsets: Collection[int], page: ReadResult, budget: Budget) -> int:
-        """Add the deliveries of a page, and return the offset up to which they are complete."""
-        wanted = merge_ranges((offset, offset + 1) for offset in offsets)
+        """Add deliveries with these offsets of a page. Return the offset up to which they are complete."""
+        claimed_ranges = merge_ranges((offset, offset + 1) for offset in offsets)
         for batch in page.batches:
-            base = batch.base_offset
+            base_offset = batch.base_offset
             budget.charge(batch.payload)
-            others = subtract_ranges([(base, base + batch.count)], wanted)
+
+            # `select` leaves out what is acknowledged, so all that is not claimed is passed as such.
+            unclaimed_ranges = subtract_ranges([(base_offset, base_offset + batch.count)], claimed_ranges)
             try:
-                payload, positions, scanned = select(
-                    batch, ALL_HASHES, first_offset=base, acknowledged=others
+                payload, positions, scanned_count = select(
+                    batch, ALL_HASHES, first_offset=base_offset, acknowledged=unclaimed_ranges
                 )
             except BatchInvalid as error:
-                self.error = error.stored_at(segment_id, base)
-                return base
+                self.error = error.stored_at(segment_id, base_offset)
+                return base_offset
+
             if payload:
-                self.size_bytes += peek_uncompressed_bytes(payload)
-                self.deliveries.append(
-                    Delivery(
-                        segment_id,
-                        0,
-                        base,
-                        base,
-                        payload,
-                        ALL_HASHES,
-                        positions,
-                        scanned,
-                        batch.timestamp_us,
-                        is_cut=batch.is_cut,
-                    )
+                delivery = Delivery(
+                    segment_id=segment_id,
+                    generation=0,  # A pending message belongs to no range.
+                    base_offset=base_offset,
+                    first_offset=base_offset,
+                    batch=payload,
+                    hashes=ALL_HASHES,
+                    positions=positions,
+                    stored_count=scanned_count,
+                    timestamp_us=batch.timestamp_us,
+                    is_cut=batch.is_cut,
                 )
-            if scanned < batch.count:
-                return base + scanned
+                self.size_bytes += peek_uncompressed_bytes(payload)
+                self.deliveries.append(delivery)
+
+            if scanned_count < batch.count:  # The selection did not fit in one delivery.
+                return base_offset + scanned_count
         return page.next_offset
 
     def list_claims(self) -> list[Claim]:
         """Return the claims, each cut before its first unread message. Leave out the empty ones."""
-        return [
-            each._replace(locations=done, is_complete=each.is_complete and done == each.locations)
-            for each in self._claims
-            if (done := list(takewhile(self._done.__contains__, each.locations)))
-        ]
+        claims = []
+        for claim in self._claims:
+            read_locations = list(takewhile(self._done.__contains__, claim.locations))
+            if read_locations:
+                is_complete = claim.is_complete and read_locations == claim.locations
+                claims.append(claim._replace(locations=read_locations, is_complete=is_complete))
+        return claims

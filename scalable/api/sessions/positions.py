@@ -6,7 +6,7 @@ from scalable.wire.frames import CheckpointBody, Register, Subscribe
 
 
 def parse_checkpoint(body: CheckpointBody) -> Checkpoint:
-    positions = {int(key): position for key, position in body.positions.items()}
+    positions = {int(segment_id): position for segment_id, position in body.positions.items()}
     return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
 
 

@@ -39,7 +39,9 @@ class ReaderGroup:
         self._key = key
         self._readers: dict[str, GroupReader] = {}
         self._absent: dict[str, asyncio.TimerHandle] = {}
+        """The disconnected readers by name, each with the timer that ends its grace period."""
         self._owners: dict[int, str] = {}
+        """The name of each segment's reader."""
         self._state: Topology | None = None
         self._feed = feeds.join_incarnation(self, key.leader.incarnation)
 
@@ -56,7 +58,9 @@ class ReaderGroup:
             self._absent[name] = asyncio.get_running_loop().call_later(grace_seconds, self._remove, name)
 
     def topic_changed(self, update: TopicUpdate) -> None:
-        self._state, leader = update.state, self._key.leader
+        self._state = update.state
+
+        leader = self._key.leader
         if update.state.term > leader.term:
             self._fail(
                 TermSuperseded(topic=str(leader.topic), term=leader.term, current_term=update.state.term)
@@ -77,12 +81,16 @@ class ReaderGroup:
     def _assign(self) -> None:
         if self._state is None:
             return
-        self._owners = assign(sorted(self._state.segments), [*self._readers, *self._absent], self._owners)
-        owned: dict[str, list[SegmentFrame]] = {}
+
+        names = [*self._readers, *self._absent]
+        self._owners = assign(sorted(self._state.segments), names, self._owners)
+
+        segments_by_reader: dict[str, list[SegmentFrame]] = {}
         for segment_id, name in sorted(self._owners.items()):
-            owned.setdefault(name, []).append(self._state.segments[segment_id])
+            segments_by_reader.setdefault(name, []).append(self._state.segments[segment_id])
+
         for name, reader in self._readers.items():
-            reader.assign_segments(self._state.epoch, owned.get(name, ()))
+            reader.assign_segments(self._state.epoch, segments_by_reader.get(name, ()))
 
     def _fail(self, error: ScalableError) -> None:
         for reader in self._readers.values():
@@ -93,6 +101,9 @@ _groups: dict[GroupKey, ReaderGroup] = {}
 
 
 def join_group(key: GroupKey, name: str, reader: GroupReader) -> ReaderGroup:
-    group = _groups[key] = _groups.get(key) or ReaderGroup(key)
+    if key not in _groups:
+        _groups[key] = ReaderGroup(key)
+
+    group = _groups[key]
     group.join(name, reader)
     return group

@@ -9,7 +9,8 @@ from scalable.wire.records.header import peek_uncompressed_bytes
 class SendWindow:
     """Compares the bytes delivered in a session with the limit from `hello` and `window` frames.
 
-    Batches are delivered whole, so the total can exceed the limit by less than one batch.
+    Both count the uncompressed bytes since the session opened, so the consumer makes room by raising the
+    limit. Batches are delivered whole, so the total can exceed the limit by less than one batch.
     """
 
     def __init__(self, limit_bytes: int | None = None) -> None:

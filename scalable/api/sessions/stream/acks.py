@@ -1,4 +1,18 @@
-"""Verify a stream consumer's ownership, and store its acknowledgements."""
+"""Verify a stream consumer's ownership, and store its acknowledgements.
+
+An acknowledgement moves the cursor of one key range. It names the range's *generation*, which rises with each
+change of owner, so the database rejects the acknowledgements of a former owner. Another consumer could know
+the current generation too. A session therefore *verifies* once per range and generation that it is the owner.
+
+Invariants:
+
+* One write runs at a time. The acknowledgements that arrive meanwhile are merged per range, and form the next.
+* The consumer gets a confirmation only after the commit.
+* Storing an acknowledgement twice does no harm, so a write that was cancelled is repeated.
+
+Example: while position 10 of a range is being written, the consumer sends positions 20 and 30. It gets a
+confirmation of 10, and after the next write one of 30.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -23,10 +37,6 @@ from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.wire.frames import Ack, Acked, Confirmations, Frame
 from scalable.wire.frames.consume import MAX_GROUPED_FRAMES
 
-# Verify that a consumer owns the segments that it attaches or acknowledges.
-#
-# The generation alone proves nothing, because another consumer could know it.
-
 MAX_VERIFIED = 65_536
 
 
@@ -34,8 +44,11 @@ class OwnershipVerifier:
     """Remembers one session's successful checks. Fencing by generation catches later changes of owner."""
 
     def __init__(self, subscription: SubscriptionRecord, consumer: str, session_id: str) -> None:
-        self.subscription, self.consumer, self._session_id = subscription, consumer, session_id
+        self.subscription = subscription
+        self.consumer = consumer
+        self._session_id = session_id
         self._verified: dict[KeyRange, int] = {}
+        """The generation in which the consumer was found to own each range."""
 
     def is_verified(self, key: KeyRange, generation: int) -> bool:
         return self._verified.get(key) == generation
@@ -74,10 +87,6 @@ class OwnershipVerifier:
             await node.call(subscriptions.verify_session, subscription_id, self.consumer, self._session_id)
 
 
-# Batch, verify and store the acknowledgements of a stream consumer.
-#
-# One write runs at a time. The acknowledgements that arrive meanwhile are merged and form the next write.
-
 MAX_WAITING_ACKS = 4_096
 """With this many key ranges to write, the session flushes before it takes another frame."""
 MAX_WAITING_RANGES = 16_384
@@ -94,10 +103,15 @@ class Acknowledgements:
         push: Callable[[Frame], None],
         send_error: Callable[[Ack, ScalableError], None],
     ) -> None:
-        self._subscription, self._ownership = ownership.subscription, ownership
-        self._push, self._reject = push, send_error
+        self._subscription = ownership.subscription
+        self._ownership = ownership
+        self._push = push
+        self._reject = send_error
+
         self._waiting: dict[KeyRange, Ack] = {}
+        """The merged acknowledgements for the next flush."""
         self._unconfirmed: list[Ack] = []
+        """The acknowledgements that a flush has taken, but not yet answered."""
         self._has_unwritten = asyncio.Event()
         self._writing = asyncio.Lock()
 
@@ -146,7 +160,9 @@ class Acknowledgements:
             acks = await self._reject_unowned(acks)
             outcomes = await self._store(acks) if acks else []
         except Exception as error:
-            outcomes = [error if isinstance(error, ScalableError) else internal_error(error)] * len(acks)
+            failure = error if isinstance(error, ScalableError) else internal_error(error)
+            outcomes = [failure] * len(acks)
+
         confirmed = []
         for ack, outcome in zip(acks, outcomes, strict=True):
             if isinstance(outcome, ScalableError):
@@ -161,28 +177,35 @@ class Acknowledgements:
     async def _store(self, acks: Sequence[Ack]) -> list[int | ScalableError]:
         """Return each acknowledgement's new position, or its error.
 
-        They first join the write that the node's sessions share. Those that it could not store get a call of
-        their own. If a sealed range has drained, the assignment is updated so that its children can start.
+        The acknowledgements first join the write that the node's sessions share. That write leaves out some,
+        for example if their cursor is locked. Those get a call of their own, which can wait and explain errors.
         """
-        subscription, rows = self._subscription, sum([1 + len(ack.ranges) for ack in acks])
+        subscription = self._subscription
         request = streams.to_cursor_acks(subscription, acks)
-        stored = await node.cursors.try_write(Lane.STREAMS, streams.try_acknowledge, request, rows=rows)
-        positions, has_drained = stored or ([None] * len(acks), False)
-        rest = [ack for ack, position in zip(acks, positions, strict=True) if position is None]
-        outcomes = iter(
-            await node.call(streams.acknowledge_many, subscription=subscription, acks=rest) if rest else ()
+        rows = sum([1 + len(ack.ranges) for ack in acks])
+        shared_result = await node.cursors.try_write(
+            Lane.STREAMS, streams.try_acknowledge, request, rows=rows
         )
-        if has_drained:
+        positions, has_drained = shared_result or ([None] * len(acks), False)
+
+        unstored = [ack for ack, position in zip(acks, positions, strict=True) if position is None]
+        own_outcomes: Sequence[int | ScalableError] = ()
+        if unstored:
+            own_outcomes = await node.call(streams.acknowledge_many, subscription=subscription, acks=unstored)
+
+        if has_drained:  # The children of a sealed range can start only after the assignment is updated.
             await node.call(reconcile_subscription, subscription_id=subscription.subscription_id)
-        return [next(outcomes) if position is None else position for position in positions]
+
+        remaining_outcomes = iter(own_outcomes)
+        return [next(remaining_outcomes) if position is None else position for position in positions]
 
     async def _reject_unowned(self, acks: Sequence[Ack]) -> list[Ack]:
         """Return the acknowledgements for segments that the consumer owns, and reject the others."""
-        owned, unverified = [], []
+        owned_acks, unverified = [], []
         for ack in acks:
             key = KeyRange(ack.segment_id, ack.hashes)
             if self._ownership.is_verified(key, ack.generation):
-                owned.append(ack)
+                owned_acks.append(ack)
             else:
                 unverified.append((OwnershipClaim(key, ack.generation), ack))
 
@@ -191,8 +214,8 @@ class Acknowledgements:
             if isinstance(outcome, ScalableError):
                 self._reject(ack, outcome)
             else:
-                owned.append(ack)
-        return owned
+                owned_acks.append(ack)
+        return owned_acks
 
 
 def _confirmation(ack: Ack, position: int) -> Acked:

@@ -89,34 +89,46 @@ class SegmentReader:
         on_passed: Callable[["SegmentReader"], None],
     ) -> None:
         self.key = KeyRange(attach.segment_id, attach.hashes)
-        self.generation = attach.generation
-        self.requested_offset = attach.position
-        self.permits = 0
-        self.known_until = maxsize
-        """The offset up to which the reader knows which messages are acknowledged."""
-        self.skipped_end = 0
-        """An operator has acknowledged all messages below this offset."""
-        self.found_offset = -1
-        """The base offset of the last batch in which a stretch found a record of this key range."""
-        self._acknowledged: Ranges = ()
         self.is_whole = self.key.is_whole
-        self.offset = self.end_offset = 0
-        self.reported_offset = 0
-        """The offset that the consumer knows this reader has reached."""
-        self.aborted = 0
-        """The number of aborted offsets just below `offset` that are not yet reported to the consumer."""
+        self.generation = attach.generation
+        self.permits = 0
+        self._on_ready = on_ready
+        self._on_passed = on_passed
+
         self.active = False
         """True from the ownership check until the reader is detached or has reached the end."""
+        self.is_idle = True
+        """False from `on_ready` until the end of the reader's round. Only the dispatcher then moves it."""
+
+        # The position
+        self.requested_offset = attach.position
+        """Where the consumer wants to start. The ownership check returns the actual start."""
+        self.offset = 0
+        """The next offset to read."""
+        self.reported_offset = 0
+        """The offset that the consumer knows this reader has reached."""
+        self.aborted_count = 0
+        """The number of aborted offsets just below `offset` that are not yet reported to the consumer."""
+        self.found_offset = -1
+        """The base offset of the last batch in which the tail cache found a record of this key range."""
+
+        # The messages to leave out
+        self._acknowledged: Ranges = ()
+        """The offsets ahead that were acknowledged or pending when the reader started."""
+        self.known_until = maxsize
+        """The offset up to which `_acknowledged` is complete. The reader must start again there."""
+        self.skipped_end = 0
+        """An operator has acknowledged all messages below this offset."""
+
+        # What the reader knows of the log
+        self.end_offset = 0
+        self._pinned_at: int | None = None
+        """The offset at which an open transaction stops all readers of the log, if any."""
+        self._terminated = False
         self.stale = True
         """Whether the log may have changed in a way that only the database knows."""
         self.informed_at = next(shared_reads.ticks)
         """When the reader last learned the bounds of the log, or that they have changed."""
-        self.is_idle = True
-        """False from `on_ready` until the end of the reader's round. Only the dispatcher then moves it."""
-        self._pinned_at: int | None = None
-        """The offset at which an open transaction stops all readers of the log, if any."""
-        self._terminated = False
-        self._on_ready, self._on_passed = on_ready, on_passed
 
     @property
     def place(self) -> Place:
@@ -137,12 +149,18 @@ class SegmentReader:
 
     @property
     def wanted_offsets(self) -> int:
-        """How many offsets to read for the permits."""
-        expected = self.permits * (KEYSPACE_SIZE // self.key.size)
-        return min(expected, max(self.permits * MAX_READ_FACTOR, SHARED_OFFSETS))
+        """How many offsets to read in order to use the permits.
+
+        A range with a quarter of the hashes expects to find one of its messages in four offsets.
+        """
+        offsets_per_message = KEYSPACE_SIZE // self.key.size
+        max_offsets = max(self.permits * MAX_READ_FACTOR, SHARED_OFFSETS)
+        return min(self.permits * offsets_per_message, max_offsets)
 
     def start(self, start: ReadPosition) -> None:
-        self.active, self._acknowledged, self.known_until = True, start.acknowledged, start.known_until
+        self.active = True
+        self._acknowledged = start.acknowledged
+        self.known_until = start.known_until
         self.offset = self.reported_offset = start.position
         self.check_ready()
 
@@ -153,12 +171,16 @@ class SegmentReader:
     def on_appended(self, first_offset: int, end_offset: int, hashes: Sequence[int] | None) -> None:
         """Note an append. If its sorted `hashes` all miss this range, a reader at the tail just passes it."""
         self.end_offset = max(self.end_offset, end_offset)
-        if hashes and self.is_idle and self.active and self.offset == first_offset and not self._terminated:
-            first, last = self.key.hashes
-            if hashes[-1] < first or hashes[bisect_left(hashes, first)] > last:
+
+        may_pass = self.is_idle and self.active and self.offset == first_offset and not self._terminated
+        if hashes and may_pass:
+            first_hash, last_hash = self.key.hashes
+            all_miss_range = hashes[-1] < first_hash or hashes[bisect_left(hashes, first_hash)] > last_hash
+            if all_miss_range:
                 self.offset = end_offset
                 self._on_passed(self)
                 return
+
         self.check_ready()
 
     def on_changed(self) -> None:
@@ -167,7 +189,8 @@ class SegmentReader:
 
     def mark_stale(self) -> None:
         """Make the next round ask the database. A shared read that has already started is too old."""
-        self.stale, self.informed_at = True, next(shared_reads.ticks)
+        self.stale = True
+        self.informed_at = next(shared_reads.ticks)
 
     def on_polled(self, bounds: LogBounds) -> None:
         """Catch up with a trim, an append or a seal whose notification this reader has not seen."""
@@ -184,7 +207,8 @@ class SegmentReader:
 
         self.informed_at = next(shared_reads.ticks)
         self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
-        self.end_offset, self._terminated = max(self.end_offset, page.end_offset), page.terminated
+        self.end_offset = max(self.end_offset, page.end_offset)
+        self._terminated = page.terminated
 
     def on_shared_page(self, page: ReadResult, started_at: int) -> None:
         """Like `on_page`, for another session's read. Its bounds may be older than what this reader knows."""
@@ -200,12 +224,14 @@ class SegmentReader:
             self.move_to(page.start_offset)
         self.pass_as_aborted(page.batches[0].base_offset if page.batches else page.next_offset)
 
-    def pass_as_aborted(self, end: int) -> None:
-        if end > self.offset:
-            self.offset, self.aborted = end, self.aborted + end - self.offset
+    def pass_as_aborted(self, end_offset: int) -> None:
+        if end_offset > self.offset:
+            self.aborted_count += end_offset - self.offset
+            self.offset = end_offset
 
     def move_to(self, offset: int) -> None:
-        self.offset, self.aborted = offset, 0
+        self.offset = offset
+        self.aborted_count = 0
 
     def check_ready(self) -> None:
         if self.active and self.permits > 0 and (self.stale or not self.is_caught_up):
@@ -214,49 +240,65 @@ class SegmentReader:
 
     def pass_acknowledged(self) -> None:
         """Move past acknowledged offsets without reading them, and forget those that are behind."""
-        if index := bisect_right(self._acknowledged, (self.offset, maxsize)):
-            self.offset = max(self.offset, self._acknowledged[index - 1][1])
-            self._acknowledged = self._acknowledged[index:]
+        reached_count = bisect_right(self._acknowledged, (self.offset, maxsize))
+        if reached_count:
+            _, acknowledged_end = self._acknowledged[reached_count - 1]
+            self.offset = max(self.offset, acknowledged_end)
+            self._acknowledged = self._acknowledged[reached_count:]
 
     def must_select(self, batch: StoredBatch) -> bool:
         """Return whether a batch may have records to leave out. If not, it is sent without being decoded."""
-        end = batch.base_offset + batch.count
         # A replica's filter may have cut away the record that was found, and left one of another range.
-        is_found = batch.count == 1 and batch.base_offset == self.found_offset and not batch.is_cut
-        owns_all = self.is_whole or is_found
-        return not owns_all or bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end))
+        is_own_record = batch.count == 1 and batch.base_offset == self.found_offset and not batch.is_cut
+        if not (self.is_whole or is_own_record):
+            return True
+
+        end_offset = batch.base_offset + batch.count
+        return bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end_offset))
 
     def select(self, batch: StoredBatch) -> Selection | None:
-        """Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error."""
+        """Return the records of a batch that this reader must deliver. Raises KeysHidden.
+
+        Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error.
+        """
         try:
             return select(batch, self.key.hashes, first_offset=self.offset, acknowledged=self._acknowledged)
         except BatchInvalid:
             return None
 
     def take(self, batch: StoredBatch, selection: Selection | None) -> tuple[Delivery, int] | None:
-        """Move past the next batch. Return its delivery and record count, unless it has none to deliver."""
-        payload, positions, scanned = selection or (batch.payload, (), batch.count)
-        base, first = batch.base_offset, self.offset - self.aborted
-        self.offset, self.aborted = base + scanned, 0
+        """Move past the next batch. Return its delivery and record count, unless it has none to deliver.
+
+        Without a `selection`, the batch is delivered as it is stored.
+        """
+        payload, positions, scanned_count = selection or (batch.payload, (), batch.count)
+        # The delivery starts at the aborted offsets before the batch, which reports them to the consumer.
+        first_offset = self.offset - self.aborted_count
+
+        self.offset = batch.base_offset + scanned_count
+        self.aborted_count = 0
         if selection is not None and not payload:
             return None
-        count = len(positions) or min(batch.count, self.offset - first)
-        self.permits -= count
+
+        # If the reader has started within a whole batch, the consumer skips the first records.
+        record_count = len(positions) or min(batch.count, self.offset - first_offset)
+        self.permits -= record_count
         self.reported_offset = self.offset
-        segment_id, hashes = self.key
-        return Delivery(
-            segment_id,
-            self.generation,
-            base,
-            first,
-            payload,
-            hashes,
-            positions,
-            scanned,
-            batch.timestamp_us,
-            batch.payload if positions and self.is_whole else b"",
-            batch.is_cut,
-        ), count
+
+        delivery = Delivery(
+            segment_id=self.key.segment_id,
+            generation=self.generation,
+            base_offset=batch.base_offset,
+            first_offset=first_offset,
+            batch=payload,
+            hashes=self.key.hashes,
+            positions=positions,
+            stored_count=scanned_count,
+            timestamp_us=batch.timestamp_us,
+            stored_batch=batch.payload if positions and self.is_whole else b"",
+            is_cut=batch.is_cut,
+        )
+        return delivery, record_count
 
 
 # Dispatcher
@@ -267,7 +309,7 @@ ROUND_READERS = 256
 ROUND_CPU_SECONDS = 0.02
 """For selecting the records of key ranges."""
 SHARE_PAUSES = 8
-"""How often hashing a round's pages may use up that time and continue."""
+"""How often the hashing of a round's pages may use up ROUND_CPU_SECONDS, pause and continue."""
 SKIPPED_SECONDS = 1.0
 """How often readers report the offsets that they have skipped."""
 
@@ -276,16 +318,16 @@ Sources = dict[SegmentReader, Iterable[StoredBatch]]
 
 
 class _Round:
-    """The deliveries of one frame."""
+    """Collects the deliveries of one frame, until it reaches one of the limits in `is_full`."""
 
     def __init__(self, window: SendWindow, stages: DeliveryStages) -> None:
         self.deliveries: list[Delivery] = []
         self.sent: list[Sent] = []
-        self.scanned_batches = 0
+        self.messages = self.size_bytes = self.scanned_batches = 0
         self.oversized: tuple[SegmentReader, StoredBatch] | None = None
         """A batch that is too large to decode on the event loop. It ends the round."""
+
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
-        self.messages = self.size_bytes = 0
         self._window = window
         self._is_paused = stages.is_paused
         self._max_messages, room_bytes = stages.measure_room()
@@ -323,24 +365,34 @@ class Dispatcher:
         on_error: Callable[[SegmentReader, ScalableError], None],
         source: LoadSource = "segments",
     ) -> None:
-        self.readers: dict[KeyRange, SegmentReader] = {}
+        self._topic = topic
+        self._incarnation = ownership.subscription.incarnation
+        self._ownership = ownership
+        self._sink = sink
+        self._on_error = on_error
+
         self.window = SendWindow()
-        self._topic, self._incarnation = topic, ownership.subscription.incarnation
-        self._ownership, self._sink, self._on_error = ownership, sink, on_error
         self.stages = DeliveryStages(topic, self._incarnation, ownership.subscription, source)
+        self._round_memory = memory.outgoing.reservation()
+
+        self.readers: dict[KeyRange, SegmentReader] = {}
         self._starting: OrderedDict[SegmentReader, None] = OrderedDict()
+        """The readers that wait for the check of their ownership, by `start_readers`."""
         self._ready: OrderedDict[SegmentReader, None] = OrderedDict()
+        """The readers that wait for a round of `deliver`, longest waiting first."""
         self._skipping: set[SegmentReader] = set()
+        """The readers that have passed offsets, of which `report_skipped` must tell the consumer."""
         self._waiting: set[SegmentReader] = set()
         """The readers that wait for the read of another session."""
         self._postponed: set[SegmentReader] = set()
         """The readers that wait for the transaction of an earlier owner, or for a whole segment."""
-        self._needs_whole_segments = False
-        self._retries = 0
-        self._round_memory = memory.outgoing.reservation()
+
         self._has_starting = asyncio.Event()
         self._has_ready = asyncio.Event()
         self._has_skipping = asyncio.Event()
+        self._needs_whole_segments = False
+        self._retry_count = 0
+        """Counts the calls of `retry_postponed`, so that `_start` notices one during its query."""
 
     def attach(self, frame: Attach) -> SegmentReader:
         """Create a reader without permits. It replaces any reader of the same key range."""
@@ -368,7 +420,7 @@ class Dispatcher:
 
     def retry_postponed(self) -> None:
         """Try again to start the readers that wait for a transaction or a whole segment."""
-        self._retries += 1
+        self._retry_count += 1
         self._starting.update(dict.fromkeys(self._postponed))
         self._postponed.clear()
         self._has_starting.set()
@@ -407,17 +459,19 @@ class Dispatcher:
         """Read and send one round. As a function of its own, it frees the batches before `deliver` waits."""
         with self._round_memory:  # The sink counts the deliveries afterwards.
             await self._round_memory.acquire(ROUND_BYTES)
-            readers, misses = self._choose_readers()
+            readers, cache_misses = self._choose_readers()
             if not readers:
                 return
-            pages = await self._read(misses) if misses else {}
+
+            pages = await self._read(cache_misses) if cache_misses else {}
             if self.stages.is_filtered:
                 sources = await self._filter(readers, pages)
             else:
-                sources = {each: self._next_batches(each, pages.get(each)) for each in readers}
-            current = self._deliver_round(sources, pages)
-            if current.oversized:
-                await self._deliver_oversized(*current.oversized)
+                sources = {reader: self._next_batches(reader, pages.get(reader)) for reader in readers}
+
+            this_round = self._deliver_round(sources, pages)
+            if this_round.oversized:
+                await self._deliver_oversized(*this_round.oversized)
 
     async def report_skipped(self) -> None:
         """Report the offsets that readers have passed without a delivery, until cancelled."""
@@ -445,19 +499,25 @@ class Dispatcher:
 
     async def _start(self, readers: Sequence[SegmentReader]) -> None:
         """Start the readers at their cursors. Postpone those that an earlier owner's transaction may move."""
-        claims = [OwnershipClaim(each.key, each.generation, each.requested_offset) for each in readers]
-        retries = self._retries
-        for reader, outcome in zip(readers, await self._ownership.verify(claims), strict=True):
-            if reader not in self._starting:
+        claims = [
+            OwnershipClaim(reader.key, reader.generation, reader.requested_offset) for reader in readers
+        ]
+        retry_count_before = self._retry_count
+        outcomes = await self._ownership.verify(claims)
+
+        for reader, outcome in zip(readers, outcomes, strict=True):
+            if reader not in self._starting:  # It was detached during the query.
                 continue
             del self._starting[reader]
+
             if isinstance(outcome, ScalableError):
                 self._on_error(reader, outcome)
             elif outcome.is_reserved:
                 self._postponed.add(reader)
             else:
                 reader.start(outcome)
-        if retries != self._retries:  # A transaction may have ended during the query.
+
+        if self._retry_count != retry_count_before:  # A transaction may have ended during the query.
             self.retry_postponed()
 
     def _get_cached(self, reader: SegmentReader) -> StoredBatch | None:
@@ -465,46 +525,70 @@ class Dispatcher:
 
     def _choose_readers(self) -> tuple[list[SegmentReader], list[SegmentReader]]:
         """Return the readers of the next round, and those of them that need the database."""
-        readers, misses = [], []
+        readers, cache_misses = [], []
         for reader in list(islice(self._ready, ROUND_READERS)):
-            if reader.stale or not self._get_cached(reader):
-                # If another session is reading this page already, leave the round and wait for that.
-                if not reader.is_whole and (read := shared_reads.find(self._incarnation, reader.place)):
-                    del self._ready[reader]
-                    self._waiting.add(reader)
-                    read.waiters.append(partial(self._resume, reader))
-                    continue
-                misses.append(reader)
-            readers.append(reader)
-        return readers, misses
+            if not reader.stale and self._get_cached(reader):
+                readers.append(reader)
+                continue
+
+            running_read = None if reader.is_whole else shared_reads.find(self._incarnation, reader.place)
+            if running_read:
+                # Another session is reading this page already, so the reader leaves the round and waits.
+                del self._ready[reader]
+                self._waiting.add(reader)
+                running_read.waiters.append(partial(self._resume, reader))
+            else:
+                readers.append(reader)
+                cache_misses.append(reader)
+        return readers, cache_misses
 
     def _resume(self, reader: SegmentReader, read: SharedRead) -> None:
-        """Move to the reader's first batch. If the page has none, the reader needs no round for it."""
+        """Let a reader continue after the read of another session, which has put its page in the cache."""
         self._waiting.discard(reader)
+
         if reader.active and read.page is not None:
             reader.on_shared_page(read.page, read.started_at)
+            # This moves the reader to its first batch. If the page has none, the reader needs no round.
             next(self._cached_batches(reader), None)
+
         self._finish_round(reader)
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
         """Read pages for as many readers as fit in a round. Readers at the same offset share a page."""
-        groups: dict[Place, list[SegmentReader]] = {}
+        readers_by_place: dict[Place, list[SegmentReader]] = {}
         for reader in readers:
             reader.stale = False  # Reset it first, so that a change during the read is not lost.
-            groups.setdefault(reader.place, []).append(reader)
-        requests = [ReadRequest(*at, max(map(self._count_wanted, group))) for at, group in groups.items()]
-        shared = [reader.place for reader in readers if not reader.is_whole]
-        with shared_reads.announce(self._incarnation, shared) as reads:
+            readers_by_place.setdefault(reader.place, []).append(reader)
+
+        requests = [
+            ReadRequest(segment_id, offset, max_messages=max(map(self._count_wanted, group)))
+            for (segment_id, offset), group in readers_by_place.items()
+        ]
+
+        # The other ranges of a divided segment need the same pages, so their sessions may wait for this read.
+        shared_places = [reader.place for reader in readers if not reader.is_whole]
+        with shared_reads.announce(self._incarnation, shared_places) as announced_reads:
             results = await self._read_pages(requests, [reader.key for reader in readers])
-            outcomes = dict(zip(groups, results, strict=False))
-            for place, read in reads.items():
-                if isinstance(page := outcomes.get(place), ReadResult):
-                    read.page = page
-            await self._share_pages(reads)
+            outcomes = dict(zip(readers_by_place, results, strict=False))
+
+            for place, shared_read in announced_reads.items():
+                page = outcomes.get(place)
+                if isinstance(page, ReadResult):
+                    shared_read.page = page
+            await self._share_pages(announced_reads)
+
+        return self._hand_out_pages(readers_by_place, outcomes)
+
+    def _hand_out_pages(
+        self,
+        readers_by_place: Mapping[Place, Sequence[SegmentReader]],
+        outcomes: Mapping[Place, ReadResult | ScalableError],
+    ) -> dict[SegmentReader, ReadResult]:
+        """Tell each reader the outcome of the read at its place. Return the page of each that got one."""
         pages = {}
-        for place, group in groups.items():
+        for place, readers in readers_by_place.items():
             outcome = outcomes.get(place)
-            for reader in group:
+            for reader in readers:
                 if outcome is None:  # Its page did not fit, so a later round must read it.
                     reader.mark_stale()
                 elif isinstance(outcome, ReadResult):
@@ -515,29 +599,43 @@ class Dispatcher:
         return pages
 
     def _count_wanted(self, reader: SegmentReader) -> int:
-        """A stale reader that can continue in the cache needs only the bounds of the log."""
-        return 1 if not reader.is_whole and self._get_cached(reader) else reader.wanted_offsets
+        """Return how many offsets to read from the database for a reader."""
+        if not reader.is_whole and self._get_cached(reader):
+            return 1  # The reader is only stale. It needs the log's bounds, and then continues in the cache.
+        return reader.wanted_offsets
 
     async def _share_pages(self, reads: Mapping[Place, SharedRead]) -> None:
-        """Hash the start of each page for all readers, however little of it this consumer will take."""
-        budget, pauses = None, 0
-        for (segment_id, offset), read in reads.items():
-            after = offset
-            for batch in read.page.batches if read.page else ():
-                if after >= offset + SHARED_OFFSETS or is_oversized(batch):
+        """Cache and hash the start of each page for all readers, however little of it this consumer takes.
+
+        Hashing blocks the event loop, so other tasks get a turn whenever it has used up a budget.
+        """
+        budget = None
+        pause_count = 0
+        for (segment_id, page_offset), read in reads.items():
+            if read.page is None:
+                continue
+
+            shared_until = page_offset
+            for batch in read.page.batches:
+                if shared_until >= page_offset + SHARED_OFFSETS or is_oversized(batch):
                     break
-                budget = budget or Budget(cpu_seconds=ROUND_CPU_SECONDS)
+
+                if budget is None:
+                    budget = Budget(cpu_seconds=ROUND_CPU_SECONDS)
                 budget.charge(batch.payload)
-                tail_cache.share(self._incarnation, segment_id, batch, after=after)
-                after = batch.base_offset + batch.count
+                tail_cache.share(self._incarnation, segment_id, batch, after=shared_until)
+                shared_until = batch.base_offset + batch.count
+
                 if budget.is_spent:
-                    if pauses == SHARE_PAUSES:
+                    if pause_count == SHARE_PAUSES:
                         return
-                    budget, pauses = None, pauses + 1
+                    budget = None
+                    pause_count += 1
                     await asyncio.sleep(0)
 
     async def _read_pages(self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]) -> Pages:
-        read = PageRead(self._topic, self._incarnation, requests, *self._measure_room(keys))
+        max_bytes, max_batches = self._measure_room(keys)
+        read = PageRead(self._topic, self._incarnation, requests, max_bytes, max_batches)
         try:
             return await self.stages.read(read, self._round_memory, shared=True)
         except ScalableError as error:
@@ -552,37 +650,34 @@ class Dispatcher:
     async def _filter(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
     ) -> Sources:
-        """Remove what a replica has acknowledged from the next batches of as many readers as fit."""
-        keys = [each.key for each in readers]
-        (room_bytes, _), room_batches = self._measure_room(keys), ROUND_BATCHES
+        """Return the readers' next batches, without the messages that a replica has acknowledged.
+
+        The cache and the pages are shared with other subscriptions, so they are unfiltered. Filtering needs a
+        query, which covers only what this round can deliver. Readers that do not fit are left out.
+        """
+        keys = [reader.key for reader in readers]
+        room_bytes, _ = self._measure_room(keys)
+        room_batches = ROUND_BATCHES
+
         sources: Sources = {}
-        own: dict[SegmentReader, ReadResult] = {}
+        unfiltered_pages: dict[SegmentReader, ReadResult] = {}
         for reader in readers:
             if not reader.active or (reader.stale and reader not in pages):
                 continue
-            if batches := self._peek(reader, pages.get(reader), room_bytes, room_batches):
-                end = batches[-1].base_offset + batches[-1].count
-                own[reader] = ReadResult(
-                    batches=batches,
-                    start_offset=0,
-                    next_offset=end,
-                    end_offset=end,
-                    stable_offset=end,
-                    terminated=False,
-                )
-                room_bytes -= sum(len(batch.payload) for batch in batches)
-                room_batches -= len(batches)
-                if min(room_bytes, room_batches) <= 0:
-                    break
-            else:
+
+            batches = self._peek(reader, pages.get(reader), room_bytes, room_batches)
+            if not batches:
                 sources[reader] = ()
-        requests = [ReadRequest(*reader.place) for reader in own]
-        read = PageRead(self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, [*own.values()])
-        try:
-            outcomes = await self.stages.filter_pages(read, keys) if own else []
-        except ScalableError as error:
-            outcomes = [error] * len(own)
-        for reader, outcome in zip(own, outcomes, strict=False):
+                continue
+
+            unfiltered_pages[reader] = _as_page(batches)
+            room_bytes -= sum(len(batch.payload) for batch in batches)
+            room_batches -= len(batches)
+            if room_bytes <= 0 or room_batches <= 0:
+                break
+
+        outcomes = await self._filter_pages(unfiltered_pages, keys) if unfiltered_pages else []
+        for reader, outcome in zip(unfiltered_pages, outcomes, strict=False):
             if isinstance(outcome, ReadResult):
                 reader.pass_invisible(outcome)
                 sources[reader] = outcome.batches
@@ -590,36 +685,58 @@ class Dispatcher:
                 self._on_error(reader, outcome)
         return sources
 
+    async def _filter_pages(
+        self, pages: Mapping[SegmentReader, ReadResult], keys: Sequence[KeyRange]
+    ) -> Pages:
+        requests = [ReadRequest(*reader.place) for reader in pages]
+        read = PageRead(
+            self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, pages=list(pages.values())
+        )
+        try:
+            return await self.stages.filter_pages(read, keys)
+        except ScalableError as error:
+            return [error] * len(pages)
+
     def _peek(
         self, reader: SegmentReader, page: ReadResult | None, room_bytes: int, room_batches: int
     ) -> tuple[StoredBatch, ...]:
-        """Move a reader to its next batch, and return those that it would take from there."""
+        """Move a reader to its next batch, and return the batches that it would take from there."""
         next(self._next_batches(reader, page), None)
-        ahead, batches = copy(reader), []
-        for batch in islice(self._next_batches(ahead, page), max(1, min(reader.permits, room_batches))):
+
+        # Finding the later batches moves a reader too, so a copy does that.
+        scout = copy(reader)
+        max_batches = max(1, min(reader.permits, room_batches))
+        batches = []
+        for batch in islice(self._next_batches(scout, page), max_batches):
             batches.append(batch)
-            ahead.move_to(batch.base_offset + batch.count)
+            scout.move_to(batch.base_offset + batch.count)
             room_bytes -= len(batch.payload)
-            if room_bytes <= 0 or ahead.offset - reader.offset >= reader.wanted_offsets:
+            if room_bytes <= 0 or scout.offset - reader.offset >= reader.wanted_offsets:
                 break
         return tuple(batches)
 
     def _deliver_round(self, sources: Sources, pages: Mapping[SegmentReader, ReadResult]) -> _Round:
         """Serve readers in order until the round is full. The others go first in the next round."""
-        current, served = _Round(self.window, self.stages), []
+        this_round = _Round(self.window, self.stages)
+        served_readers = []
         for reader, batches in sources.items():
-            if current.is_full:
+            if this_round.is_full:
                 break
+
             page = pages.get(reader)
-            if not reader.active or (page is None and reader.stale):
+            needs_database = page is None and reader.stale
+            if not reader.active or needs_database:
                 continue
+
+            batch_count = self._take_batches(reader, batches, this_round)
             if page is None:
-                tail_cache.hits += self._take_batches(reader, batches, current)
+                tail_cache.hits += batch_count
             else:
-                tail_cache.misses += self._take_batches(reader, batches, current)
-            served.append(reader)
-        self._send_round(current, served)
-        return current
+                tail_cache.misses += batch_count
+            served_readers.append(reader)
+
+        self._send_round(this_round, served_readers)
+        return this_round
 
     async def _deliver_oversized(self, reader: SegmentReader, batch: StoredBatch) -> None:
         """Select a large batch's records outside the event loop, and send them as a round of their own."""
@@ -635,16 +752,16 @@ class Dispatcher:
             return
 
         if reader.active and not self.stages.is_paused:
-            current = _Round(self.window, self.stages)
-            self._add_batch(reader, batch, selection, current)
-            self._send_round(current, [reader])
+            this_round = _Round(self.window, self.stages)
+            self._add_batch(reader, batch, selection, this_round)
+            self._send_round(this_round, [reader])
 
-    def _send_round(self, current: _Round, served: Sequence[SegmentReader]) -> None:
-        if current.deliveries:
-            self.stages.record(current.sent)
-            self._sink.deliver(current.deliveries)
+    def _send_round(self, this_round: _Round, served_readers: Sequence[SegmentReader]) -> None:
+        if this_round.deliveries:
+            self.stages.record(this_round.sent)
+            self._sink.deliver(this_round.deliveries)
 
-        for reader in served:
+        for reader in served_readers:
             self._finish_round(reader)
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
@@ -654,17 +771,21 @@ class Dispatcher:
         batch that has its keys to the next. Taking a batch moves the reader, which advances this loop.
         """
         while batch := self._get_cached(reader):
-            if reader.is_whole or not (stretch := tail_cache.get_stretch(self._incarnation, *reader.place)):
+            stretch = None if reader.is_whole else tail_cache.get_stretch(self._incarnation, *reader.place)
+            if stretch is None:
                 yield batch
                 continue
-            end_offset = stretch.end_offset
-            for offset in stretch.find(reader.key.hashes, reader.offset):
-                reader.move_to(offset)
-                reader.found_offset = offset
-                if not (batch := self._get_cached(reader)):
+
+            # The stretch can grow while the caller has a batch, but `find` has not seen those batches.
+            stretch_end = stretch.end_offset
+            for base_offset in stretch.find(reader.key.hashes, reader.offset):
+                reader.move_to(base_offset)
+                reader.found_offset = base_offset
+                batch = self._get_cached(reader)
+                if batch is None:  # It was evicted.
                     return
                 yield batch
-            reader.move_to(end_offset)
+            reader.move_to(stretch_end)
 
     def _next_batches(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[StoredBatch]:
         """Yield a reader's next batches. A part of a segment tries the cache first, for its index by hash."""
@@ -675,65 +796,80 @@ class Dispatcher:
             if batch.base_offset + batch.count > reader.offset:
                 yield batch
 
-    def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], current: _Round) -> int:
+    def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], this_round: _Round) -> int:
         """Add batches to the round while it has room and the reader has permits. Return their number."""
         if reader.offset < reader.skipped_end:
+            # An operator has skipped these batches. The next round reads from the new offset.
             reader.move_to(reader.skipped_end)
             reader.mark_stale()
             return 0
-        before = current.scanned_batches
+
+        scanned_before = this_round.scanned_batches
         for batch in batches:
-            end, selection = batch.base_offset + batch.count, None
-            if end > reader.known_until:
+            batch_end = batch.base_offset + batch.count
+            if batch_end > reader.known_until:
                 self._restart(reader)
                 break
-            current.scanned_batches += 1
-            if batch.target is not None and self.stages.excludes(batch):
-                reader.pass_as_aborted(end)
-                if current.is_full:
+            this_round.scanned_batches += 1
+
+            is_for_another_subscription = batch.target is not None and self.stages.excludes(batch)
+            if is_for_another_subscription:
+                reader.pass_as_aborted(batch_end)
+                if this_round.is_full:
                     break
                 continue
+
+            selection = None
             if reader.must_select(batch):
                 if is_oversized(batch):
-                    current.oversized = reader, batch
+                    this_round.oversized = reader, batch
                     break
-                current.budget.charge(batch.payload)
+
+                this_round.budget.charge(batch.payload)
                 try:
                     selection = reader.select(batch)
                 except KeysHidden:
                     self._postpone_until_whole(reader)
                     break
-            self._add_batch(reader, batch, selection, current)
-            if reader.permits <= 0 or reader.offset < end or current.is_full:
+
+            self._add_batch(reader, batch, selection, this_round)
+            has_rest_of_batch = reader.offset < batch_end  # The selection did not fit in one delivery.
+            if reader.permits <= 0 or has_rest_of_batch or this_round.is_full:
                 break
-        return current.scanned_batches - before
+        return this_round.scanned_batches - scanned_before
 
     def _add_batch(
-        self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, current: _Round
+        self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, this_round: _Round
     ) -> None:
         """Add a reader's part of a batch to the round. If it was hashed, let other readers use that work."""
         if selection is not None and not batch.is_cut:
             tail_cache.share(self._incarnation, reader.key.segment_id, batch, after=batch.base_offset)
+
         if taken := reader.take(batch, selection):
-            current.add(*taken)
+            delivery, record_count = taken
+            this_round.add(delivery, record_count)
 
     def _restart(self, reader: SegmentReader) -> None:
         """Start a reader again where it is, to load the acknowledged offsets beyond `known_until`."""
-        reader.active, reader.requested_offset = False, reader.offset
+        reader.active = False
+        reader.requested_offset = reader.offset
         self._starting[reader] = None
         self._has_starting.set()
 
     def _postpone_until_whole(self, reader: SegmentReader) -> None:
         """Stop a reader before an encrypted batch, whose keys may belong to several ranges."""
         if reader.active:
-            reader.active, reader.requested_offset = False, reader.offset
+            reader.active = False
+            reader.requested_offset = reader.offset
             self._ready.pop(reader, None)
             self._postponed.add(reader)
             self._needs_whole_segments = True
 
     async def _make_exclusive(self) -> None:
         """Have the leader rejoin the ranges, because only a whole segment keeps hidden keys in order."""
-        self._needs_whole_segments, subscription = False, self._ownership.subscription
+        self._needs_whole_segments = False
+
+        subscription = self._ownership.subscription
         logger.warning(
             "Subscription %s of %s becomes exclusive, because consumers cannot share encrypted batches",
             subscription.name,
@@ -749,21 +885,38 @@ class Dispatcher:
         reader.is_idle = True
         if not reader.active:
             return
-        if reader.aborted:
+
+        if reader.aborted_count:
             self._send_skipped(reader)
         reader.pass_acknowledged()
+
         if reader.at_end:
             reader.active = False
             self._send(reader, EndOfSegment, end_offset=reader.end_offset)
         elif reader.reported_offset < reader.offset and not reader.is_whole:
             self._on_passed(reader)
+
         reader.check_ready()
 
     def _send_skipped(self, reader: SegmentReader) -> None:
-        self._send(reader, Skipped, position=reader.offset, aborted=reader.aborted)
-        reader.reported_offset, reader.aborted = reader.offset, 0
+        self._send(reader, Skipped, position=reader.offset, aborted=reader.aborted_count)
+        reader.reported_offset = reader.offset
+        reader.aborted_count = 0
 
     def _send(self, reader: SegmentReader, frame_type: Callable[..., Frame], **fields: object) -> None:
         segment_id, hashes = reader.key
         frame = frame_type(segment_id=segment_id, hashes=hashes, generation=reader.generation, **fields)
         self._sink.push(frame)
+
+
+def _as_page(batches: tuple[StoredBatch, ...]) -> ReadResult:
+    """Wrap batches for the filter, which takes pages. The bounds are not those of the log."""
+    end_offset = batches[-1].base_offset + batches[-1].count
+    return ReadResult(
+        batches=batches,
+        start_offset=0,
+        next_offset=end_offset,
+        end_offset=end_offset,
+        stable_offset=end_offset,
+        terminated=False,
+    )

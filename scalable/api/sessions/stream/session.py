@@ -1,4 +1,13 @@
-"""Deliver the segments that are assigned to a consumer."""
+"""Deliver the key ranges that are assigned to a stream or checkpoint consumer.
+
+A consumer learns its assignment from the topic's leader, through a `ControllerSession`. It then opens a
+`StreamSession` on each node from which it reads, *attaches* its ranges there and grants permits for them.
+This module routes those frames: the `Dispatcher` reads and delivers, and `Acknowledgements` moves the cursors.
+
+The leader does not tell this node when a range moves. The session therefore rereads the owners whenever the
+subscription changes. If its consumer has lost a range, it sends an error for that range and then `detached`.
+The session itself continues, unless another one has taken the consumer's name.
+"""
 
 from collections.abc import Mapping
 
@@ -111,7 +120,8 @@ class StreamSession(SubscriptionSession):
             case Attach():
                 self._detach_overlapping(KeyRange(frame.segment_id, frame.hashes), frame.generation)
                 # Send no `detached` for a replaced reader: the client would apply it to the new one.
-                self._grant(self.dispatcher.attach(frame), frame.permits)
+                reader = self.dispatcher.attach(frame)
+                self._grant(reader, frame.permits)
             case Detach():
                 self._detach(KeyRange(frame.segment_id, frame.hashes))
 
@@ -130,10 +140,18 @@ class StreamSession(SubscriptionSession):
         self.sink.push(_detached(key, 0 if reader is None else reader.generation))
 
     def _detach_overlapping(self, key: KeyRange, generation: int) -> None:
-        """Stop the reader of a range's old bounds. Otherwise a client could attach every run of its parts."""
-        for other in [] if key.is_whole else list(filter(key.overlaps, self.readers)):
-            if other != key and self.readers[other].generation == generation:
-                self._detach(other)
+        """Stop the readers that overlap a new one in the same generation.
+
+        The parts of a divided range keep its generation, so the old bounds stay valid. Without this, a client
+        could have a reader for every combination of adjacent parts.
+        """
+        if key.is_whole:
+            return
+
+        overlapping_keys = list(filter(key.overlaps, self.readers))
+        for other_key in overlapping_keys:
+            if other_key != key and self.readers[other_key].generation == generation:
+                self._detach(other_key)
 
     def _detach_with_error(self, reader: SegmentReader, error: ScalableError) -> None:
         if isinstance(error, TopicDeleted):
@@ -152,30 +170,37 @@ class StreamSession(SubscriptionSession):
     async def _follow_assignment(self) -> None:
         """Follow skips, and detach the lost ranges. Raises SubscriptionNotFound or SessionSuperseded."""
         readers = dict(self.dispatcher.readers)
-        owned = await node.coalesced.owned(self.subscription, {key.segment_id for key in readers})
-        _follow_skips(readers, owned)
+        segment_ids = {key.segment_id for key in readers}
+        ownerships = await node.coalesced.owned(self.subscription, segment_ids)
+        _follow_skips(readers, ownerships)
+
         generations = {key: reader.generation for key, reader in readers.items()}
-        lost = subscriptions.lost_segments(owned, self._ownership.consumer, generations)
-        if lost:
+        errors = subscriptions.lost_segments(ownerships, self._ownership.consumer, generations)
+        if errors:
             await self._ownership.verify_session()
-        revoked = [key for key in lost if self.dispatcher.readers.get(key) is readers[key]]
-        for key in revoked:
+
+        # The consumer may have attached a range again during the queries. Its new reader must stay.
+        lost_keys = [key for key in errors if self.dispatcher.readers.get(key) is readers[key]]
+        for key in lost_keys:
             self.dispatcher.detach(key)
-        for key in revoked:  # There can be thousands, so wait for capacity in the sink.
+
+        for key in lost_keys:  # There can be thousands, so wait for capacity in the sink.
             generation = generations[key]
             await self.sink.wait_until_ready()
-            self.sink.push(_range_error(lost[key], key, generation))
+            self.sink.push(_range_error(errors[key], key, generation))
             self.sink.push(_detached(key, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
         """Report a failed acknowledgement. If it shows that the range is lost, stop its reader too."""
         self.ack_error = error
-        reader = self.dispatcher.readers.get(KeyRange(ack.segment_id, ack.hashes))
-        lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
-        if lost and reader is not None and reader.generation == ack.generation:
+
+        key = KeyRange(ack.segment_id, ack.hashes)
+        reader = self.dispatcher.readers.get(key)
+        is_range_lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
+        if is_range_lost and reader is not None and reader.generation == ack.generation:
             self._detach_with_error(reader, error)
         else:
-            self._reject(error, KeyRange(ack.segment_id, ack.hashes), ack.generation)
+            self._reject(error, key, ack.generation)
 
     def _reject(self, error: ScalableError, key: KeyRange, generation: int) -> None:
         self.sink.push(_range_error(error, key, generation))
@@ -183,14 +208,19 @@ class StreamSession(SubscriptionSession):
             self.sink.end(error)
 
 
-def _follow_skips(readers: Mapping[KeyRange, SegmentReader], owned: Owned) -> None:
-    """Tell readers how far an operator has skipped from their segment's start. That covers all ranges."""
-    starts = (
-        (key.segment_id, end) for key, each in owned.items() for first, end in each.skipped if not first
-    )
-    ends = dict(sorted(starts))
+def _follow_skips(readers: Mapping[KeyRange, SegmentReader], ownerships: Owned) -> None:
+    """Tell each reader how far an operator has skipped from the start of its segment.
+
+    Such a skip covers all ranges of the segment, whichever of them has recorded it.
+    """
+    skipped_ends: dict[int, int] = {}
+    for key, ownership in ownerships.items():
+        for first, end in ownership.skipped:
+            if first == 0:
+                skipped_ends[key.segment_id] = max(end, skipped_ends.get(key.segment_id, 0))
+
     for key, reader in readers.items():
-        reader.skipped_end = ends.get(key.segment_id, 0)
+        reader.skipped_end = skipped_ends.get(key.segment_id, 0)
 
 
 def _range_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:
