@@ -116,11 +116,14 @@ class CommitOrderReader:
     ) -> None:
         self._topic, self.incarnation = topic, incarnation
         self.segment_id, self._subscription = segment_id, subscription
+
         self._stages = DeliveryStages(topic, incarnation, subscription, source="classic")
         self._pacer = fairness.BatchPacer()
+
         self.cursor_incarnations: dict[int, int] = {}
         """The incarnation of each segment's cursor, also of finished segments. A seek changes it."""
         self._max_incarnations = MIN_REMEMBERED_CURSORS
+
         self._unacknowledged = LogWindow()
         self._has_sealed = True
         """Whether `_unacknowledged` may include sealed logs, which acknowledgements can finish."""
@@ -140,6 +143,7 @@ class CommitOrderReader:
         """Return a window at the subscription's cursors. Raises the errors of `run`."""
         window, logs = await self.settle(self._unacknowledged)
         self._check_cursors(logs)
+
         self._unacknowledged = window
         self._has_sealed = any(logs[key].final_offset is not None for key in window.offsets)
         return window
@@ -308,8 +312,10 @@ class Member:
         fail: Callable[[BaseException], None],
     ) -> None:
         self._topic, self._subscription, self._fail = topic, subscription, fail
+
         self.session_id = CLASSIC_PREFIX + uuid.uuid4().hex
         self.is_saturated = False
+
         self._peers = _members.setdefault(subscription.subscription_id, {})
         self.name = self._choose_name(name)
         self._peers[self.name] = self
@@ -339,6 +345,7 @@ class Member:
         led = await node.leader.lead(self._topic, node_id=node.id)
         if led.leader.incarnation != self._subscription.incarnation:
             raise TopicDeleted(topic=str(self._topic))
+
         register = partial(self._register, led.leader, ConsumerSession(self.name, self.session_id))
         if previous := await node.leader.enter(led, self._key, self, register):
             previous.fail(SessionSuperseded(consumer=self.name))
@@ -377,6 +384,7 @@ class SoleMember(Member):
         first = _find_active(subscription)
         if first is not None and not (accepts_standbys and first._accepts_standbys):
             raise ConsumerBusy(subscription=subscription.name)
+
         super().__init__(topic, subscription, name, fail)
         self._accepts_standbys: bool = accepts_standbys
         self._is_active = asyncio.Event()

@@ -103,10 +103,12 @@ class ControllerSession(SubscriptionSession):
         self.consumer = validate_part(hello.consumer or "", "consumer")
         if not hello.session_id.isprintable():
             raise FrameInvalid(problem="session_id must contain only printable characters")
+
         self.session_id = hello.session_id
         self._known_incarnation = hello.incarnation
         self._known_subscription_id = hello.joined_subscription_id
         self.incarnation = hello.incarnation or 0
+
         self._handler = self.spawn_detached(self.run_unless_deleted(self._handle_frames()))
 
     async def receive(self, frame: Frame) -> None:
@@ -145,6 +147,7 @@ class ControllerSession(SubscriptionSession):
                     await asyncio.wait({self._handler}, timeout=LEAVE_SECONDS)
             finally:
                 self._handler.cancel()
+
         if self._led is not None and self._subscription is not None:
             node.leader.disconnect(self._led, self._key, self)
 
@@ -152,6 +155,7 @@ class ControllerSession(SubscriptionSession):
         while True:
             frame = self._lookahead or await self._waiting.get()
             self._lookahead = None
+
             match frame:
                 case Register():
                     await self._register(frame)
@@ -177,6 +181,7 @@ class ControllerSession(SubscriptionSession):
     async def _register(self, frame: Register) -> None:
         if self._subscription is not None:
             raise FrameInvalid(problem="the consumer is already registered")
+
         with node.leader.expect(self.topic, self.consumer):
             async with take_turn(is_follow_up=self.is_follow_up):
                 led = await node.leader.lead(self.topic, node_id=node.id)
@@ -184,11 +189,13 @@ class ControllerSession(SubscriptionSession):
                     raise TopicDeleted(topic=str(self.topic))
                 self.incarnation = led.leader.incarnation
                 subscription = await self._join(led, frame)
+
         # The turn ends here, so that any number of a subscription's consumers can share one rebalance.
         key = (subscription.subscription_id, self.consumer)
         register = partial(self._write_registration, led, subscription)
         previous = await node.leader.enter(led, key, self, register)
         self._led, self._subscription = led, subscription
+
         node.leader.session(led, key).address = self.address
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
@@ -223,6 +230,7 @@ class ControllerSession(SubscriptionSession):
             "Removing stalled consumer %s from %s of %s", self.consumer, subscription.name, self.topic
         )
         CONSUMER_STALLS.inc()
+
         await self.run_unless_deleted(node.leader.leave(led, self._key, self, vanished=True))
         if not self.sink.is_ended:
             self.fail(ConsumerStalled(consumer=self.consumer))
@@ -313,6 +321,7 @@ class ControllerSession(SubscriptionSession):
     async def _sync(self, session: PendingSession, request: SyncRequest) -> None:
         sink = cast(StreamSink, self.sink)  # Only a WebSocket passes this frame on.
         await sink.wait_until_ready()
+
         response, deliveries = await session.sync(request)
         if deliveries:
             sink.deliver(deliveries)
@@ -387,6 +396,7 @@ class ControllerSession(SubscriptionSession):
             if self._known_incarnation in {None, led.leader.incarnation}:
                 with suppress(SubscriptionNotFound):
                     await self._leave_former(led, self._known_subscription_id)
+
         self.sink.end()
 
     async def _leave_former(self, led: LedTopic, subscription_id: int) -> None:

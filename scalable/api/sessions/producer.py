@@ -177,11 +177,13 @@ class BaseProducerSession(Lifetime):
         """
         if producer is not None:
             validate_part(producer, "producer")
+
         state = await node.call(
             streams.producer_state, name=self.topic, producer=producer, role=self.subject.role
         )
         if incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
+
         self.producer, self.incarnation = producer or f"producer-{uuid.uuid4().hex}", state.incarnation
         self.expiry = expiry or ("idle" if producer else "close")
         if listed:
@@ -192,6 +194,7 @@ class BaseProducerSession(Lifetime):
                 client_version=client_version,
                 address=address,
             )
+
         self._is_open = True
         self.spawn(self._watch_topic())
         return state.last_sequence
@@ -239,6 +242,7 @@ class BaseProducerSession(Lifetime):
     def _with_transaction(self, accepted: Accepted) -> NewBatch:
         if not (transaction_id := accepted.publish.transaction_id):
             return accepted.batch
+
         transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
         return msgspec.structs.replace(accepted.batch, transaction=transaction)
 
@@ -273,6 +277,7 @@ class AtomicProducerSession(BaseProducerSession):
         outcome = await asyncio.shield(done)
         if isinstance(outcome, Exception):
             raise known_error(outcome)
+
         for accepted, result in zip(batches, outcome, strict=True):
             if not result.duplicate:
                 sampler.count_in(
@@ -337,10 +342,12 @@ class ProducerSession(BaseProducerSession):
         """
         if self._is_stopped:
             return
+
         if not self._is_throttled and self._throttle.is_open:
             self._submit()
         else:
             self._count_queued()
+
         if self._changed and not self._is_throttled:
             self._is_throttled = True
             self.spawn(self._submit_in_turns())
@@ -401,9 +408,11 @@ class ProducerSession(BaseProducerSession):
             stream.pending.extendleft(reversed(batches))
             stream.retry_singly = len(batches)
         else:
+            # The first batch gets the error. The others are then rejected, because the stream is broken.
             stream.pending.extendleft(reversed(batches[1:]))
             self._break(stream, batches[0].publish, known_error(outcome))
         self._count_queued()
+
         if stream.pending:
             if not self._changed:  # One call covers all outcomes of the commit.
                 asyncio.get_running_loop().call_soon(self._advance)
@@ -454,6 +463,7 @@ def _may_spare_some(error: Exception, batches: Sequence[Accepted]) -> bool:
 async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
     """Validate the batches of a frame, and let other tenants run between them."""
     await memory.appends.wait_for_room()
+
     validated, pacer = [], fairness.BatchPacer()
     for publish in batches:
         size_bytes = peek_uncompressed_bytes(publish.batch)
@@ -471,6 +481,7 @@ def validate(publish: Publish) -> Accepted | Invalid:
     except ScalableError as error:
         error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.
         return Invalid(publish, error)
+
     if publish.parts is not None and sum(publish.parts) != header.count:
         problem = f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
         return Invalid(publish, BatchInvalid(problem=problem))

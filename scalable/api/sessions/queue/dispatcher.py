@@ -117,6 +117,7 @@ class QueueDispatcher:
         reader.attachments[segment_id] = attachment
         reader.drained.discard(segment_id)
         self.attached.setdefault(segment_id, set()).add(reader)
+
         for key in self._keys(segment_id):
             self._segments_by_key[key] = segment_id
             self._watch.add(key)
@@ -129,9 +130,11 @@ class QueueDispatcher:
             for key in self._keys(segment_id):
                 del self._segments_by_key[key]
                 self._watch.discard(key)
+
             self._ready.pop(segment_id, None)
             self._due.discard(segment_id)
             self._at_end.discard(segment_id)
+
         return reader.attachments.pop(segment_id)
 
     def leave(self, reader: QueueReader) -> list[Attachment]:
@@ -144,7 +147,9 @@ class QueueDispatcher:
     async def acknowledge(self, acks: Sequence[ClaimAck]) -> dict[int, ScalableError]:
         """Store acknowledgements and return their errors by index. Check whether that drains a segment."""
         errors = await self._acks.write(self._subscription, acks)
+
         self._acknowledged.update(ack.segment_id for index, ack in enumerate(acks) if index not in errors)
+        # Only a claim finds out whether a segment has drained.
         if self._at_end:
             self.wake()
         return errors
@@ -280,6 +285,7 @@ class QueueDispatcher:
             self._at_end.add(segment_id)
         else:
             self._at_end.discard(segment_id)
+
         if result.drained:
             for reader in list(self.attached[segment_id]):
                 self.detach(reader, segment_id)

@@ -290,6 +290,7 @@ class QueueReader:
             returning = set(self._returning)
         if returning:
             await asyncio.wait(returning)
+
         if attachment.may_have_claims:  # A session can have thousands of idle segments.
             await self._release(attachment, None, count_delivery=count_delivery)
 

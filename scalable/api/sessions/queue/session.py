@@ -119,6 +119,7 @@ class QueueSession(SubscriptionSession):
         self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
         self._reader.window.set_limit(hello.window_bytes)
         self._writer = self.spawn_detached(self._flush_loop())
+
         if self.is_listed:
             await node.presence.add(
                 self,
@@ -128,6 +129,7 @@ class QueueSession(SubscriptionSession):
                 address=self.address,
             )
             await self.confirm_type()
+
         self.follow(self.subscription.incarnation)
         drained, retained = await node.coalesced.call(queues.list_drained, self.subscription)
         self.drained_at_start = tuple(drained)
@@ -206,10 +208,13 @@ class QueueSession(SubscriptionSession):
         """Return the consumer's remaining claims. If this fails, they expire on their own."""
         if self._writer is None:
             return
+
         self.sink.end()  # The reader may be waiting for the sink.
         attachments = [*self._dispatcher.leave(self._reader), *self._leaving]
+
         await self.flush()  # Flush first, or acknowledged messages would be redelivered.
         self._writer.cancel()
+
         await run_limited(
             partial(self._reader.return_claims, each, count_delivery=self.counts_on_release)
             for each in attachments
@@ -255,6 +260,7 @@ class QueueSession(SubscriptionSession):
     def _remove_attachment(self, segment_id: int, *, confirm: bool = False) -> bool:
         if segment_id not in self._reader.attachments:
             return False
+
         attachment = self._dispatcher.detach(self._reader, segment_id)
         self._leaving.add(attachment)
         self.spawn(self._close_attachment(attachment, confirm=confirm))
@@ -264,6 +270,7 @@ class QueueSession(SubscriptionSession):
         # Finish writing the acknowledgements before returning the remaining claims.
         await wait_for_result(self.spawn_detached(self.flush()))
         await self._reader.return_claims(attachment)
+
         self._leaving.discard(attachment)
         if confirm:
             self.sink.push(Detached(segment_id=attachment.segment_id))
@@ -325,6 +332,7 @@ class QueueSession(SubscriptionSession):
                     suspect=suspect,
                 )
                 changes.append(_ClaimChange(release))
+
             for attempt, frames in batch.renewals.items():
                 renewal = ClaimUpdate.renewal(
                     segment_id,
