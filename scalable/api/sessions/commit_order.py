@@ -1,4 +1,17 @@
-"""Read a topic's segments as one log, and register its consumers. See docs/design/commit-timestamps.md."""
+"""Read a topic's segments as one log, and register its consumers.
+
+A classic Pulsar client knows nothing of segments, and needs message ids that ascend in the order of delivery.
+Each batch therefore has a *commit timestamp*, and `CommitOrderReader` merges the segments' logs by it.
+A parent's batches are older than its children's, so each key stays in order without any acknowledgement.
+
+A topic can have thousands of sealed segments. The reader's position is therefore a `LogWindow`, which has the
+next offset of every unfinished log, but makes a read examine only the few logs that can have the next batch.
+
+Example: segment 0 has batches with the timestamps 10 and 20, and has split. Its child 1 has a batch at 40, and
+its child 2 has one at 30. The reader delivers 10, 20, 30 and 40, and then drops segment 0 from its window.
+
+See docs/design/commit-timestamps.md.
+"""
 
 import asyncio
 import re
@@ -73,31 +86,37 @@ class _CommitOrderRead:
             window=self.window,
             max_messages=self.max_messages,
         )
-        return [(key, stored) for key, stored, unread in self._page.batches if unread]
+        return [(segment_id, stored) for segment_id, stored, unread in self._page.batches if unread]
 
     def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> CommitOrderPage:
-        """End before an unreadable batch, or raise its error if it is the first."""
+        """Build the page. It ends before an unreadable batch, or raises that batch's error if it is first."""
         batches: list[CommitOrderBatch] = []
-        covered: dict[int, list[tuple[int, int]]] = {}
-        for key, stored, unread in self._page.batches:
-            each = next(prepared, None) if unread else Prepared(stored)
-            if each and each.error and not batches:
-                raise each.error
-            if each is None or each.error:
+        covered_by_segment: dict[int, list[tuple[int, int]]] = {}
+        for segment_id, stored, unread in self._page.batches:
+            # A batch without unread messages was not fetched, but the reader must still move past it.
+            prepared_batch = next(prepared, None) if unread else Prepared(stored)
+            if prepared_batch is None:  # The filter has used up its budget.
                 break
-            if each.covered:
-                covered.setdefault(key, []).extend(each.covered)
-            remaining = subtract_ranges(unread, each.covered) if each.covered else unread
-            batches.append(CommitOrderBatch(key, each.batch, remaining))
-        if covered and self.subscription:
-            commit_order.acknowledge_covered(
-                self.subscription, covered, _cursor_incarnations(self._page.logs)
-            )
+
+            batch, covered, error = prepared_batch
+            if error and not batches:
+                raise error
+            if error:
+                break
+
+            if covered:
+                covered_by_segment.setdefault(segment_id, []).extend(covered)
+                unread = subtract_ranges(unread, covered)
+            batches.append(CommitOrderBatch(segment_id, batch, unread))
+
+        if covered_by_segment and self.subscription:
+            incarnations = _cursor_incarnations(self._page.logs)
+            commit_order.acknowledge_covered(self.subscription, covered_by_segment, incarnations)
         return self._page._replace(batches=batches)
 
 
 def _cursor_incarnations(logs: Mapping[int, CommitOrderLog]) -> dict[int, int]:
-    return {key: log.cursor_incarnation or 0 for key, log in logs.items()}
+    return {segment_id: log.cursor_incarnation or 0 for segment_id, log in logs.items()}
 
 
 class CommitOrderReader:
@@ -114,8 +133,10 @@ class CommitOrderReader:
         segment_id: int | None = None,
         subscription: SubscriptionRecord | None = None,
     ) -> None:
-        self._topic, self.incarnation = topic, incarnation
-        self.segment_id, self._subscription = segment_id, subscription
+        self._topic = topic
+        self.incarnation = incarnation
+        self.segment_id = segment_id
+        self._subscription = subscription
 
         self._stages = DeliveryStages(topic, incarnation, subscription, source="classic")
         self._pacer = fairness.BatchPacer()
@@ -123,8 +144,10 @@ class CommitOrderReader:
         self.cursor_incarnations: dict[int, int] = {}
         """The incarnation of each segment's cursor, also of finished segments. A seek changes it."""
         self._max_incarnations = MIN_REMEMBERED_CURSORS
+        """Beyond this many, `_forget_pruned` removes the cursors of the segments that no longer exist."""
 
         self._unacknowledged = LogWindow()
+        """A second window, which follows the subscription's cursors instead of the deliveries."""
         self._has_sealed = True
         """Whether `_unacknowledged` may include sealed logs, which acknowledgements can finish."""
 
@@ -145,7 +168,7 @@ class CommitOrderReader:
         self._check_cursors(logs)
 
         self._unacknowledged = window
-        self._has_sealed = any(logs[key].final_offset is not None for key in window.offsets)
+        self._has_sealed = any(logs[segment_id].final_offset is not None for segment_id in window.offsets)
         return window
 
     async def prepare_cumulative(self, last: EntryId) -> LogWindow:
@@ -161,13 +184,15 @@ class CommitOrderReader:
 
         Raises CursorReset after a seek, and the errors of `commit_order.read`.
         """
-        keys = [topic_key(self.incarnation)]
+        fixed_keys = [topic_key(self.incarnation)]
         if self._subscription is not None:
-            keys.append(subscription_key(self._subscription.subscription_id))
-        with notifier.watch(*keys) as watch:
+            fixed_keys.append(subscription_key(self._subscription.subscription_id))
+
+        with notifier.watch(*fixed_keys) as watch:
             while True:
                 permits = await sink.wait_for_permits()
                 await self._stages.wait_for_room()
+
                 watch.clear()
                 logs, seek_id, reached_us = await self._deliver_round(window, permits, sink)
                 if seek_id != window.seek_id:
@@ -176,11 +201,15 @@ class CommitOrderReader:
                     continue
                 if self.segment_id is not None and logs[self.segment_id].is_finished:
                     return
+
                 window = window.advance(logs, reached_us=reached_us)
                 await self._forget_pruned()
-                wanted = {*keys, *(segment_key(self.incarnation, key) for key in window.offsets)}
+
+                segment_keys = [segment_key(self.incarnation, segment_id) for segment_id in window.offsets]
+                has_new_log = _watch_only(watch, {*fixed_keys, *segment_keys})
                 # A log that is new in the window is unread, or an append may have preceded its watch.
-                if not _watch_only(watch, wanted) and not reached_us:
+                is_caught_up = not reached_us and not has_new_log
+                if is_caught_up:
                     await watch.wait()
 
     async def locate(self, target: EntryId, *, by_timestamp: bool) -> dict[int, int]:
@@ -198,10 +227,12 @@ class CommitOrderReader:
         """Return the visible batch that has an id's offset and, on a whole topic, its timestamp."""
         if target.entry < 0 or self.segment_id not in (None, target.segment_id):
             return None
-        if self.segment_id is None and not await node.call(
-            commit_order.filter_stored, [target], incarnation=self.incarnation
-        ):
-            return None
+
+        if self.segment_id is None:
+            stored_ids = await node.call(commit_order.filter_stored, [target], incarnation=self.incarnation)
+            if not stored_ids:
+                return None
+
         batch = await self.read_batch(target.segment_id, target.offset)
         return batch if batch and batch.stored.base_offset <= target.offset else None
 
@@ -211,19 +242,28 @@ class CommitOrderReader:
             self._topic, self.incarnation, segment_id, None, LogWindow({segment_id: offset}), max_messages=1
         )
         page = await DeliveryStages(self._topic, self.incarnation, subscription=None).read(read)
-        return next((each for each in page.batches if each.unread), None)
+        return next((batch for batch in page.batches if batch.unread), None)
 
     def _check_cursors(self, logs: Mapping[int, CommitOrderLog]) -> None:
+        """Remember the incarnations of the logs' cursors. Raises CursorReset if a seek has changed one."""
         if self._subscription is None:
             return
-        for key, current in _cursor_incarnations(logs).items():
-            if (known := self.cursor_incarnations.setdefault(key, current)) != current:
-                name = self._subscription.name
-                raise CursorReset(segment_id=key, subscription=name, incarnation=known, current=current)
-            self._has_sealed |= logs[key].final_offset is not None
+
+        for segment_id, incarnation in _cursor_incarnations(logs).items():
+            known_incarnation = self.cursor_incarnations.setdefault(segment_id, incarnation)
+            if known_incarnation != incarnation:
+                raise CursorReset(
+                    segment_id=segment_id,
+                    subscription=self._subscription.name,
+                    incarnation=known_incarnation,
+                    current=incarnation,
+                )
+
+            if logs[segment_id].final_offset is not None:
+                self._has_sealed = True
 
     async def _forget_pruned(self) -> None:
-        """Examine all logs whenever the number of remembered cursors has doubled."""
+        """Forget the cursors of pruned segments. This examines all logs, so it waits for twice as many."""
         if len(self.cursor_incarnations) > self._max_incarnations:
             _, logs = await self.settle(LogWindow())
             self._check_cursors(logs)
@@ -233,12 +273,18 @@ class CommitOrderReader:
     async def _deliver_round(
         self, window: LogWindow, permits: int, sink: CommitOrderSink
     ) -> tuple[dict[int, CommitOrderLog], int | None, int]:
-        """Return the logs with their next offsets, the last seek's id, and the last timestamp read or 0."""
-        room, max_bytes = self._stages.measure_room()
-        room = min(permits, room)
+        """Read one page, and deliver as much of it as the permits and the rate limits allow.
+
+        Returns:
+            The logs with their next offsets, the id of the subscription's last seek, and the commit timestamp
+            of the page's last batch. That is 0 if the page is empty. After a new seek, nothing is delivered.
+        """
+        room_messages, room_bytes = self._stages.measure_room()
+        room_messages = min(permits, room_messages)
         read = _CommitOrderRead(
-            self._topic, self.incarnation, self.segment_id, self._subscription, window, room
+            self._topic, self.incarnation, self.segment_id, self._subscription, window, room_messages
         )
+
         with memory.outgoing.reservation() as reservation:
             await reservation.acquire(commit_order.PAGE_BYTES)
             logs, batches, seek_id = await self._stages.read(read, reservation)
@@ -246,46 +292,54 @@ class CommitOrderReader:
             if seek_id != window.seek_id:
                 return logs, seek_id, 0
 
-            for key, stored, unread in batches:
+            for segment_id, stored, unread in batches:
                 await self._pacer.admit(max(peek_uncompressed_bytes(stored.payload), MIN_BATCH_BYTES))
                 if self._stages.is_paused:
                     break
-                taken, next_offset = unread, stored.base_offset + stored.count
-                messages, size_bytes = sum(end - first for first, end in unread), len(stored.payload)
+
+                messages = sum(end - first for first, end in unread)
+                size_bytes = len(stored.payload)
+                next_offset = stored.base_offset + stored.count
                 if peek_is_unbatched(stored.payload):
-                    if messages > room:  # A client without a queue drops what it did not ask for.
-                        taken, messages = _take_offsets(unread, room), room
-                        next_offset = taken[-1][1]
+                    if messages > room_messages:  # A client without a queue drops what it did not ask for.
+                        messages = room_messages
+                        unread = _take_offsets(unread, messages)
+                        _, next_offset = unread[-1]
                     size_bytes = size_bytes * messages // stored.count
-                logs[key] = logs[key]._replace(offset=next_offset)
-                if messages:
-                    room, max_bytes = room - messages, max_bytes - size_bytes
-                    self._stages.record([(key, messages, size_bytes)])
-                    if (
-                        not await sink.deliver(CommitOrderBatch(key, stored, taken))
-                        or min(room, max_bytes) <= 0
-                    ):
-                        break
-        return logs, seek_id, batches[-1].stored.timestamp_us if batches else 0
+
+                logs[segment_id] = logs[segment_id]._replace(offset=next_offset)
+                if not messages:
+                    continue
+
+                room_messages -= messages
+                room_bytes -= size_bytes
+                self._stages.record([(segment_id, messages, size_bytes)])
+                is_client_ready = await sink.deliver(CommitOrderBatch(segment_id, stored, unread))
+                if not is_client_ready or room_messages <= 0 or room_bytes <= 0:
+                    break
+
+        reached_us = batches[-1].stored.timestamp_us if batches else 0
+        return logs, seek_id, reached_us
 
 
 def _take_offsets(ranges: Ranges, count: int) -> Ranges:
-    taken = []
+    """Return the first `count` offsets of the ranges."""
+    first_ranges = []
     for first, end in ranges:
         if count > 0:
-            taken.append((first, min(end, first + count)))
+            first_ranges.append((first, min(end, first + count)))
         count -= end - first
-    return taken
+    return first_ranges
 
 
 def _watch_only(watch: Watch, keys: set[str]) -> bool:
     """Replace the watched keys, and return whether any is new."""
-    watched = watch.keys
-    for key in watched - keys:
+    watched_keys = watch.keys
+    for key in watched_keys - keys:
         watch.discard(key)
-    for key in keys - watched:
+    for key in keys - watched_keys:
         watch.add(key)
-    return not keys <= watched
+    return not keys <= watched_keys
 
 
 # Members
@@ -311,7 +365,9 @@ class Member:
         name: str,
         fail: Callable[[BaseException], None],
     ) -> None:
-        self._topic, self._subscription, self._fail = topic, subscription, fail
+        self._topic = topic
+        self._subscription = subscription
+        self._fail = fail
 
         self.session_id = CLASSIC_PREFIX + uuid.uuid4().hex
         self.is_saturated = False
@@ -323,11 +379,17 @@ class Member:
         self._led: LedTopic | None = None
 
     def _choose_name(self, name: str) -> str:
-        """Prefer a registration from a former leader, which would keep its keys until it expires."""
-        incarnation, subscription_id = self._subscription.incarnation, self._subscription.subscription_id
-        for each in sorted(node.leader.list_disconnected(incarnation, subscription_id)):
-            if each not in self._peers and name in (each, _SUFFIX.sub("", each)):
-                return each
+        """Return the name under which the consumer registers.
+
+        After a failover, the consumer's old registration would keep its keys until the grace period ends. So
+        the consumer takes over a disconnected registration with its name, with or without a suffix.
+        """
+        incarnation = self._subscription.incarnation
+        subscription_id = self._subscription.subscription_id
+        for absent_name in sorted(node.leader.list_disconnected(incarnation, subscription_id)):
+            if absent_name not in self._peers and name in (absent_name, _SUFFIX.sub("", absent_name)):
+                return absent_name
+
         state = node.leader.state(incarnation, (subscription_id, name))
         is_taken = name in self._peers or state is SessionState.CONNECTED
         return f"{name}-{self.session_id[-8:]}" if is_taken else name
@@ -381,15 +443,15 @@ class SoleMember(Member):
         accepts_standbys: bool,
     ) -> None:
         """Raises ConsumerBusy."""
-        first = _find_active(subscription)
-        if first is not None and not (accepts_standbys and first._accepts_standbys):
+        active_member = _find_active(subscription)
+        if active_member is not None and not (accepts_standbys and active_member._accepts_standbys):
             raise ConsumerBusy(subscription=subscription.name)
 
         super().__init__(topic, subscription, name, fail)
         self._accepts_standbys: bool = accepts_standbys
         self._is_active = asyncio.Event()
         self._has_waited = False
-        if first is None:
+        if active_member is None:
             self._is_active.set()
 
     @property
@@ -408,9 +470,9 @@ class SoleMember(Member):
     async def wait_for_reservations(self) -> None:
         """Wait until the transactions of earlier owners have ended. Later calls return at once."""
         with notifier.watch(subscription_key(self._subscription.subscription_id)) as watch:
-            while not self._has_waited and await node.call(
-                commit_order.has_inherited_reservations, self._subscription
-            ):
+            while not self._has_waited:
+                if not await node.call(commit_order.has_inherited_reservations, self._subscription):
+                    break
                 await watch.wait()
         self._has_waited = True
 
@@ -424,8 +486,8 @@ class SoleMember(Member):
         try:
             await super().leave()
         finally:
-            if following := _find_active(self._subscription):
-                following._is_active.set()
+            if next_member := _find_active(self._subscription):
+                next_member._is_active.set()
 
 
 def _find_active(subscription: SubscriptionRecord) -> SoleMember | None:

@@ -1,11 +1,31 @@
-"""A consumer's session with the topic's leader."""
+"""A consumer's session with the topic's leader, which tells the consumer what to read.
+
+A stream or checkpoint consumer *registers* here. It then gets an *assignment* whenever its key ranges change,
+and reads those through other sessions, possibly on other nodes. It uses this session to release ranges, to
+commit checkpoints, to claim pending messages and to leave. The services decide all of that in the database.
+`node.leader` knows which consumers are connected.
+
+The client's frames take three paths, so that slow work cannot delay what is urgent:
+
+* A heartbeat is handled at once. It renews the consumer's *progress deadline*, after which the leader removes
+  the consumer as stalled. The answer is a *lease*: the time until which the consumer may start messages.
+* A sync request, which is about pending messages, runs in a task of its own.
+* All other frames wait in one queue, and are handled in order.
+
+Invariants:
+
+* The first lease follows the first assignment, so a consumer drops what it has lost before it continues.
+* A disconnect only starts the grace period. The consumer keeps its ranges until that ends, or until it leaves.
+
+See docs/design/controller.md.
+"""
 
 import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar, cast
+from typing import NamedTuple, TypeVar, cast
 
 from scalable.api.sessions.base import Sink, StreamSink, SubscriptionSession
 from scalable.api.sessions.joins import take_turn
@@ -76,6 +96,14 @@ LEAVE_SECONDS = 30.0
 """The time allowed to process a queued leave after a disconnect, before the grace period starts."""
 
 
+class _SeenVersion(NamedTuple):
+    """While none of these changes, neither does a consumer's assignment."""
+
+    generation: int
+    epoch: int
+    node_urls: frozenset[str]
+
+
 class ControllerSession(SubscriptionSession):
     """One consumer session. A background task processes its frames in order."""
 
@@ -83,21 +111,33 @@ class ControllerSession(SubscriptionSession):
 
     def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
-        self._waiting: asyncio.Queue[Frame] = asyncio.Queue(MAX_WAITING_FRAMES)
-        self._lookahead: Frame | None = None
-        self._led: LedTopic | None = None
-        self._subscription: SubscriptionRecord | None = None
-        self._last_version: tuple[int, int, frozenset[str]] | None = None
-        self._last_sent: tuple[object, ...] | None = None
-        self._handler: asyncio.Task[None] | None = None
-        self._leaving = self._is_stalled = False
-        self._syncing: asyncio.Task[None] | None = None
-        self._sync_parts: SyncRequest | None = None
+
+        # From the hello. A consumer that reconnects names the topic and the subscription that it had joined.
         self.session_id = ""
-        self.is_saturated = False
-        self._heartbeat: Heartbeat | None = None
         self._known_incarnation: int | None = None
         self._known_subscription_id: int | None = None
+
+        # Set by the registration
+        self._led: LedTopic | None = None
+        self._subscription: SubscriptionRecord | None = None
+
+        self._waiting: asyncio.Queue[Frame] = asyncio.Queue(MAX_WAITING_FRAMES)
+        self._lookahead: Frame | None = None
+        """A frame that `_take_queued` has removed from the queue, but could not use. It is handled next."""
+        self._handler: asyncio.Task[None] | None = None
+        self._has_queued_leave = False
+
+        self._syncing: asyncio.Task[None] | None = None
+        self._sync_parts: SyncRequest | None = None
+        """The received parts of a sync request that spans several frames."""
+
+        self._heartbeat: Heartbeat | None = None
+        self.is_saturated = False
+        self._is_stalled = False
+
+        self._last_version: _SeenVersion | None = None
+        self._last_sent: tuple[object, ...] | None = None
+        """The fingerprint and the node URLs of the last assignment that the consumer got."""
 
     async def open(self, hello: Hello) -> None:
         self.consumer = validate_part(hello.consumer or "", "consumer")
@@ -113,25 +153,28 @@ class ControllerSession(SubscriptionSession):
 
     async def receive(self, frame: Frame) -> None:
         if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
-            self._heartbeat, self.is_saturated = frame, frame.saturated
+            self._heartbeat = frame
+            self.is_saturated = frame.saturated
             self._renew_deadline()
             self._grant_lease()
-            return
-        if isinstance(frame, Sync):
+        elif isinstance(frame, Sync):
             await self._receive_sync(frame)
-            return
-        queued = await self._enqueue(frame)
-        self._leaving = self._leaving or (queued and isinstance(frame, Leave))
+        else:
+            is_queued = await self._enqueue(frame)
+            if is_queued and isinstance(frame, Leave):
+                self._has_queued_leave = True
 
     async def _enqueue(self, frame: Frame) -> bool:
         """Queue a frame, waiting for capacity. Return False if the session ends first."""
         if not self._waiting.full():
             self._waiting.put_nowait(frame)
             return True
+
+        # Only the handler makes room. If it ends, nothing else would end this wait.
         putting = asyncio.ensure_future(self._waiting.put(frame))
-        handler = {self._handler} if self._handler is not None else set()
+        awaited_tasks = {putting} if self._handler is None else {putting, self._handler}
         try:
-            await asyncio.wait({putting, *handler}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(awaited_tasks, return_when=asyncio.FIRST_COMPLETED)
             return putting.done()
         finally:
             putting.cancel()
@@ -143,7 +186,7 @@ class ControllerSession(SubscriptionSession):
         """
         if self._handler is not None:
             try:
-                if self._leaving:
+                if self._has_queued_leave:
                     await asyncio.wait({self._handler}, timeout=LEAVE_SECONDS)
             finally:
                 self._handler.cancel()
@@ -207,18 +250,25 @@ class ControllerSession(SubscriptionSession):
             self.call_later("progress", self._heartbeat.timeout_ms / 1_000, self._on_stall)
 
     def _grant_lease(self) -> None:
-        """Answer the last heartbeat, but only after an assignment has told the client what it has lost."""
+        """Answer the last heartbeat with a lease, if the consumer may have one."""
         led, heartbeat = self._led, self._heartbeat
-        if led is None or heartbeat is None or heartbeat.clock_ms is None or self._last_sent is None:
+        if led is None or heartbeat is None or heartbeat.clock_ms is None:
+            return
+        if self._last_sent is None:  # An assignment must first tell the consumer which ranges it has lost.
             return
         if self._is_stalled or self.is_released or not node.leader.holds(led, self._key, self):
             return
-        if (seconds := node.leader.grant_lease(led)) is None:
+
+        grace_seconds = node.leader.grant_lease(led)
+        if grace_seconds is None:  # Another node may be the leader. The next sweep of the sessions finds out.
             self.call_later("lease", SESSIONS_SECONDS, self._grant_lease)
-        else:
-            grace_ms = int(seconds * 1_000)
-            until_ms = heartbeat.clock_ms + min(grace_ms, heartbeat.timeout_ms)
-            self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms))
+            return
+
+        # The consumer can lose its ranges after the grace period or its progress deadline. Neither can have
+        # started before the heartbeat was sent, so the lease counts from the client's clock at that time.
+        grace_ms = int(grace_seconds * 1_000)
+        until_ms = heartbeat.clock_ms + min(grace_ms, heartbeat.timeout_ms)
+        self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms))
 
     def _on_stall(self) -> None:
         if not self._is_stalled:  # A late heartbeat starts the timer again.
@@ -242,30 +292,9 @@ class ControllerSession(SubscriptionSession):
         """
         kind = SubscriptionType(frame.kind)
         if kind is SubscriptionType.CHECKPOINT and frame.checkpoint is not None:
-            checkpoint = parse_checkpoint(frame.checkpoint)
-            joining = asyncio.ensure_future(
-                node.call(
-                    checkpoints.join,
-                    leader=led.leader,
-                    subscription=self.subscription_name,
-                    consumer=self.consumer,
-                    checkpoint=checkpoint,
-                    session_id=self.session_id,
-                    subscription_id=self._known_subscription_id,
-                    subject=self.subject,
-                )
-            )
-            # Track the session even after a disconnect, so that the registration can expire.
-            joining.add_done_callback(partial(self._track_session, led))
-            try:
-                group, committed = await wait_for_result(joining)
-            except DatabaseRolledBack:
-                await self._report_loss(checkpoint)
-                raise
-            if committed is not None:
-                self.sink.push(_committed_frame(0, committed))
-            return group
-        find = partial(
+            return await self._join_at_checkpoint(led, parse_checkpoint(frame.checkpoint))
+
+        find_or_create = partial(
             session_service.find_or_create,
             name=self.topic,
             subscription=self.subscription_name,
@@ -279,44 +308,79 @@ class ControllerSession(SubscriptionSession):
             subject=self.subject,
         )
         if self._known_subscription_id is None:
-            return await node.call(find)
-        return await node.coalesced.grouped.call(led.leader.incarnation, find)
+            return await node.call(find_or_create)
+        # A returning consumer only reads, so its call can share statements with those of other consumers.
+        return await node.coalesced.grouped.call(led.leader.incarnation, find_or_create)
+
+    async def _join_at_checkpoint(self, led: LedTopic, checkpoint: Checkpoint) -> SubscriptionRecord:
+        joining = asyncio.ensure_future(
+            node.call(
+                checkpoints.join,
+                leader=led.leader,
+                subscription=self.subscription_name,
+                consumer=self.consumer,
+                checkpoint=checkpoint,
+                session_id=self.session_id,
+                subscription_id=self._known_subscription_id,
+                subject=self.subject,
+            )
+        )
+        # Track the session even after a disconnect, so that the registration can expire.
+        joining.add_done_callback(partial(self._track_session, led))
+
+        try:
+            group, committed = await wait_for_result(joining)
+        except DatabaseRolledBack:
+            await self._report_loss(checkpoint)
+            raise
+
+        if committed is not None:
+            self.sink.push(_committed_frame(0, committed))
+        return group
 
     def _track_session(
         self, led: LedTopic, joining: asyncio.Future[tuple[SubscriptionRecord, CheckpointResult | None]]
     ) -> None:
         if not joining.cancelled() and joining.exception() is None:
-            node.leader.session(led, (joining.result()[0].subscription_id, self.consumer))
+            group, _ = joining.result()
+            node.leader.session(led, (group.subscription_id, self.consumer))
 
     async def _write_registration(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         await node.coalesced.register(led.leader, subscription.subscription_id, self._session)
 
     async def _release_all(self, frames: Sequence[Released]) -> None:
-        await node.leader.report_disconnected(self._registered[0])  # The next owner may just have gone.
+        led, _ = self._registered
+        await node.leader.report_disconnected(led)  # The next owner may just have gone.
         await asyncio.gather(*map(self._release, frames))
 
     async def _release(self, frame: Released) -> None:
-        release = Release(
-            self.consumer, KeyRange(frame.segment_id, frame.hashes), frame.generation, frame.position
-        )
+        key = KeyRange(frame.segment_id, frame.hashes)
+        release = Release(self.consumer, key, frame.generation, frame.position)
+
         led, subscription = self._registered
         error = await node.coalesced.release(led.leader, subscription.subscription_id, release)
         if error is not None:
             self.send_error(error, segment_id=frame.segment_id, hashes=frame.hashes)
 
     async def _receive_sync(self, frame: Sync) -> None:
-        """It has a task of its own, because reading the claimed messages must not delay a release."""
-        earlier, self._sync_parts = self._sync_parts, None
-        request = join_sync(earlier, frame.request) if earlier else frame.request
+        """Collect the parts of a sync request, and start to serve it after the last part.
+
+        The request gets a task of its own, because reading the claimed messages must not delay a release.
+        """
+        earlier_parts, self._sync_parts = self._sync_parts, None
+        request = join_sync(earlier_parts, frame.request) if earlier_parts else frame.request
         if count_sync_items(request) > MAX_SYNC_ITEMS:
             raise FrameInvalid(problem=f"a sync request may have at most {MAX_SYNC_ITEMS} items")
         if frame.has_more:
             self._sync_parts = request
-        else:
-            session = PendingSession(self.topic, self._registered[1], self.consumer)
-            if self._syncing:  # A client abandons its request when its member epoch changes.
-                await asyncio.wait([self._syncing])
-            self._syncing = self.spawn(self.run_unless_deleted(self._sync(session, request)))
+            return
+
+        _, subscription = self._registered
+        session = PendingSession(self.topic, subscription, self.consumer)
+        # The last request may still be running, because a client abandons it when its member epoch changes.
+        if self._syncing:
+            await asyncio.wait([self._syncing])
+        self._syncing = self.spawn(self.run_unless_deleted(self._sync(session, request)))
 
     async def _sync(self, session: PendingSession, request: SyncRequest) -> None:
         sink = cast(StreamSink, self.sink)  # Only a WebSocket passes this frame on.
@@ -343,18 +407,22 @@ class ControllerSession(SubscriptionSession):
             self.send_error(error, segment_id=frame.segment_id)
 
     async def _commit_or_restore(self, frame: Commit | Restore) -> None:
-        (led, group), checkpoint = self._registered, parse_checkpoint(frame.checkpoint)
+        led, group = self._registered
+        checkpoint = parse_checkpoint(frame.checkpoint)
+
+        service = checkpoints.restore
+        if isinstance(frame, Commit):
+            service = partial(checkpoints.commit, preview=frame.preview)
+
         try:
             if checkpoint.incarnation != group.incarnation:
                 problem = (
                     f"it belongs to a different topic incarnation (the current one is {group.incarnation})"
                 )
                 raise InvalidParameter(parameter="checkpoint", value=checkpoint.incarnation, problem=problem)
-            move = checkpoints.restore
-            if isinstance(frame, Commit):
-                move = partial(checkpoints.commit, preview=frame.preview)
+
             committed = await node.call(
-                move,
+                service,
                 leader=led.leader,
                 subscription_id=group.subscription_id,
                 checkpoint=checkpoint,
@@ -424,46 +492,64 @@ class ControllerSession(SubscriptionSession):
     async def _is_outdated(self, led: LedTopic, subscription: SubscriptionRecord) -> bool:
         if self._last_version is None:
             return True
-        version = await node.coalesced.version(led.leader, subscription.subscription_id)
-        return (version.generation, version.epoch, version.node_urls | {node.url}) != self._last_version
+
+        stored = await node.coalesced.version(led.leader, subscription.subscription_id)
+        version = _SeenVersion(stored.generation, stored.epoch, stored.node_urls | {node.url})
+        return version != self._last_version
 
     async def _push_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         """Send the consumer's assignment if it has changed, or if a segment has moved to another node."""
-        found = await node.coalesced.assignments(led.leader, subscription.subscription_id)
-        record = found.for_consumer(self.consumer)
+        assignments = await node.coalesced.assignments(led.leader, subscription.subscription_id)
+        record = assignments.for_consumer(self.consumer)
         if not record.registered and node.leader.holds(led, self._key, self):
-            # The registration was removed while the consumer was connected.
-            register = partial(self._write_registration, led, subscription)
-            await node.leader.enter_again(led, self._key, self, register)
-            notifier.fire(subscription_key(subscription.subscription_id))  # A standby changes no version.
+            await self._register_again(led, subscription)
             return
-        node_urls = found.stored.node_urls | {node.url}
+
+        node_urls = assignments.stored.node_urls | {node.url}
         placement: Mapping[int, str] = {}
         if record.segments and len(node_urls) > 1:
-            placement = await node.coalesced.placement(led.leader.incarnation, node_urls, found.segment_ids)
-        urls = [placement.get(owned.name.segment_id, node.url) for owned in record.segments]
-        if self._last_version is None or self._last_version[-1] != node_urls:
-            # A node may have seemed dead only between two polls.
+            placement = await node.coalesced.placement(
+                led.leader.incarnation, node_urls, assignments.segment_ids
+            )
+        segment_urls = [placement.get(segment.name.segment_id, node.url) for segment in record.segments]
+
+        if self._last_version is None or self._last_version.node_urls != node_urls:
+            # A node may have seemed dead only between two polls, and then the poll would not see it return.
             node.poller.forget(subscription_key(subscription.subscription_id))
-        self._last_version = record.generation, record.epoch, node_urls
-        if (record.fingerprint, urls) != self._last_sent:
-            is_first, self._last_sent = self._last_sent is None, (record.fingerprint, urls)
-            self.sink.push(_assignment_frame(record, led.leader, subscription, urls))
-            if is_first:
-                led.grace_seconds = found.grace_seconds
-                self._grant_lease()
+        self._last_version = _SeenVersion(record.generation, record.epoch, node_urls)
+
+        content = record.fingerprint, segment_urls
+        if content == self._last_sent:
+            return
+
+        is_first = self._last_sent is None
+        self._last_sent = content
+        self.sink.push(_assignment_frame(record, led.leader, subscription, segment_urls))
+        if is_first:
+            led.grace_seconds = assignments.grace_seconds
+            self._grant_lease()
+
+    async def _register_again(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+        """Restore a registration that was removed while the consumer was connected."""
+        register = partial(self._write_registration, led, subscription)
+        await node.leader.enter_again(led, self._key, self, register)
+        # Registering a standby changes no version, so nothing else would make the session look again.
+        notifier.fire(subscription_key(subscription.subscription_id))
 
     @property
     def _session(self) -> ConsumerSession:
-        return ConsumerSession(self.consumer, self.session_id, self._known_subscription_id is not None)
+        is_reconnecting = self._known_subscription_id is not None
+        return ConsumerSession(self.consumer, self.session_id, is_reconnecting)
 
     @property
     def _key(self) -> tuple[int, str]:
-        return (self._subscription.subscription_id if self._subscription else 0), self.consumer
+        """Identifies the consumer's session in `node.leader`."""
+        subscription_id = self._subscription.subscription_id if self._subscription else 0
+        return subscription_id, self.consumer
 
 
 def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
-    positions = {str(key): position for key, position in committed.checkpoint.positions.items()}
+    positions = {str(segment_id): position for segment_id, position in committed.checkpoint.positions.items()}
     return Committed(
         request_id=request_id,
         checkpoint=HeldCheckpoint(
@@ -473,7 +559,7 @@ def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
             timeline=node.timeline,
         ),
         generation=committed.generation,
-        skipped=[(item.segment_id, list(item.successor_ids)) for item in committed.skipped],
+        skipped=[(segment.segment_id, list(segment.successor_ids)) for segment in committed.skipped],
     )
 
 
@@ -495,18 +581,18 @@ def _assignment_frame(
     )
 
 
-def _assigned_segment(owned: OwnedSegment, url: str) -> AssignedSegment:
+def _assigned_segment(segment: OwnedSegment, url: str) -> AssignedSegment:
     return AssignedSegment(
-        segment_id=owned.name.segment_id,
-        start=owned.name.hash_range.start,
-        end=owned.name.hash_range.end,
-        name=str(owned.name),
-        state=owned.state.value,
-        generation=owned.generation,
-        position=owned.position,
+        segment_id=segment.name.segment_id,
+        start=segment.name.hash_range.start,
+        end=segment.name.hash_range.end,
+        name=str(segment.name),
+        state=segment.state.value,
+        generation=segment.generation,
+        position=segment.position,
         url=url,
-        hashes=owned.hashes,
-        releasing=owned.releasing,
-        skipped=owned.skipped,
-        suspect_end=owned.suspect_end,
+        hashes=segment.hashes,
+        releasing=segment.releasing,
+        skipped=segment.skipped,
+        suspect_end=segment.suspect_end,
     )

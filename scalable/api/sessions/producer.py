@@ -1,7 +1,19 @@
 """The server's side of one producer, whichever protocol or connection carries its batches.
 
-The node's appender stores the batches of all sessions together. A session gives it one request per segment
-at a time, which preserves their order. Permits limit the number of batches in flight.
+The node's appender stores the batches of all sessions together, and may reorder its requests. A session
+therefore keeps a *stream* of batches for each segment, and gives the appender one request per stream at a
+time. A request is a list of batches that is stored completely or not at all.
+
+Invariants of `ProducerSession`:
+
+* Each batch gets one response, in the order of its stream, unless the session has stopped.
+* A batch uses one of the producer's *permits* until that response. This bounds the batches in flight.
+* No batch overtakes a failed one. An error *breaks* the stream, which then rejects all batches until the
+  producer sends one with the restart flag.
+
+Example: batches 1, 2 and 3 form one request, and 2 exceeds a quota. The session stores them again singly. It
+confirms 1, rejects 2 with the quota's error, and rejects 3 with StreamBroken. The producer can then send 2
+again with the restart flag, followed by 3.
 """
 
 import asyncio
@@ -108,17 +120,18 @@ class SegmentStream:
 
         The batch that reaches a maximum is included.
         """
-        limit, messages, size_bytes = (1 if self.retry_singly else MAX_REQUEST_BATCHES), 0, 0
-        while (
-            self.pending and len(self.storing) < limit and messages < max_messages and size_bytes < max_bytes
-        ):
-            first = self.pending[0]
-            if isinstance(first, Invalid):
+        max_batches = 1 if self.retry_singly else MAX_REQUEST_BATCHES
+        messages = size_bytes = 0
+        while self.pending and len(self.storing) < max_batches:
+            next_batch = self.pending[0]
+            if isinstance(next_batch, Invalid) or messages >= max_messages or size_bytes >= max_bytes:
                 break
+
             self.pending.popleft()
-            self.storing.append(first)
-            messages += first.batch.header.count
-            size_bytes += len(first.publish.batch)
+            self.storing.append(next_batch)
+            messages += next_batch.batch.header.count
+            size_bytes += len(next_batch.publish.batch)
+
         self.retry_singly = max(0, self.retry_singly - 1)
         return messages, size_bytes
 
@@ -143,15 +156,23 @@ class BaseProducerSession(Lifetime):
 
     def __init__(self, on_end: Callable[[ScalableError], None], subject: Subject, topic: TopicName) -> None:
         super().__init__()
-        self._on_end, self.subject, self.topic = on_end, subject, topic
-        self.producer, self.incarnation = "", 0
+        self._on_end = on_end
+        self.subject = subject
+        self.topic = topic
+        self._is_open = self._is_stopped = False
+
+        # Set by `open`
+        self.producer = ""
+        self.incarnation = 0
         self.expiry: DeduplicationExpiry = "close"
+
         self.lease_id: int | None = None
+        """The lease of an exclusive producer. Every append presents it."""
+        self._in_flight = 0
+        """The number of batches that have no response yet."""
         self.queued_bytes = 0
         self._memory = memory.Movable(memory.appends.reservation())
-        self._in_flight = 0
         self._throttle = Throttle.for_publishing(topic)
-        self._is_open = self._is_stopped = False
 
     async def authorize(self) -> None:
         """Check the permission to produce, now and after each change, unless the connection does that.
@@ -184,7 +205,8 @@ class BaseProducerSession(Lifetime):
         if incarnation not in {None, state.incarnation}:
             raise TopicDeleted(topic=str(self.topic))
 
-        self.producer, self.incarnation = producer or f"producer-{uuid.uuid4().hex}", state.incarnation
+        self.producer = producer or f"producer-{uuid.uuid4().hex}"
+        self.incarnation = state.incarnation
         self.expiry = expiry or ("idle" if producer else "close")
         if listed:
             await node.presence.add(
@@ -205,10 +227,10 @@ class BaseProducerSession(Lifetime):
 
     def fail(self, error: BaseException) -> None:
         """Stop, and tell the producer why."""
-        known = known_error(error)
+        client_error = known_error(error)
         if not self._is_stopped:
             self.stop()
-            self._on_end(known)
+            self._on_end(client_error)
 
     def stop(self) -> None:
         """Discard the waiting batches and respond no more. Those in the appender may still be stored."""
@@ -240,7 +262,8 @@ class BaseProducerSession(Lifetime):
         )
 
     def _with_transaction(self, accepted: Accepted) -> NewBatch:
-        if not (transaction_id := accepted.publish.transaction_id):
+        transaction_id = accepted.publish.transaction_id
+        if not transaction_id:
             return accepted.batch
 
         transaction = transactions.build_reference(self.subject, uuid.UUID(bytes=transaction_id))
@@ -258,7 +281,8 @@ class AtomicProducerSession(BaseProducerSession):
 
     async def wait_for_memory(self) -> None:
         """Wait until the adapter may queue more. Its protocol cannot refuse a message and keep the order."""
-        await (memory.uploads if self._memory.is_uploading else memory.appends).wait_for_room()
+        pool = memory.uploads if self._memory.is_uploading else memory.appends
+        await pool.wait_for_room()
 
     async def wait_for_room(self) -> tuple[int, int]:
         """Wait for the rate limits. Return the messages and bytes at which the next `store` should end."""
@@ -269,10 +293,11 @@ class AtomicProducerSession(BaseProducerSession):
 
     async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
         """Store all batches or none. Raises any error of an append."""
+        messages = sum(accepted.batch.header.count for accepted in batches)
+        size_bytes = sum(len(accepted.publish.batch) for accepted in batches)
+        self._throttle.spend(messages, size_bytes)
+
         done: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        self._throttle.spend(
-            sum(each.batch.header.count for each in batches), sum(len(each.publish.batch) for each in batches)
-        )
         node.appender.submit([self._build_append(batches, done.set_result)])
         outcome = await asyncio.shield(done)
         if isinstance(outcome, Exception):
@@ -293,10 +318,15 @@ class ProducerSession(BaseProducerSession):
         super().__init__(responder.end_producer, subject, topic)
         self._responder = responder
         self.permits = int(settings.SCALABLE_PRODUCE_PERMITS)
+
         self._streams: dict[int, SegmentStream] = {}
+        """The streams that have batches or are broken, by segment id."""
         self._changed: dict[int, SegmentStream] = {}
-        self._uncounted: list[Accepted] = []
+        """The streams that `_submit` must look at, because they have got a batch or an outcome."""
         self._is_throttled = False
+        """Whether `_submit_in_turns` is running, which then submits all requests."""
+        self._uncounted: list[Accepted] = []
+        """The stored batches that the load statistics do not have yet."""
 
     def publish(self, batches: Sequence[Accepted | Invalid]) -> None:
         """Queue results of `validate_all` for their segments. Raises PermitsExceeded."""
@@ -329,11 +359,11 @@ class ProducerSession(BaseProducerSession):
         return stream
 
     def _evict_oldest(self) -> None:
-        """Evict the oldest idle stream. Every sealed segment leaves a broken stream behind."""
-        idle = (key for key, stream in self._streams.items() if not stream.storing)
-        oldest = next((key for key in idle if key not in self._changed), None)
-        if oldest is not None:
-            del self._streams[oldest]
+        """Forget the oldest idle stream. Otherwise each sealed segment would leave a broken one forever."""
+        for segment_id, stream in self._streams.items():
+            if not stream.storing and segment_id not in self._changed:
+                del self._streams[segment_id]
+                return
 
     def _advance(self) -> None:
         """Serve the streams that have changed, as fast as the rate limits allow.
@@ -362,22 +392,26 @@ class ProducerSession(BaseProducerSession):
     def _submit(self) -> None:
         """Submit the next request of each changed stream. Those without room stay changed."""
         max_messages, max_bytes = self._throttle.measure_room()
-        requests, messages, size_bytes = [], 0, 0
+        requests = []
+        messages = size_bytes = 0
         for stream in list(self._changed.values()):
             if messages >= max_messages or size_bytes >= max_bytes:
                 break
+
             del self._changed[stream.segment_id]
-            if stream.storing:
+            if stream.storing:  # The outcome of that request marks the stream as changed again.
                 continue
+
             self._reject_leading(stream)
             if stream.pending:
-                taken = stream.start_request(
-                    max_messages - messages, min(max_bytes - size_bytes, MAX_REQUEST_BYTES)
-                )
-                messages, size_bytes = messages + taken[0], size_bytes + taken[1]
+                room_bytes = min(max_bytes - size_bytes, MAX_REQUEST_BYTES)
+                request_messages, request_bytes = stream.start_request(max_messages - messages, room_bytes)
+                messages += request_messages
+                size_bytes += request_bytes
                 requests.append(self._build_append(stream.storing, partial(self._on_outcome, stream)))
             elif stream.broken_by is None:
                 del self._streams[stream.segment_id]
+
         self._count_queued()
         if requests and not self._is_stopped:
             self._throttle.spend(messages, size_bytes)
@@ -386,14 +420,14 @@ class ProducerSession(BaseProducerSession):
     def _reject_leading(self, stream: SegmentStream) -> None:
         """Reject batches until the first one can be stored."""
         while stream.pending:
-            first = stream.pending[0]
-            if stream.broken_by is not None and not first.publish.restart:
+            next_batch = stream.pending[0]
+            if stream.broken_by is not None and not next_batch.publish.restart:
                 error = StreamBroken(
                     producer=self.producer, segment_id=stream.segment_id, problem=stream.broken_by
                 )
-                self._reject(first.publish, error)
-            elif isinstance(first, Invalid):
-                self._break(stream, first.publish, first.error)
+                self._reject(next_batch.publish, error)
+            elif isinstance(next_batch, Invalid):
+                self._break(stream, next_batch.publish, next_batch.error)
             else:
                 stream.broken_by = None
                 return
@@ -424,15 +458,17 @@ class ProducerSession(BaseProducerSession):
         self._release(accepted.publish)
         if not self._is_stopped:
             self._responder.confirm(accepted.publish, result)
+
         if not result.duplicate:
-            if not self._uncounted:  # Let the adapter build and send its receipts first.
+            if not self._uncounted:
+                # Counting waits for two iterations of the loop, in which the adapter builds and sends receipts.
                 loop = asyncio.get_running_loop()
                 loop.call_soon(loop.call_soon, self._count_stored)
             self._uncounted.append(accepted)
 
     def _count_stored(self) -> None:
-        stored, self._uncounted = self._uncounted, []
-        for accepted in stored:
+        stored_batches, self._uncounted = self._uncounted, []
+        for accepted in stored_batches:
             sampler.count_in(
                 self.topic, self.incarnation, accepted.publish, accepted.batch.header, self.load_source
             )
@@ -464,7 +500,8 @@ async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
     """Validate the batches of a frame, and let other tenants run between them."""
     await memory.appends.wait_for_room()
 
-    validated, pacer = [], fairness.BatchPacer()
+    validated = []
+    pacer = fairness.BatchPacer()
     for publish in batches:
         size_bytes = peek_uncompressed_bytes(publish.batch)
         await pacer.admit(size_bytes)
@@ -473,10 +510,10 @@ async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
 
 
 def validate(publish: Publish) -> Accepted | Invalid:
-    limit = settings.SCALABLE_MAX_MESSAGE_BYTES
+    limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES
     try:
         header = validate_batch(
-            publish.batch, max_message_bytes=limit, max_batch_bytes=limit + BATCH_OVERHEAD_BYTES
+            publish.batch, max_message_bytes=limit_bytes, max_batch_bytes=limit_bytes + BATCH_OVERHEAD_BYTES
         )
     except ScalableError as error:
         error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.

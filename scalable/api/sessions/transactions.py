@@ -1,4 +1,11 @@
-"""The sessions for transactions and their acknowledgements."""
+"""The sessions for transactions and their acknowledgements.
+
+A client begins and ends transactions in a `TransactionSession`. A consumer acknowledges messages within a
+transaction through a `ReservationSession`. Such messages are *reserved*: they count as acknowledged once the
+transaction commits, and are delivered again if it aborts. The protocol's name for that request is `Hold`.
+
+Transactions and reservations are stored in the database, so both outlive the session that made them.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -132,11 +139,15 @@ class ReservationSession(SubscriptionSession):
             await self.submit(replace(frame, transaction_id=str(transaction_id)), self._respond)
         elif isinstance(frame, Redeliver):
             await self._flush()  # The new generation would reject the earlier reservations.
+
+            generations = {
+                KeyRange(segment_id, hashes): generation for segment_id, hashes, generation in frame.cursors
+            }
             await node.call(
                 transaction_service.redeliver_owned,
                 subscription=self.subscription,
                 consumer=self._ownership.consumer,
-                generations={KeyRange(*entry[:2]): entry[2] for entry in frame.cursors},
+                generations=generations,
             )
             self.sink.push(Accepted())
 
@@ -172,7 +183,8 @@ class ReservationSession(SubscriptionSession):
 
     async def _store_waiting(self) -> None:
         while self._waiting:
-            group, self._waiting, self._waiting_ranges = self._waiting, [], 0
+            group, self._waiting = self._waiting, []
+            self._waiting_ranges = 0
             self._has_room.set()
 
             errors: Sequence[Exception | None]
@@ -185,17 +197,22 @@ class ReservationSession(SubscriptionSession):
                 waiting.on_done(error)
 
     async def _store(self, requests: Sequence[Hold]) -> list[ScalableError | None]:
+        """Store the requests that pass the ownership check. Return the error of each request, or None."""
         refusals: list[ScalableError | None] = [None] * len(requests)
         if self.subscription.type is SubscriptionType.STREAM:
             refusals = await self._verify_ownership(requests)
 
+        verified_requests = [
+            request for request, refusal in zip(requests, refusals, strict=True) if not refusal
+        ]
         errors = await node.call(
             transaction_service.add_reservations,
             subject=self.subject,
             subscription=self.subscription,
-            requests=[request for request, refusal in zip(requests, refusals, strict=True) if not refusal],
+            requests=verified_requests,
             restarts=self.restarts,
         )
+
         remaining_errors = iter(errors)
         return [refusal or next(remaining_errors) for refusal in refusals]
 
@@ -204,13 +221,13 @@ class ReservationSession(SubscriptionSession):
 
         The fence of a pending message is the member epoch. That of any other is the generation of its range.
         """
-        named = [messages for request in requests for messages in request.cursors]
+        all_messages = [messages for request in requests for messages in request.cursors]
 
         member = None
-        if any(messages.is_pending for messages in named):
+        if any(messages.is_pending for messages in all_messages):
             member = await node.call(read_member, self.subscription.subscription_id, self._ownership.consumer)
 
-        claims = dict.fromkeys(_claim_of(messages) for messages in named if not messages.is_pending)
+        claims = dict.fromkeys(_claim_of(messages) for messages in all_messages if not messages.is_pending)
         unverified = [
             claim for claim in claims if not self._ownership.is_verified(claim.key, claim.generation)
         ]

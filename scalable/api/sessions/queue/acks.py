@@ -13,16 +13,26 @@ async def store_acks(
     subscription: SubscriptionRecord, requests: Sequence[Sequence[ClaimAck]]
 ) -> list[dict[int, ScalableError]]:
     """Return the errors of each consumer's request, by index. See `queues.acknowledge_all`."""
+    acks: list[ClaimAck] = []
+    origins: list[tuple[int, int]] = []  # The index of each ack's request, and its index within that request
+    rows = 0
+    for request_index, request in enumerate(requests):
+        for ack_index, ack in enumerate(request):
+            acks.append(ack)
+            origins.append((request_index, ack_index))
+            rows += sum([end - first for first, end in ack.ranges])
+
+    # The write that all queues share leaves out some, for example if their cursor is locked.
+    written_indexes = await node.cursors.try_write_queue(
+        queues.try_acknowledge, (subscription, acks), rows=rows
+    )
+    unwritten_indexes = [index for index in range(len(acks)) if index not in (written_indexes or ())]
+
     errors: list[dict[int, ScalableError]] = [{} for _ in requests]
-    acks = [ack for request in requests for ack in request]
-    origins = [(number, index) for number, request in enumerate(requests) for index in range(len(request))]
-    rows = sum([end - first for ack in acks for first, end in ack.ranges])
-    written = await node.cursors.try_write_queue(queues.try_acknowledge, (subscription, acks), rows=rows)
-    if rest := [i for i in range(len(acks)) if not written or i not in written]:
-        rejected = await node.call(
-            queues.acknowledge_all, subscription=subscription, acks=[acks[i] for i in rest]
-        )
-        for i, error in rejected.items():
-            number, index = origins[rest[i]]
-            errors[number][index] = error
+    if unwritten_indexes:
+        unwritten_acks = [acks[index] for index in unwritten_indexes]
+        rejections = await node.call(queues.acknowledge_all, subscription=subscription, acks=unwritten_acks)
+        for position, error in rejections.items():
+            request_index, ack_index = origins[unwritten_indexes[position]]
+            errors[request_index][ack_index] = error
     return errors

@@ -2,6 +2,18 @@
 
 The consumers of a subscription on this node claim in round-robin order. A claim covers the segments that may
 have messages, so it needs one query however many consumers and segments there are.
+
+An attached segment is in one of three states, which its last claim has decided:
+
+* *Ready*: it may have messages, so the next claim covers it.
+* *Due* at some time: a delay or a lease ends then, which makes the segment ready.
+* Neither: only a notification makes it ready, for example of an append or a negative acknowledgement.
+
+A sealed segment is *drained* when a claim finds all its messages acknowledged. The dispatcher then detaches it
+from all consumers. A seek can *reopen* it, and the consumers are told to attach it again.
+
+Only one claim runs at a time, and never during the check for seeks. Dispatchers on other nodes need no
+coordination, because the cursor's lock orders their claims. See docs/design/queues.md.
 """
 
 import asyncio
@@ -47,23 +59,32 @@ class DueTimes:
     def __init__(self) -> None:
         self._by_segment: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []
-        """It also has the times that were since replaced or discarded."""
+        """The due times with their segment ids. An entry is outdated unless `_by_segment` agrees with it."""
 
     def set(self, segment_id: int, due_at: float) -> None:
         self._by_segment[segment_id] = due_at
         heappush(self._heap, (due_at, segment_id))
-        if len(self._heap) > 2 * len(self._by_segment):
-            self._heap = sorted((at, key) for key, at in self._by_segment.items())
+
+        if len(self._heap) > 2 * len(self._by_segment):  # Most entries are outdated. A sorted list is a heap.
+            self._heap = sorted(zip(self._by_segment.values(), self._by_segment.keys(), strict=True))
 
     def discard(self, segment_id: int) -> None:
         self._by_segment.pop(segment_id, None)
 
     def seconds_to_next(self) -> float | None:
-        return self._heap[0][0] - monotonic() if self._heap else None
+        if not self._heap:
+            return None
+        due_at, _ = self._heap[0]
+        return due_at - monotonic()
 
     def pop_due(self) -> Iterator[int]:
-        while self._heap and self._heap[0][0] <= monotonic():
-            due_at, segment_id = heappop(self._heap)
+        """Remove and yield the ids of the segments whose time has come."""
+        while self._heap:
+            due_at, segment_id = self._heap[0]
+            if due_at > monotonic():
+                return
+
+            heappop(self._heap)
             if self._by_segment.get(segment_id) == due_at:
                 del self._by_segment[segment_id]
                 yield segment_id
@@ -73,28 +94,42 @@ class QueueDispatcher:
     """Schedules the claims of this node's consumers of one subscription."""
 
     def __init__(self, topic: TopicName, subscription: SubscriptionRecord) -> None:
+        self._topic = topic
+        self._subscription = subscription
+        self._acks = WriteBatcher(store_acks)
+
+        # Consumers
         self.readers: dict[QueueReader, int] = {}
         """Numbered in round-robin order: a reader that has received messages moves to the end."""
         self._numbers = count()
-        self.attached: dict[int, set[QueueReader]] = {}
         self.has_priorities = False
-        self._topic, self._subscription = topic, subscription
-        self._generation: int | None = subscription.generation
-        """While the subscription has this generation, no drained segment has reopened."""
-        self._seek_key = subscription_key(subscription.subscription_id)
-        self._watch = notifier.watch(self._seek_key, resume_key(subscription.subscription_id))
-        self._segments_by_key: dict[str, int] = {}
+
+        # Segments
+        self.attached: dict[int, set[QueueReader]] = {}
+        """The readers of each segment that has any."""
         self._ready: dict[int, None] = {}
         """The segments that may have messages, longest waiting first."""
         self._due = DueTimes()
         self._at_end: set[int] = set()
+        """The sealed segments without new messages. Any acknowledgement may drain them."""
         self._acknowledged: set[int] = set()
+        """The segments that have got an acknowledgement since the last `_mark_ready`."""
+        self._generation: int | None = subscription.generation
+        """While the subscription has this generation, no drained segment has reopened. None if unknown."""
+
+        # Notifications
+        self._seek_key = subscription_key(subscription.subscription_id)
+        self._watch = notifier.watch(self._seek_key, resume_key(subscription.subscription_id))
+        self._segments_by_key: dict[str, int] = {}
+
+        # The next claim
         self._claim_sizes: dict[QueueReader, int] = {}
+        """The readers that may claim more than the minimum, because a backlog has lasted."""
         self._max_turns = 1
         """Doubles while a backlog lasts, so that a single message does not involve every idle consumer."""
         self._claims_are_small = True
+        """Whether the last claim was small, so that the next one should share a commit with other queues."""
         self._recent = RecentBatches()
-        self._acks = WriteBatcher(store_acks)
 
     def wake(self) -> None:
         """Make `run` check whether a reader can claim now, for example because it has new permits."""
@@ -158,26 +193,41 @@ class QueueDispatcher:
         with self._watch:
             while self.readers:
                 if await self._serve_next():
-                    self.wake()
-                fired = await self._watch.wait(self._due.seconds_to_next())
-                if self._seek_key in fired or CHECK_SEEKS in fired:
+                    self.wake()  # There may be more to claim, so the wait only collects the notifications.
+
+                fired_keys = await self._watch.wait(self._due.seconds_to_next())
+                if self._seek_key in fired_keys or CHECK_SEEKS in fired_keys:
                     await self._check_seeks()
-                self._mark_ready(fired)
+                self._mark_ready(fired_keys)
 
     async def _check_seeks(self) -> None:
-        """Report reopened segments. No claim runs meanwhile, so none can report an outdated drain later."""
-        current = await node.call(queues.read_generation, topic=self._topic, subscription=self._subscription)
-        known, self._generation = self._generation, current
-        if known == current:
+        """After a seek, claim from all segments again, and report the drained ones that it has reopened.
+
+        No claim runs meanwhile, so no claim from before the seek can report a segment as drained afterwards.
+        """
+        generation = await node.call(
+            queues.read_generation, topic=self._topic, subscription=self._subscription
+        )
+        if generation == self._generation:
             return
+        self._generation = generation
         self._ready.update(dict.fromkeys(self.attached))
-        if before := {reader: set(reader.drained) for reader in self.readers if reader.drained}:
-            drained, retained = map(expand_ranges, await node.call(queues.list_drained, self._subscription))
-            for reader in before.keys() & self.readers.keys():
-                changed = (before[reader] - drained) & reader.drained
-                reader.drained -= changed
-                if reopened := changed & retained:
-                    reader.owner.segments_reopened(sorted(reopened))
+
+        # Readers can add drained segments during the query. The result says nothing about those.
+        drained_before = {reader: set(reader.drained) for reader in self.readers if reader.drained}
+        if not drained_before:
+            return
+
+        drained_ranges, retained_ranges = await node.call(queues.list_drained, self._subscription)
+        drained_ids = expand_ranges(drained_ranges)
+        retained_ids = expand_ranges(retained_ranges)
+
+        for reader in drained_before.keys() & self.readers.keys():
+            # A segment that is no longer listed as drained was either reopened or pruned.
+            unlisted_ids = (drained_before[reader] - drained_ids) & reader.drained
+            reader.drained -= unlisted_ids
+            if reopened_ids := unlisted_ids & retained_ids:
+                reader.owner.segments_reopened(sorted(reopened_ids))
 
     def _keys(self, segment_id: int) -> tuple[str, str]:
         return (
@@ -185,18 +235,20 @@ class QueueDispatcher:
             queue_key(self._subscription.subscription_id, segment_id),
         )
 
-    def _mark_ready(self, fired: frozenset[str]) -> None:
-        changed = sorted(self._segments_by_key[key] for key in fired if key in self._segments_by_key)
-        changed += self._due.pop_due()
-        changed += self._acknowledged & self._at_end
+    def _mark_ready(self, fired_keys: frozenset[str]) -> None:
+        """Make the segments ready that have a notification, are due, or may just have drained."""
+        segment_ids = sorted(self._segments_by_key[key] for key in fired_keys if key in self._segments_by_key)
+        segment_ids += self._due.pop_due()
+        segment_ids += self._acknowledged & self._at_end
         self._acknowledged.clear()
-        for segment_id in changed:
+
+        for segment_id in segment_ids:
             self._ready[segment_id] = None
             self._due.discard(segment_id)
 
     async def _serve_next(self) -> bool:
         """Serve the first readers that have permits for a ready segment. Return False if there is none."""
-        if not self._ready:
+        if not self._ready:  # The backlog is over, so the next burst starts with small claims again.
             self._claim_sizes.clear()
             self._max_turns = 1
             return False
@@ -205,81 +257,113 @@ class QueueDispatcher:
         if stages.is_paused:  # Do not wait here, because `run` must go on following seeks and readers.
             return False
         await stages.wait_for_room()  # Wait before claiming, so that no lease runs meanwhile.
-        if turns := self._choose_turns():
-            await self._serve(turns)
-            if self.has_priorities:
-                await turns[0].reader.wait_until_sent(PRIORITY_WAIT_SECONDS)
-        return bool(turns)
+
+        turns = self._choose_turns()
+        if not turns:
+            return False
+
+        await self._serve(turns)
+        if self.has_priorities:
+            await turns[0].reader.wait_until_sent(PRIORITY_WAIT_SECONDS)
+        return True
 
     def _choose_turns(self) -> list[Turn]:
-        ready = iter(self._ready)
-        while page := list(islice(ready, queues.MAX_SEGMENTS)):
+        """Return the turns of the next claim. A claim can cover only one page of the ready segments."""
+        ready_ids = iter(self._ready)
+        while page := list(islice(ready_ids, queues.MAX_SEGMENTS)):
             if turns := self._choose_turns_within(page):
                 return turns
-            if len(page) == queues.MAX_SEGMENTS and not any(each.can_claim for each in self.readers):
+
+            # There can be many more pages, which are of no use if all readers are busy.
+            is_full_page = len(page) == queues.MAX_SEGMENTS
+            if is_full_page and not any(reader.can_claim for reader in self.readers):
                 break
         return []
 
     def _list_readers(self, segment_ids: Sequence[int]) -> Iterable[QueueReader]:
-        """Return the segments' readers in order. A V5 consumer has a reader for each retained segment."""
+        """Return at least the readers of these segments, by priority and then in round-robin order."""
         readers: Iterable[QueueReader] = self.readers
+
+        # A V5 consumer has a reader for each retained segment, so most readers can be of no concern here.
         if 2 * len(self.attached[segment_ids[0]]) < len(self.readers):
-            attached = set().union(*(self.attached[key] for key in segment_ids))
-            readers = sorted(attached, key=self.readers.__getitem__)
+            attached_readers = set().union(*(self.attached[segment_id] for segment_id in segment_ids))
+            readers = sorted(attached_readers, key=self.readers.__getitem__)
+
         return sorted(readers, key=_priority) if self.has_priorities else readers
 
     def _choose_turns_within(self, page: Sequence[int]) -> list[Turn]:
+        """Give the first reader that can claim a turn. The next ones share its claim while that stays small."""
         turns: list[Turn] = []
-        messages = 0
+        total_messages = 0
         for reader in self._list_readers(page):
+            # The first turn decides which segments the claim covers.
             segment_ids = turns[0].attachments if turns else page
-            if turn := reader.take_turn(segment_ids, max_messages=self._get_claim_size(reader)):
-                messages += turn.max_messages
-                if turns and (
-                    messages > SMALL_CLAIM_SIZE or not memory.outgoing.has_room(reader.page_memory.caller)
-                ):
-                    break
-                turns.append(turn)
-                if len(turns) >= self._max_turns or self.has_priorities:
-                    break
+            turn = reader.take_turn(segment_ids, max_messages=self._get_claim_size(reader))
+            if turn is None:
+                continue
+
+            total_messages += turn.max_messages
+            is_small = total_messages <= SMALL_CLAIM_SIZE
+            if turns and not (is_small and memory.outgoing.has_room(reader.page_memory.caller)):
+                break
+
+            turns.append(turn)
+            if len(turns) >= self._max_turns or self.has_priorities:
+                break
         return turns
 
     def _get_claim_size(self, reader: QueueReader) -> int:
-        return self._claim_sizes.get(
-            reader, MIN_CLAIM_SIZE if len(self.readers) > 1 else MIN_CLAIM_SIZE_ALONE
-        )
+        min_size = MIN_CLAIM_SIZE if len(self.readers) > 1 else MIN_CLAIM_SIZE_ALONE
+        return self._claim_sizes.get(reader, min_size)
 
     async def _serve(self, turns: Sequence[Turn]) -> None:
         try:
             results = await claim(turns, self._recent, is_small=self._claims_are_small)
         except Exception as error:
-            for turn in turns[:1] if isinstance(error, SegmentNotFound) else turns:
+            # The first turn has chosen the segments, so only that consumer is sure to have a missing one.
+            failed_turns = turns[:1] if isinstance(error, SegmentNotFound) else turns
+            for turn in failed_turns:
                 turn.reader.owner.claim_failed(error)
             return
+
         for segment_id, result in results.items():
             if segment_id in self.attached:
                 self._record(segment_id, result)
         self._plan_next_claim(turns, results)
 
     def _plan_next_claim(self, turns: Sequence[Turn], results: Mapping[int, ClaimResult]) -> None:
-        batches = [(key, batch) for key, result in results.items() for batch in result.batches]
-        has_more = any(result.has_more for result in results.values())
-        if not batches:
-            self._claims_are_small &= not has_more  # It has passed many delayed or aborted batches.
+        """Size the next claim by this one, and put the readers that have got messages last in the order."""
+        has_more = False
+        served_indexes = set()
+        payload_bytes: dict[tuple[int, int], int] = {}  # A batch that several consumers share counts once.
+        for segment_id, result in results.items():
+            has_more |= result.has_more
+            for batch in result.batches:
+                served_indexes.add(batch.claimant)
+                payload_bytes[segment_id, batch.base_offset] = len(batch.payload)
+
+        if not served_indexes:
+            if has_more:  # The claim has reached a limit by passing many delayed or aborted batches.
+                self._claims_are_small = False
             return
-        sizes = {(key, batch.base_offset): len(batch.payload) for key, batch in batches}
-        self._claims_are_small = len(sizes) <= SMALL_CLAIM_SIZE and sum(sizes.values()) <= SMALL_CLAIM_BYTES
+
+        has_few_batches = len(payload_bytes) <= SMALL_CLAIM_SIZE
+        self._claims_are_small = has_few_batches and sum(payload_bytes.values()) <= SMALL_CLAIM_BYTES
         self._max_turns = min(2 * self._max_turns, SMALL_CLAIM_SIZE)
-        for index in sorted({batch.claimant for _, batch in batches}):
+
+        for index in sorted(served_indexes):
             reader, attachments, _ = turns[index]
-            if reader in self.readers:
-                self.enqueue(reader)
-                if has_more:
-                    self._claim_sizes[reader] = min(2 * self._get_claim_size(reader), MAX_CLAIM_SIZE)
-                elif len(results) >= len(attachments):
-                    self._claim_sizes.pop(reader, None)
+            if reader not in self.readers:  # It has left during the claim.
+                continue
+
+            self.enqueue(reader)
+            if has_more:
+                self._claim_sizes[reader] = min(2 * self._get_claim_size(reader), MAX_CLAIM_SIZE)
+            elif len(results) >= len(attachments):  # A claim can leave out segments, which may have more.
+                self._claim_sizes.pop(reader, None)
 
     def _record(self, segment_id: int, result: ClaimResult) -> None:
+        """Decide from a claim's result when to claim from the segment again."""
         self._ready.pop(segment_id, None)
         if result.at_end:
             self._at_end.add(segment_id)
@@ -295,7 +379,8 @@ class QueueDispatcher:
             self._ready[segment_id] = None
         elif result.batches:
             # Round up, so that the segments share their follow-up claim.
-            self._due.set(segment_id, math.ceil(monotonic() / FOLLOW_UP_SECONDS + 1) * FOLLOW_UP_SECONDS)
+            next_tick = math.ceil(monotonic() / FOLLOW_UP_SECONDS + 1)
+            self._due.set(segment_id, next_tick * FOLLOW_UP_SECONDS)
         elif result.next_due_seconds is not None:
             self._due.set(segment_id, monotonic() + result.next_due_seconds)
 
@@ -312,28 +397,32 @@ class QueueDispatchers:
 
     def join(self, owner: ReaderOwner, consumer: str) -> tuple[QueueDispatcher, QueueReader]:
         """Add a reader for the session. Remove it with `QueueDispatcher.leave`."""
-        key = owner.subscription.subscription_id
-        if key not in self._running:
-            created = QueueDispatcher(owner.topic, owner.subscription)
-            # The task outlives this session, so it must not inherit the session's log context.
-            self._running[key] = (
-                created,
-                asyncio.create_task(Metered(self._run(key, created)), context=shared_context()),
-            )
-        dispatcher, _ = self._running[key]
+        subscription_id = owner.subscription.subscription_id
+        if subscription_id not in self._running:
+            self._start(owner.topic, owner.subscription)
+        dispatcher, _ = self._running[subscription_id]
+
         reader = QueueReader(owner, consumer=consumer, on_ready=dispatcher.wake)
         dispatcher.enqueue(reader)
-        dispatcher.has_priorities |= owner.priority != 0
+        if owner.priority != 0:
+            dispatcher.has_priorities = True
         return dispatcher, reader
 
-    async def _run(self, key: int, dispatcher: QueueDispatcher) -> None:
+    def _start(self, topic: TopicName, subscription: SubscriptionRecord) -> None:
+        dispatcher = QueueDispatcher(topic, subscription)
+        work = Metered(self._run(subscription.subscription_id, dispatcher))
+        # The task outlives the first session, so it must not inherit that session's log context.
+        task = asyncio.create_task(work, context=shared_context())
+        self._running[subscription.subscription_id] = dispatcher, task
+
+    async def _run(self, subscription_id: int, dispatcher: QueueDispatcher) -> None:
         try:
             await dispatcher.run()
         except Exception as error:
             for reader in dispatcher.readers:
                 reader.owner.claim_failed(error)
         finally:
-            del self._running[key]
+            del self._running[subscription_id]
 
 
 queue_dispatchers = QueueDispatchers()

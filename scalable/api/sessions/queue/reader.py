@@ -1,9 +1,29 @@
-"""Claim messages for queue consumers and send them."""
+"""Claim messages for queue consumers and send them.
+
+A *claim* marks messages in the database as being with one consumer, for the length of a *lease*. Others can
+claim them after that, or once the claim is *returned*. The dispatcher decides whose `Turn` it is. `claim` then
+runs one statement for those consumers, *cuts* each stored batch down to each consumer's part, and passes the
+parts to their `QueueReader`s.
+
+Invariants:
+
+* `claim` never waits for a consumer. A reader whose sink is full just gets no turn until it has capacity.
+* A claimed message that cannot be sent is returned, which does not count as a delivery. If that fails, the
+  lease ends anyway.
+* A reader does not claim while it is returning messages, because the return could undo the new claim.
+* A message is sent only in the first half of its lease, so that the consumer has time to renew it.
+
+Example: a batch has the offsets 0 to 9, and the consumers A and B have four permits each. One statement claims
+0 to 3 for A and 4 to 7 for B. The batch is decoded once, and each consumer gets a new batch of four records.
+`RecentBatches` remembers the decoded batch, so the claim of 8 and 9 needs no payload from the database.
+
+See docs/design/queues.md.
+"""
 
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
@@ -79,10 +99,13 @@ class ReaderOwner(Protocol):
 
 
 class _Claim(NamedTuple):
+    """A consumer's part of one stored batch, ready to send."""
+
     attachment: Attachment
     delivery: QueueDelivery
     messages: int
     claimant: int
+    """The index of the consumer's turn."""
 
     @property
     def ranges(self) -> Sequence[DeliveredRange]:
@@ -90,8 +113,11 @@ class _Claim(NamedTuple):
 
 
 class _Batch(NamedTuple):
+    """A consumer's part of one stored batch, as the database has returned it. The payload is still whole."""
+
     attachment: Attachment
     incarnation: int
+    """Of the segment's cursor. The consumer's acknowledgement must name it."""
     batch: ClaimedBatch
     cached: DecodedBatch | None
 
@@ -108,13 +134,17 @@ class Turn(NamedTuple):
     max_messages: int
 
     def to_claimant(self, segment_ids: Sequence[int]) -> Claimant:
-        attachments = [self.attachments.get(key) or Attachment(key, "", 0) for key in segment_ids]
+        """Describe the turn to the database. It has no permits for the segments that it has not attached."""
+        attachments = [
+            self.attachments.get(segment_id) or Attachment(segment_id, session="", lease_seconds=0)
+            for segment_id in segment_ids
+        ]
         return Claimant(
             self.reader.consumer,
             self.max_messages,
-            sessions=[each.session for each in attachments],
-            permits=[each.permits for each in attachments],
-            lease_seconds=[each.lease_seconds for each in attachments],
+            sessions=[attachment.session for attachment in attachments],
+            permits=[attachment.permits for attachment in attachments],
+            lease_seconds=[attachment.lease_seconds for attachment in attachments],
         )
 
 
@@ -127,17 +157,25 @@ async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool)
     async with AsyncExitStack() as locks:
         for turn in turns:
             await locks.enter_async_context(turn.reader.claiming)
+
         try:
             claims = await read.run(is_small=is_small)
         except Exception:
+            # The statement may have committed nevertheless.
             for turn in turns:
                 for attachment in turn.attachments.values():
                     attachment.may_have_claims = True
             raise
-        for index, (reader, _, _) in enumerate(turns):
-            reader.deliver([each for each in claims if each.claimant == index], read.claimed_at)
+
+        for index, turn in enumerate(turns):
+            own_claims = [new_claim for new_claim in claims if new_claim.claimant == index]
+            turn.reader.deliver(own_claims, read.claimed_at)
+
             # Errors come last, so that the consumer first gets the readable messages.
-            reader.return_unprepared([each for each in read.unprepared if each[0].batch.claimant == index])
+            own_unprepared = [
+                (part, error) for part, error in read.unprepared if part.batch.claimant == index
+            ]
+            turn.reader.return_unprepared(own_unprepared)
     return read.results
 
 
@@ -147,96 +185,141 @@ class _ClaimRead:
     _request: ClaimRequest
 
     def __init__(self, turns: Sequence[Turn], recent: RecentBatches) -> None:
-        self._turns, self._owner = turns, turns[0].reader.owner
+        self._turns = turns
+        self._owner = turns[0].reader.owner
         self._recent = recent
+
         self._cached: dict[tuple[int, int], DecodedBatch] = {}
         """Keeps the batches that the request names from being freed while the statement runs."""
-        self._claimed: list[_Batch] = []
+        self._parts: list[_Batch] = []
+
         self.claimed_at = 0.0
         self.results: Mapping[int, ClaimResult] = {}
         self.unprepared: list[tuple[_Batch, ScalableError | None]] = []
         """The batches that are unreadable, or beyond the filter's budget."""
 
     async def run(self, *, is_small: bool) -> list[_Claim]:
-        stages, page_memory = self._turns[0].reader.stages, self._turns[0].reader.page_memory
-        lease_seconds = min(each.lease_seconds for turn in self._turns for each in turn.attachments.values())
-        wait_seconds = lease_seconds * DOWNLOAD_LEASE_FRACTION
+        """Claim, load the payloads and cut them. The first consumer's limits and memory apply to all."""
+        first_turn = self._turns[0]
+        stages = first_turn.reader.stages
+        page_memory = first_turn.reader.page_memory
+        shortest_lease_seconds = min(
+            attachment.lease_seconds for turn in self._turns for attachment in turn.attachments.values()
+        )
+        download_seconds = shortest_lease_seconds * DOWNLOAD_LEASE_FRACTION
+
         with page_memory:  # The sinks count the deliveries afterwards.
             await page_memory.acquire(PAGE_BYTES)
-            self._cached = self._recent.find(self._turns[0].attachments)
+            self._cached = self._recent.find(first_turn.attachments)
             self._request = self._build_request(*stages.measure_room())
-            if is_small and (results := await self._claim_in_group()):
-                page_memory.release()
-                claims, uncut = await stages.finish(self, self._accept(results), timeout_seconds=wait_seconds)
-            else:
-                claims, uncut = await stages.read(self, page_memory, timeout_seconds=wait_seconds)
-        if not uncut:
-            return claims
-        return await decoding.run(partial(_cut_all, uncut, self._recent), size_bytes=_bytes_to_cut(uncut))
 
-    def _build_request(self, room: int, room_bytes: int) -> ClaimRequest:
-        segment_ids = list(self._turns[0].attachments)
-        cached: dict[int, dict[int, int]] = {}
+            group_results = await self._claim_in_group() if is_small else None
+            if group_results:
+                page_memory.release()
+                fetched = self._accept(group_results)
+                claims, uncut_parts = await stages.finish(self, fetched, timeout_seconds=download_seconds)
+            else:
+                claims, uncut_parts = await stages.read(self, page_memory, timeout_seconds=download_seconds)
+
+        if not uncut_parts:
+            return claims
+        cut = partial(_cut_all, uncut_parts, self._recent)
+        return await decoding.run(cut, size_bytes=_bytes_to_cut(uncut_parts))
+
+    def _build_request(self, room_messages: int, room_bytes: int) -> ClaimRequest:
+        cached_record_bytes: dict[int, dict[int, int]] = {}
         for (segment_id, base_offset), batch in self._cached.items():
-            cached.setdefault(segment_id, {})[base_offset] = batch.max_record_bytes
+            cached_record_bytes.setdefault(segment_id, {})[base_offset] = batch.max_record_bytes
+
+        segment_ids = list(self._turns[0].attachments)
         return ClaimRequest(
             self._owner.subscription.incarnation,
             self._owner.subscription.name,
             segment_ids,
             [turn.to_claimant(segment_ids) for turn in self._turns],
-            max_messages=min(room, sum(turn.max_messages for turn in self._turns)),
+            max_messages=min(room_messages, sum(turn.max_messages for turn in self._turns)),
             max_bytes=min(room_bytes, PAGE_BYTES),
-            cached=cached,
+            cached=cached_record_bytes,
         )
 
     async def _claim_in_group(self) -> Mapping[int, ClaimResult] | None:
-        self.claimed_at, rows = monotonic(), CLAIM_ROWS + len(self._request.segment_ids)
+        """Claim in the commit that all queues share. Return None if the claim must run alone."""
+        self.claimed_at = monotonic()
         request = self._owner.subscription, self._request
+        rows = CLAIM_ROWS + len(self._request.segment_ids)
         return await node.cursors.try_write_queue(queues.try_claim, request, rows=rows)
 
     def fetch(self) -> list[tuple[int, ClaimedBatch]]:
-        self.claimed_at, owner = monotonic(), self._owner
-        return self._accept(
-            queues.claim(topic=owner.topic, subscription=owner.subscription, request=self._request)
-        )
+        self.claimed_at = monotonic()
+        owner = self._owner
+        results = queues.claim(topic=owner.topic, subscription=owner.subscription, request=self._request)
+        return self._accept(results)
 
     def _accept(self, results: Mapping[int, ClaimResult]) -> list[tuple[int, ClaimedBatch]]:
+        """Record the statement's results. Return the claimed batches with their segment ids."""
         self.results = results
         for segment_id, result in results.items():
             for batch in result.batches:
-                if cached := self._cached.get((segment_id, batch.base_offset)):
+                cached = self._cached.get((segment_id, batch.base_offset))
+                if cached:  # The database has left out the payload.
                     batch = replace(batch, payload=cached.payload)
+
                 attachment = self._turns[batch.claimant].attachments[segment_id]
-                self._claimed.append(_Batch(attachment, result.incarnation, batch, cached))
+                self._parts.append(_Batch(attachment, result.incarnation, batch, cached))
+
         self._cached = {}
-        return [(each.attachment.segment_id, each.batch) for each in self._claimed]
+        return [(part.attachment.segment_id, part.batch) for part in self._parts]
 
     def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_Batch]]:
-        """Return the claims ready to send, or else their batches if cutting them needs a decode thread."""
-        batches: list[_Batch] = []
-        covered: dict[tuple[int, int], list[tuple[int, int]]] = {}
-        for claimed in self._claimed:
-            attachment, incarnation, _, cached = claimed
-            if (each := next(prepared, None)) is None or each.error:
-                self.unprepared.append((claimed, each.error if each else None))
+        """Return the claims that are ready to send, and the parts that a decode thread must cut first.
+
+        One of the two lists is empty.
+        """
+        parts: list[_Batch] = []
+        covered_by_cursor: dict[tuple[int, int], list[tuple[int, int]]] = {}
+        for part in self._parts:
+            prepared_batch = next(prepared, None)
+            if prepared_batch is None:  # The filter has used up its budget.
+                self.unprepared.append((part, None))
                 continue
-            batch = each.batch
-            if each.covered:
-                kept: list[ClaimedRange] = []
-                for part in batch.ranges:
-                    if dropped := clip_ranges(each.covered, part.first, part.end):
-                        covered.setdefault((attachment.segment_id, incarnation), []).extend(dropped)
-                    rest = subtract_ranges([(part.first, part.end)], dropped)
-                    kept += [part._replace(first=first, end=end) for first, end in rest]
-                batch = replace(batch, ranges=tuple(kept))
+
+            batch, covered, error = prepared_batch
+            if error:
+                self.unprepared.append((part, error))
+                continue
+
+            if covered:
+                batch, dropped_ranges = _drop_covered(batch, covered)
+                if dropped_ranges:
+                    cursor = part.attachment.segment_id, part.incarnation
+                    covered_by_cursor.setdefault(cursor, []).extend(dropped_ranges)
             if batch.ranges:
-                batches.append(_Batch(attachment, incarnation, batch, cached))
-        if covered:  # Only a seek or a deletion rejects this, and it removes the claims too.
-            acks = [ClaimAck(*cursor, merge_ranges(ranges)) for cursor, ranges in covered.items()]
+                parts.append(_Batch(part.attachment, part.incarnation, batch, part.cached))
+
+        if covered_by_cursor:
+            acks = [
+                ClaimAck(segment_id, incarnation, merge_ranges(ranges))
+                for (segment_id, incarnation), ranges in covered_by_cursor.items()
+            ]
+            # Only a seek or a deletion rejects this, and it removes the claims too.
             queues.acknowledge_all(subscription=self._owner.subscription, acks=acks)
-        if _bytes_to_cut(batches) > decoding.LOOP_BYTES:
-            return [], batches
-        return _cut_all(batches, self._recent), []
+
+        if _bytes_to_cut(parts) > decoding.LOOP_BYTES:
+            return [], parts
+        return _cut_all(parts, self._recent), []
+
+
+def _drop_covered(batch: ClaimedBatch, covered: Ranges) -> tuple[ClaimedBatch, list[tuple[int, int]]]:
+    """Remove the covered offsets from a batch's claimed ranges. Return the batch, and the removed offsets."""
+    remaining_ranges: list[ClaimedRange] = []
+    dropped_ranges: list[tuple[int, int]] = []
+    for claimed in batch.ranges:
+        overlap = clip_ranges(covered, claimed.first, claimed.end)
+        dropped_ranges += overlap
+        for first, end in subtract_ranges([(claimed.first, claimed.end)], overlap):
+            remaining_ranges.append(claimed._replace(first=first, end=end))
+
+    return replace(batch, ranges=tuple(remaining_ranges)), dropped_ranges
 
 
 class QueueReader:
@@ -244,21 +327,27 @@ class QueueReader:
 
     def __init__(self, owner: ReaderOwner, *, consumer: str, on_ready: Callable[[], None]) -> None:
         self.owner = owner
-        self.window = SendWindow()
+        self.consumer = consumer
+        self._on_ready = on_ready
+
         self.attachments: dict[int, Attachment] = {}
         self.drained: set[int] = set()
         """The segments that the consumer must attach again if a seek reopens them."""
+
+        self.window = SendWindow()
+        self.shared_permits: int | None = None
+        """A limit for all attachments together."""
         self.stages = DeliveryStages(
             owner.topic, owner.subscription.incarnation, owner.subscription, source="queues"
         )
-        self.shared_permits: int | None = None
-        """A limit for all attachments together."""
-        self.consumer = consumer
-        self._on_ready = on_ready
         self.page_memory = memory.outgoing.reservation()
+
         self.claiming = asyncio.Lock()
+        """Held while a claim for this consumer runs."""
         self._returning: set[asyncio.Task[None]] = set()
+        """The tasks that return unsent messages. The consumer gets no turn meanwhile."""
         self._sending: set[asyncio.Task[None]] = set()
+        """The tasks that wait for capacity in the sink, or for Pulsar. They have the same effect."""
 
     @property
     def can_claim(self) -> bool:
@@ -271,14 +360,20 @@ class QueueReader:
         """Return what the consumer can claim from these segments now, if anything."""
         if not self.can_claim:
             return None
-        permitted = (each for each in map(self.attachments.get, segment_ids) if each and each.permits)
-        attachments = {each.segment_id: each for each in permitted}
-        permits = sum(each.permits for each in attachments.values())
-        return (
-            Turn(self, attachments, min(max_messages, permits, self.shared_permits or permits))
-            if permits
-            else None
-        )
+
+        attachments = {}
+        permits = 0
+        for segment_id in segment_ids:
+            attachment = self.attachments.get(segment_id)
+            if attachment and attachment.permits:
+                attachments[segment_id] = attachment
+                permits += attachment.permits
+        if not permits:
+            return None
+
+        if self.shared_permits is not None:
+            permits = min(permits, self.shared_permits)
+        return Turn(self, attachments, min(max_messages, permits))
 
     async def wait_until_sent(self, timeout_seconds: float) -> None:
         if self._sending:
@@ -298,41 +393,52 @@ class QueueReader:
         return self.attachments.get(attachment.segment_id) is attachment
 
     def return_unprepared(self, unprepared: Sequence[tuple[_Batch, ScalableError | None]]) -> None:
-        """Return the claims without counting a delivery, and report one error of each kind."""
-        by_cause: dict[type, list[_Batch]] = {}
-        for batch, error in unprepared:
-            batch.attachment.may_have_claims = True
-            if error and type(error) not in by_cause:
+        """Return the claims that could not be read or filtered, and report one error of each kind."""
+        parts_by_cause: dict[type, list[_Batch]] = {}
+        for part, error in unprepared:
+            part.attachment.may_have_claims = True
+            if error and type(error) not in parts_by_cause:
                 self.owner.send_error(error)
-            by_cause.setdefault(type(error), []).append(batch)
-        for cause, batches in by_cause.items():
+            parts_by_cause.setdefault(type(error), []).append(part)
+
+        for cause, parts in parts_by_cause.items():
             delay_seconds = LOST_RETRY_SECONDS if cause is StoredBatchLost else 0
-            self._pause_for(self._return_unsent(batches, delay_seconds=delay_seconds), self._returning)
-        if PulsarUnavailable in by_cause:
+            self._pause_for(self._return_unsent(parts, delay_seconds=delay_seconds), self._returning)
+
+        if PulsarUnavailable in parts_by_cause:
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
 
     def deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
-        owner, sent, unsent = self.owner, [], []
+        """Queue one frame with the claims that the consumer can still take, and return the other claims."""
+        sink = self.owner.sink
+        sent_claims, unsent_claims = [], []
         for claim in claims:
-            attachment, delivery, messages, _ = claim
-            attachment.may_have_claims = True
+            claim.attachment.may_have_claims = True
             has_room = self.window.is_open and not self.stages.is_paused
-            if not (has_room and self.is_attached(attachment)) or owner.sink.is_ended:
-                unsent.append(claim)
-                continue
-            sent.append(claim)
-            self._charge(attachment, messages)
-            self.window.on_delivery(delivery.batch)
-        if unsent:
-            self._pause_for(self._return_unsent(unsent), self._returning)
-        if sent:
-            self.stages.record([(each.segment_id, count, len(each.batch)) for _, each, count, _ in sent])
-            # After a long pause, another consumer may have claimed the messages.
-            deadline = claimed_at + min(each.attachment.lease_seconds for each in sent) * MAX_LEASE_FRACTION
-            on_late = partial(self._on_send_expired, sent, claimed_at)
-            owner.sink.deliver_claims([each.delivery for each in sent], deadline, on_late)
-            if not owner.sink.has_capacity:
-                self._pause_for(owner.sink.wait_until_ready(), self._sending)
+            if has_room and self.is_attached(claim.attachment) and not sink.is_ended:
+                sent_claims.append(claim)
+                self._charge(claim.attachment, claim.messages)
+                self.window.on_delivery(claim.delivery.batch)
+            else:
+                unsent_claims.append(claim)
+
+        if unsent_claims:
+            self._pause_for(self._return_unsent(unsent_claims), self._returning)
+        if not sent_claims:
+            return
+
+        self.stages.record(
+            [(claim.delivery.segment_id, claim.messages, len(claim.delivery.batch)) for claim in sent_claims]
+        )
+
+        # If the frame stays in the sink for long, another consumer may claim the messages meanwhile.
+        lease_seconds = min(claim.attachment.lease_seconds for claim in sent_claims)
+        deadline = claimed_at + lease_seconds * MAX_LEASE_FRACTION
+        on_late = partial(self._on_send_expired, sent_claims, claimed_at)
+        sink.deliver_claims([claim.delivery for claim in sent_claims], deadline, on_late)
+
+        if not sink.has_capacity:
+            self._pause_for(sink.wait_until_ready(), self._sending)
 
     def _charge(self, attachment: Attachment, messages: int) -> None:
         attachment.permits -= messages
@@ -344,19 +450,22 @@ class QueueReader:
 
         An expired claim is not returned, because this reader may have claimed the same messages again.
         """
-        for attachment, delivery, messages, _ in claims:
-            self._charge(attachment, -messages)
-            self.window.on_discarded(delivery.batch)
-        unexpired = [each for each in claims if monotonic() < claimed_at + each.attachment.lease_seconds]
+        for claim in claims:
+            self._charge(claim.attachment, -claim.messages)
+            self.window.on_discarded(claim.delivery.batch)
+
+        unexpired = [claim for claim in claims if monotonic() < claimed_at + claim.attachment.lease_seconds]
         self._pause_for(self._return_unsent(unexpired), self._returning)
 
     async def _return_unsent(self, claims: Sequence[_Claim | _Batch], *, delay_seconds: float = 0) -> None:
-        ranges: dict[Attachment, list[tuple[int, int]]] = {}
+        ranges_by_attachment: dict[Attachment, list[tuple[int, int]]] = {}
         for claim in claims:
-            ranges.setdefault(claim.attachment, []).extend((each.first, each.end) for each in claim.ranges)
+            ranges = ranges_by_attachment.setdefault(claim.attachment, [])
+            ranges.extend((claimed.first, claimed.end) for claimed in claim.ranges)
+
         try:
-            for attachment, unsent in ranges.items():
-                await self._release(attachment, unsent, count_delivery=False, delay_seconds=delay_seconds)
+            for attachment, ranges in ranges_by_attachment.items():
+                await self._release(attachment, ranges, count_delivery=False, delay_seconds=delay_seconds)
         except Exception as error:
             logger.info("Could not return unsent messages. Their claims will expire: %r", error)
 
@@ -379,6 +488,7 @@ class QueueReader:
         )
 
     def _pause_for(self, work: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
+        """Run `work` as one of `tasks`, which keep the consumer from claiming. Then wake the dispatcher."""
         task = asyncio.create_task(work)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
@@ -386,52 +496,77 @@ class QueueReader:
 
 
 def _count_claimed(batch: ClaimedBatch) -> int:
-    return sum(each.end - each.first for each in batch.ranges)
+    return sum(claimed.end - claimed.first for claimed in batch.ranges)
 
 
-def _by_stored_batch(batches: Sequence[_Batch]) -> list[list[_Batch]]:
-    """Group the consumers' parts of each batch. They are adjacent."""
-    groups = groupby(batches, lambda each: (each.attachment.segment_id, each.batch.base_offset))
-    return [list(parts) for _, parts in groups]
+def _by_stored_batch(parts: Sequence[_Batch]) -> list[list[_Batch]]:
+    """Group the consumers' parts of each stored batch. They are adjacent."""
+    groups = groupby(parts, lambda part: (part.attachment.segment_id, part.batch.base_offset))
+    return [list(group) for _, group in groups]
 
 
-def _bytes_to_cut(batches: Sequence[_Batch]) -> int:
+def _bytes_to_cut(all_parts: Sequence[_Batch]) -> int:
+    """Estimate how many uncompressed bytes `_cut_all` must process."""
     size_bytes = 0
-    for parts in _by_stored_batch(batches):
-        _, _, stored, cached = parts[0]
-        if _count_claimed(stored) < stored.count:
-            whole_bytes = selection.estimate_decoded_bytes(stored)
-            claimed = sum(_count_claimed(each.batch) for each in parts)
-            size_bytes += min(whole_bytes, claimed * cached.max_record_bytes) if cached else whole_bytes
+    for parts in _by_stored_batch(all_parts):
+        batch, cached = parts[0].batch, parts[0].cached
+        if _count_claimed(batch) >= batch.count:  # One consumer gets the batch as it is stored.
+            continue
+
+        whole_bytes = selection.estimate_decoded_bytes(batch)
+        if cached:  # It is decoded already, so only the claimed records are copied.
+            claimed_count = sum(_count_claimed(part.batch) for part in parts)
+            size_bytes += min(whole_bytes, claimed_count * cached.max_record_bytes)
+        else:
+            size_bytes += whole_bytes
     return size_bytes
 
 
-def _cut_all(batches: Sequence[_Batch], recent: RecentBatches) -> list[_Claim]:
+def _cut_all(all_parts: Sequence[_Batch], recent: RecentBatches) -> list[_Claim]:
+    """Turn each part into a delivery, which has only the part's messages if the budget allows that."""
     budget = Budget()
-    return [each for parts in _by_stored_batch(batches) for each in _cut(parts, recent, budget)]
+    claims = []
+    for parts in _by_stored_batch(all_parts):
+        payloads = _cut_payloads(parts, recent, budget)
+        for (attachment, incarnation, batch, _), payload in zip(parts, payloads, strict=True):
+            ranges = tuple(DeliveredRange(*claimed) for claimed in batch.ranges)
+            delivery = QueueDelivery(
+                attachment.segment_id, incarnation, batch.base_offset, ranges, payload, batch.timestamp_us
+            )
+            claims.append(_Claim(attachment, delivery, _count_claimed(batch), batch.claimant))
+    return claims
 
 
-def _cut(parts: Sequence[_Batch], recent: RecentBatches, budget: Budget) -> Iterator[_Claim]:
-    """Reduce a stored batch to each consumer's messages. Without a budget to decode it, they must do that."""
-    attachment, _, stored, decoded = parts[0]
-    base, payloads = stored.base_offset, [stored.payload] * len(parts)
-    if _count_claimed(stored) < stored.count and (decoded or not budget.is_spent):
-        with suppress(BatchInvalid):  # Send it whole. The consumer reports a corrupt batch with its location.
-            if decoded is None:
-                budget.charge(stored.payload)
-                decoded = selection.decode_claimed(stored)
-            payloads = [
-                decoded.select([at - base for each in part.ranges for at in range(each.first, each.end)])
-                for part in parts
-            ]
-            last = parts[-1].ranges[-1]
-            if last.deliveries == 1 and last.end == base + stored.count:  # Only a retry needs it again.
-                recent.discard(attachment.segment_id, base)
-            else:
-                recent.add(attachment.segment_id, base, decoded)
-    for (attachment, incarnation, batch, _), payload in zip(parts, payloads, strict=True):
-        ranges = tuple(DeliveredRange(*each) for each in batch.ranges)
-        delivery = QueueDelivery(
-            attachment.segment_id, incarnation, base, ranges, payload, batch.timestamp_us
-        )
-        yield _Claim(attachment, delivery, _count_claimed(batch), batch.claimant)
+def _cut_payloads(parts: Sequence[_Batch], recent: RecentBatches, budget: Budget) -> list[bytes]:
+    """Return a payload for each consumer's part of one stored batch.
+
+    If the budget is spent, all consumers get the whole payload, and pick their messages themselves.
+    """
+    attachment, _, batch, decoded = parts[0]
+    whole_payloads = [batch.payload] * len(parts)
+    if _count_claimed(batch) >= batch.count or (decoded is None and budget.is_spent):
+        return whole_payloads
+
+    try:
+        if decoded is None:
+            budget.charge(batch.payload)
+            decoded = selection.decode_claimed(batch)
+        payloads = [decoded.select(_list_positions(part.batch)) for part in parts]
+    except BatchInvalid:  # The consumer reports a corrupt batch with its location.
+        return whole_payloads
+
+    last_range = parts[-1].ranges[-1]
+    is_used_up = last_range.deliveries == 1 and last_range.end == batch.base_offset + batch.count
+    if is_used_up:  # Only a retry needs the batch again.
+        recent.discard(attachment.segment_id, batch.base_offset)
+    else:
+        recent.add(attachment.segment_id, batch.base_offset, decoded)
+    return payloads
+
+
+def _list_positions(batch: ClaimedBatch) -> list[int]:
+    """Return the indexes of the claimed records within their batch."""
+    positions: list[int] = []
+    for claimed in batch.ranges:
+        positions += range(claimed.first - batch.base_offset, claimed.end - batch.base_offset)
+    return positions

@@ -1,4 +1,8 @@
-"""Remember the batches that a queue has delivered in parts, so that the next part needs no payload."""
+"""Remember the batches that a queue has delivered in parts, so that the next part needs no payload.
+
+Slow workers may claim a batch of 1,000 jobs a few at a time. Each claim names the batches that the node has
+decoded already, and the database then returns only the claimed offsets of those.
+"""
 
 from collections.abc import Container
 from weakref import ref
@@ -10,10 +14,11 @@ MAX_BATCHES = 128
 
 
 class RecentBatches:
-    """The node's cache of decoded batches owns them and bounds their memory, so the references are weak.
+    """The batches that one dispatcher has recently cut, by segment id and base offset.
 
-    Only a dispatcher's running claim uses it. It ends with the dispatcher, and thus with the database's
-    timeline, after which an offset can belong to another batch.
+    The references are weak, because the node's cache of decoded batches owns them and bounds their memory.
+    Only the dispatcher's running claim uses this object. It ends with the dispatcher, and thus before a new
+    timeline of the database, on which an offset can belong to another batch.
     """
 
     def __init__(self) -> None:
@@ -22,16 +27,19 @@ class RecentBatches:
     def add(self, segment_id: int, base_offset: int, batch: DecodedBatch) -> None:
         self.discard(segment_id, base_offset)
         self._oldest_first[segment_id, base_offset] = ref(batch)
+
         if len(self._oldest_first) > MAX_BATCHES:
-            self.discard(*next(iter(self._oldest_first)))
+            oldest_key = next(iter(self._oldest_first))
+            del self._oldest_first[oldest_key]
 
     def discard(self, segment_id: int, base_offset: int) -> None:
         self._oldest_first.pop((segment_id, base_offset), None)
 
     def find(self, segment_ids: Container[int]) -> dict[tuple[int, int], DecodedBatch]:
         """Return the batches that are still cached, by segment id and base offset."""
-        return {
-            key: batch
-            for key, reference in self._oldest_first.items()
-            if key[0] in segment_ids and (batch := reference()) is not None
-        }
+        batches = {}
+        for (segment_id, base_offset), reference in self._oldest_first.items():
+            batch = reference() if segment_id in segment_ids else None
+            if batch is not None:
+                batches[segment_id, base_offset] = batch
+        return batches

@@ -2,6 +2,19 @@
 
 Any node can serve any segment. A delivered message stays claimed in the database until it is acknowledged,
 it is returned or the claim expires. A disconnect returns all of the consumer's claims.
+
+The consumer *attaches* each segment that it reads, and grants permits for it. The subscription's
+`QueueDispatcher` then claims and sends the messages. This session handles what comes back: acknowledgements,
+negative acknowledgements, which return claims, and *renewals*, which extend them.
+
+Invariants:
+
+* One write runs at a time. The frames that arrive meanwhile are collected per segment, and form the next.
+* Acknowledgements are written before an attachment's claims are returned, or they would be delivered again.
+* Claims belong to one attachment. If the consumer attaches a segment again, a return that was meant for the
+  old attachment cannot affect the claims of the new one.
+
+See docs/design/queues.md.
 """
 
 import asyncio
@@ -82,15 +95,22 @@ class QueueSession(SubscriptionSession):
 
     def __init__(self, sink: QueueSink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
+
+        self._session = uuid.uuid4().hex
+        self._attach_count = 0
+        """With `_session`, this gives each attachment an id of its own."""
         self._leaving: set[Attachment] = set()
+        """The attachments that were removed, but whose claims are not returned yet."""
+        self._limit_messages: int | None = None
+        """How many messages the consumer wants in total since the session opened, if it has said so."""
+
         self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
+        """The unwritten frames, by segment id and the attachment that the segment had when they arrived."""
+        self._waiting_ranges = 0
         self._has_unwritten = asyncio.Event()
         self._writing = asyncio.Lock()
         self._writer: asyncio.Task[None] | None = None
-        self._waiting_ranges = 0
-        self._session = uuid.uuid4().hex
-        self._attachments = 0
-        self._limit_messages: int | None = None
+
         self.counts_on_release = True
         """Whether the claims that `release` returns count as deliveries. A node's shutdown must not."""
         self.priority = 0
@@ -131,11 +151,13 @@ class QueueSession(SubscriptionSession):
             await self.confirm_type()
 
         self.follow(self.subscription.incarnation)
-        drained, retained = await node.coalesced.call(queues.list_drained, self.subscription)
-        self.drained_at_start = tuple(drained)
-        if only := self.segment_connection:
-            self.drained_at_start = clip_ranges(self.drained_at_start, only.segment_id, only.segment_id + 1)
-        self.max_attached = max(self.max_attached, 2 * count_offsets(retained))
+
+        drained_ids, retained_ids = await node.coalesced.call(queues.list_drained, self.subscription)
+        self.drained_at_start = tuple(drained_ids)
+        if self.segment_connection:  # A V5 consumer has a session for each segment.
+            segment_id = self.segment_connection.segment_id
+            self.drained_at_start = clip_ranges(self.drained_at_start, segment_id, segment_id + 1)
+        self.max_attached = max(self.max_attached, 2 * count_offsets(retained_ids))
 
     def _subscribe(self, request: Subscribe, incarnation: int | None) -> SubscriptionRecord:
         """Find or create the subscription, with the same roles and audit events as the REST API."""
@@ -163,22 +185,27 @@ class QueueSession(SubscriptionSession):
         if isinstance(frame, WatchDrained):
             self.watch_drained()
             return
-        for request in frame.frames if isinstance(frame, QueueBatch) else [frame]:
+
+        requests = frame.frames if isinstance(frame, QueueBatch) else [frame]
+        for request in requests:
             if self._waiting_ranges >= MAX_WAITING_RANGES:
                 await self.flush()
             self._apply(request)
 
     def share_permits(self, permits: int) -> None:
         """Allow this many more messages from all segments together. Call it before the first attach."""
-        before, self._reader.shared_permits = self._reader.shared_permits, permits
-        if permits > max(before or 0, 0):
+        permits_before = self._reader.shared_permits or 0
+        self._reader.shared_permits = permits
+        if permits > max(permits_before, 0):
             self._dispatcher.wake()
 
     def watch_drained(self) -> None:
         """Treat `drained_at_start` as done, so that a seek reopens those segments. Later calls do nothing."""
-        drained, self.drained_at_start = self.drained_at_start, ()
-        if drained:
-            self._dispatcher.add_drained(self._reader, expand_ranges(drained), self.subscription.generation)
+        drained_ids, self.drained_at_start = self.drained_at_start, ()
+        if drained_ids:
+            self._dispatcher.add_drained(
+                self._reader, expand_ranges(drained_ids), self.subscription.generation
+            )
 
     def _apply(self, frame: Frame) -> None:
         match frame:
@@ -189,9 +216,10 @@ class QueueSession(SubscriptionSession):
                 if attachment := self._reader.attachments.get(frame.segment_id):
                     self._grant(attachment, frame.permits)
             case QueueLimit():
-                delivered = (self._limit_messages or 0) - (self._reader.shared_permits or 0)
+                # The limit counts from the start of the session. The permits are what is left of it.
+                delivered_count = (self._limit_messages or 0) - (self._reader.shared_permits or 0)
                 self._limit_messages = frame.messages
-                self.share_permits(frame.messages - delivered)
+                self.share_permits(frame.messages - delivered_count)
             case Window():
                 self._reader.window.set_limit(frame.limit_bytes)
                 self._dispatcher.wake()
@@ -216,8 +244,8 @@ class QueueSession(SubscriptionSession):
         self._writer.cancel()
 
         await run_limited(
-            partial(self._reader.return_claims, each, count_delivery=self.counts_on_release)
-            for each in attachments
+            partial(self._reader.return_claims, attachment, count_delivery=self.counts_on_release)
+            for attachment in attachments
         )
 
     def segment_drained(self, segment_id: int) -> None:
@@ -239,9 +267,15 @@ class QueueSession(SubscriptionSession):
         self._remove_attachment(frame.segment_id)
         if len(self._reader.attachments) >= self.max_attached:
             raise PermitsExceeded(limit=self.max_attached)
-        self._attachments += 1
+
+        self._attach_count += 1
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
-        attachment = Attachment(frame.segment_id, f"{self._session}-{self._attachments}", timeout_ms / 1_000)
+        attachment = Attachment(
+            frame.segment_id,
+            session=f"{self._session}-{self._attach_count}",
+            lease_seconds=timeout_ms / 1_000,
+        )
+
         self._grant(attachment, frame.permits)
         if self._reader.shared_permits is not None and self._limit_messages is None:
             attachment.permits = MAX_BIGINT  # Pulsar's clients grant no permits per segment.
@@ -258,6 +292,10 @@ class QueueSession(SubscriptionSession):
             self.sink.push(Detached(segment_id=segment_id))
 
     def _remove_attachment(self, segment_id: int, *, confirm: bool = False) -> bool:
+        """Detach a segment and start to return its claims. Return False if it was not attached.
+
+        With `confirm`, the consumer gets `detached` once the claims are returned.
+        """
         if segment_id not in self._reader.attachments:
             return False
 
@@ -282,13 +320,15 @@ class QueueSession(SubscriptionSession):
                 await self.sink.wait_until_ready()
 
     def _unwritten_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
+        """Schedule a write for the ranges of a frame. Return the batch to which the caller must add the frame."""
         if any(first >= end for first, end in ranges):
             raise FrameInvalid(problem="the end of a range must be greater than its start")
+
         self._waiting_ranges += len(ranges)
         self._has_unwritten.set()
-        return self._ack_batches.setdefault(
-            (segment_id, self._reader.attachments.get(segment_id)), AckBatch()
-        )
+
+        attachment = self._reader.attachments.get(segment_id)
+        return self._ack_batches.setdefault((segment_id, attachment), AckBatch())
 
     async def _flush_loop(self) -> None:
         while True:
@@ -299,24 +339,24 @@ class QueueSession(SubscriptionSession):
         """Wait until the acknowledgements so far are committed or rejected."""
         async with self._writing:
             self._has_unwritten.clear()
-            acks, self._ack_batches = self._ack_batches, {}
+            ack_batches, self._ack_batches = self._ack_batches, {}
             self._waiting_ranges = 0
-            await self._acknowledge(
-                [
-                    ClaimAck(segment_id, incarnation, merge_ranges(ranges))
-                    for (segment_id, _), each in acks.items()
-                    for incarnation, ranges in each.acknowledged.items()
-                ]
-            )
-            changes = self._list_claim_changes(acks)
+
+            acks = []
+            for (segment_id, _), batch in ack_batches.items():
+                for incarnation, ranges in batch.acknowledged.items():
+                    acks.append(ClaimAck(segment_id, incarnation, merge_ranges(ranges)))
+            await self._acknowledge(acks)
+
+            changes = self._list_claim_changes(ack_batches)
             while changes:
                 changes = await self._update_claims(changes)
 
     def _list_claim_changes(
-        self, acks: Mapping[tuple[int, Attachment | None], AckBatch]
+        self, ack_batches: Mapping[tuple[int, Attachment | None], AckBatch]
     ) -> list[_ClaimChange]:
         changes = []
-        for (segment_id, attachment), batch in acks.items():
+        for (segment_id, attachment), batch in ack_batches.items():
             if attachment is None:  # The claims were already returned, or the segment is drained.
                 for frames in batch.renewals.values():
                     self._confirm_renewals(frames, complete=False)
@@ -345,7 +385,11 @@ class QueueSession(SubscriptionSession):
         return changes
 
     async def _update_claims(self, changes: Sequence[_ClaimChange]) -> list[_ClaimChange]:
-        """Write the changes of all segments together. Return the renewals that must be repeated in halves."""
+        """Write the changes of all segments together. Return the renewals that must be repeated in halves.
+
+        The database reports only how many claims a change has found. If a renewal for several frames has found
+        just some, halving it again and again shows which frames have lost their claims.
+        """
         updates = [change.update for change in changes]
         try:
             counts = await node.call(queues.update_claims, subscription=self.subscription, updates=updates)
@@ -356,14 +400,15 @@ class QueueSession(SubscriptionSession):
             return []
 
         halves: list[_ClaimChange] = []
-        for (update, frames), count in zip(changes, counts, strict=True):
-            complete = count == count_offsets(update.ranges or ())
+        for (update, frames), changed_count in zip(changes, counts, strict=True):
+            is_complete = changed_count == count_offsets(update.ranges or ())
+            is_clear_for_all_frames = is_complete or not changed_count or len(frames) == 1
             is_awaited = any(frame.request_id for frame in frames)
-            if complete or not count or len(frames) == 1 or not is_awaited:
-                self._confirm_renewals(frames, complete=complete)
+            if is_clear_for_all_frames or not is_awaited:
+                self._confirm_renewals(frames, complete=is_complete)
                 continue
 
-            # Find the frames with lost claims. The others may keep long jobs from being redelivered.
+            # Reporting all frames as lost would end long jobs whose claims are intact.
             middle = len(frames) // 2
             halves += [
                 _ClaimChange(update._replace(ranges=_merge_frames(half)), half)
@@ -374,19 +419,25 @@ class QueueSession(SubscriptionSession):
     async def _acknowledge(self, acks: Sequence[ClaimAck]) -> None:
         if not acks:
             return
+
         try:
             errors = await self._dispatcher.acknowledge(acks)
         except Exception as error:
             errors = dict.fromkeys(range(len(acks)), known_error(error))
+
         for index, rejection in errors.items():
             self.send_error(rejection, segment_id=acks[index].segment_id)
-        written = [ack for index, ack in enumerate(acks) if index not in errors]
-        pages = [
-            (segment_id, incarnation, list(ranges[start : start + MAX_RANGES]))
-            for segment_id, incarnation, ranges in written
-            for start in range(0, len(ranges), MAX_RANGES)
-        ]
-        for group in group_by_ranges(pages, lambda page: len(page[2])):
+        self._confirm_acks([ack for index, ack in enumerate(acks) if index not in errors])
+
+    def _confirm_acks(self, acks: Sequence[ClaimAck]) -> None:
+        """Send as few confirmations as the limit on the ranges of a frame allows."""
+        pages = []
+        for segment_id, incarnation, ranges in acks:
+            for start in range(0, len(ranges), MAX_RANGES):
+                page_ranges = list(ranges[start : start + MAX_RANGES])
+                pages.append((segment_id, incarnation, page_ranges))
+
+        for group in group_by_ranges(pages, _count_page_ranges):
             self.sink.push(QueueAcked(acks=group))
 
     def _confirm_renewals(self, renewals: Sequence[Renew], *, complete: bool) -> None:
@@ -395,6 +446,11 @@ class QueueSession(SubscriptionSession):
                 self.sink.push(
                     Renewed(segment_id=frame.segment_id, request_id=frame.request_id, complete=complete)
                 )
+
+
+def _count_page_ranges(page: tuple[int, int, list[Range]]) -> int:
+    _, _, ranges = page
+    return len(ranges)
 
 
 def _merge_frames(frames: Sequence[Renew]) -> Ranges:
