@@ -195,10 +195,12 @@ class Appender:
         """
         if (loop := self._loop) is None:
             raise Unavailable(reference="append interrupted")
+
         release_before_waiting()  # Waiting threads must leave a connection in the pool for the lane.
         result: Future[Outcome] = Future()
         pending = PendingAppend(name, request, result.set_result, on_upload=on_upload.get())
         loop.call_soon_threadsafe(self.submit, [pending])
+
         try:
             outcome = result.result(THREAD_WAIT_SECONDS)
         except TimeoutError:
@@ -235,11 +237,13 @@ class Appender:
     async def _write(self, key: LaneKey, group: list[PendingAppend]) -> float:
         if key.wait == "briefly":
             random.shuffle(group)  # Only the first request waits, so each must get its turn.
+
         started_at = monotonic()
         outcomes = await self._store(key, group)
         if key == MAIN_LANE:  # The executor charges for the other lanes.
             lanes.charge(group, monotonic() - started_at)
         self._finish(key, group, outcomes)
+
         # A statement does not wait for a locked producer, so the lock lane must.
         is_stuck = key.wait == "briefly" and all(isinstance(each, LogLocked) for each in outcomes)
         return LOCK_RETRY_SECONDS if is_stuck else 0
@@ -288,6 +292,7 @@ class Appender:
                 self._start_upload(pending)
             else:
                 pending.finish(outcome)
+
         # The receipts go first, so that the producers prepare their next frames during the delivery.
         asyncio.get_running_loop().call_soon(_notify_readers, group, outcomes)
 

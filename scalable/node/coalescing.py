@@ -92,6 +92,7 @@ class WriteBatcher(Generic[K, T, R]):
         """Add a value to the next batch and return its result. Cancellation does not stop the write."""
         result: asyncio.Future[R] = asyncio.get_running_loop().create_future()
         line = fairness.current(), key
+
         if line in self._waiting:
             self._waiting[line].append((value, result))
         else:
@@ -99,6 +100,7 @@ class WriteBatcher(Generic[K, T, R]):
             task = asyncio.create_task(self._drain(line))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+
         return await result
 
     async def _drain(self, line: tuple[Caller, K]) -> None:
@@ -124,6 +126,7 @@ class WriteBatcher(Generic[K, T, R]):
                 if not future.done():
                     future.set_exception(error)
             return
+
         for (_, future), result in zip(batch, results, strict=True):
             if not future.done():
                 future.set_result(result)
@@ -145,6 +148,7 @@ class GroupedCalls:
         """Like `Node.call`. `topic` is any value that tells the call's topic from the others."""
         outcome: Returned[T] | Exception | None
         outcome = await self._batcher.write(None, (topic, partial(function, *args, **kwargs)))
+
         if isinstance(outcome, Exception):
             raise outcome
         return await self._call(function, *args, **kwargs) if outcome is None else outcome.value
@@ -170,11 +174,13 @@ class CoalescedServices:
     def __init__(self, call: Call) -> None:
         self._call = call
         self.grouped = GroupedCalls(call)
+
         self._equal_calls: ReadCoalescer[Hashable, Any] = ReadCoalescer()
         self._existence: ReadCoalescer[int, bool] = ReadCoalescer()
         self._owned = WriteBatcher(self._read_owned)  # It combines the segments that its callers ask for.
         self._versions: ReadCoalescer[tuple[Leader, int], AssignmentVersion] = ReadCoalescer()
         self._assignments: ReadCoalescer[tuple[Leader, int], Assignments] = ReadCoalescer()
+
         self._registrations = WriteBatcher(self._register_all)
         self._releases = WriteBatcher(self._release_all)
 
@@ -256,6 +262,8 @@ class CoalescedServices:
             subscription_id=subscription_id,
             sessions=sessions,
         )
+
+        # Returning consumers usually only read, so their call can share statements with those of other topics.
         if all(session.reconnecting for session in sessions):
             return await self.grouped.call(leader.incarnation, register)
         return await self._call(register)

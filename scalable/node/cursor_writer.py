@@ -88,6 +88,7 @@ class CursorWriter:
         """Give the queue lane a connection until that fails. Without one, it hands every request back."""
         if (database := await self._connector.try_open(timeline)) is None:
             return
+
         self._database = database
         try:
             await database.wait_closed()
@@ -113,11 +114,14 @@ class CursorWriter:
     async def _submit(self, lane: Lane, service: Callable[..., Any], request: object, rows: int) -> Any:
         if rows > MAX_REQUEST_ROWS:
             return None
+
         caller = fairness.current()
         await caller.wait_for_time_slice()
+
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         queued = _QueuedWrite(service, request, future, caller, rows, rows * ROW_BYTES)
         self._lanes.put(lane, queued, run_as=self._allocations[lane])
+
         if isinstance(outcome := await future, Exception):
             raise outcome
         return outcome
@@ -135,6 +139,7 @@ class CursorWriter:
                 lanes.charge(writes, monotonic() - started_at)
                 for queued, outcome in zip(writes, outcomes, strict=True):
                     queued.finish(outcome)
+
         if lane is Lane.QUEUES:  # Deliveries wait for this lane.
             return 0
         return min((len(group) - 1) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
@@ -149,6 +154,7 @@ class CursorWriter:
             writing = service(self._database.execute, requests)
         else:
             return [None] * len(requests)
+
         GROUP_REQUESTS.observe(len(requests))
         try:
             return await writing

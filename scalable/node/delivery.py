@@ -76,6 +76,7 @@ class DeliveryStages:
     ) -> None:
         self._topic, self._incarnation, self._subscription = topic, incarnation, subscription
         self._source = source
+
         self._replicated = subscription if subscription and subscription.replicated else None
         self.is_filtered = self._replicated is not None
         """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
@@ -112,6 +113,7 @@ class DeliveryStages:
         fetched, results = await node.call(self._fetch_and_try_to_finish, read, shared)
         if results:
             return results[0]
+
         if memory is not None:
             memory.release()
         return await self.finish(read, fetched, timeout_seconds=timeout_seconds, shared=shared)
@@ -127,7 +129,9 @@ class DeliveryStages:
         """Like `read`, for batches that are already fetched."""
         timeout_seconds = min(timeout_seconds, settings.SCALABLE_PULSAR_TIMEOUT_SECONDS)
         entries = await payloads.download_async(_locations(fetched), timeout_seconds=timeout_seconds)
+
         prepared = self._prepare(fetched, entries, shared=shared)
+        # The filter queries the database while `assemble` iterates over the batches.
         if self.is_filtered and not shared:
             return await node.call(read.assemble, prepared)
         return read.assemble(prepared)

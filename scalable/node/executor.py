@@ -88,6 +88,7 @@ class ServiceExecutor:
             self._closed = True
             for jobs in self._idle:
                 jobs.put(None)
+
         for thread in self._threads:
             thread.join()
 
@@ -97,6 +98,7 @@ class ServiceExecutor:
                 raise RuntimeError("The service executor is closed.")
             if self._idle:
                 return self._idle.pop()
+
             jobs: SimpleQueue[Job | None] = SimpleQueue()
             name = f"{self._slots.name} {len(self._threads)}"
             thread = threading.Thread(target=self._work, args=[jobs], name=name, daemon=True)
@@ -110,9 +112,11 @@ class ServiceExecutor:
         while job := jobs.get():
             if monotonic() - used_at >= HEALTH_CHECK_IDLE_SECONDS and not connection.is_usable():
                 drop(connection)
+
             self._run(connection, job, jobs)
             del job  # An idle thread must not keep a batch in memory.
             used_at = monotonic()
+
         connection.close()
 
     def _run(self, connection: BaseDatabaseWrapper, job: Job, jobs: SimpleQueue[Job | None]) -> None:
@@ -125,11 +129,13 @@ class ServiceExecutor:
             except BaseException as error:
                 complete = partial(future.set_exception, error)
         cpu_seconds = cpu_time() - started_at
+
         with self._lock:  # Do this first, so that the next call in this slot finds the thread idle.
             if self._closed:
                 jobs.put(None)
             else:
                 self._idle.append(jobs)
+
         try:
             future.get_loop().call_soon_threadsafe(_finish, future, complete, slot, cpu_seconds)
         except RuntimeError:  # The loop is closed, so no task is waiting.

@@ -122,6 +122,7 @@ class FairQueue(Generic[T]):
         roles = self._allocations[caller.allocation]
         roles[caller].remove(item)
         self._length -= 1
+
         if not roles[caller]:
             del roles[caller]
             if not roles:
@@ -382,6 +383,7 @@ class FairPool:
         self.used += amount
         add_count(self._by_allocation, caller.allocation, amount)
         add_count(self._by_role, caller, amount)
+
         if amount < 0 and self._waiting:
             self._dispatch()
 
@@ -443,6 +445,7 @@ class Reservation:
         if self._pool._can_grant(self.caller):
             self.resize(self.amount + amount)
             return
+
         granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._wait(amount, partial(_resolve, granted))
         try:

@@ -73,6 +73,7 @@ class Lanes(Generic[K, R]):
                 self._run(key), name=self._name, context=fairness.shared_context(run_as)
             )
             lane = self._lanes[key] = _Lane(task)
+
         lane.waiting.put(request.caller, request)
         fairness.add_count(lane.waiting_bytes, request.caller.allocation, request.size_bytes)
 
@@ -89,6 +90,7 @@ class Lanes(Generic[K, R]):
             lane.fill_group()
             pause_seconds = await self._write(key, lane.group)
             lane.group = []
+
             # Even without a pause, this lets the callers add the requests that waited for these outcomes.
             await asyncio.sleep(pause_seconds)
         del self._lanes[key]
@@ -99,6 +101,7 @@ def charge(group: Iterable[Request], seconds: float) -> None:
     sizes: dict[TenantAllocation, int] = {}
     for request in group:
         sizes[request.caller.allocation] = sizes.get(request.caller.allocation, 0) + request.size_bytes
+
     total_bytes = COMMIT_BYTES + sum(sizes.values())
     for allocation, size_bytes in sizes.items():
         allocation.charge(seconds * size_bytes / total_bytes)

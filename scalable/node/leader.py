@@ -123,6 +123,7 @@ class SessionTracker:
             error = NotLeader(topic=str(name), url=leadership.url)
             self._step_down(leadership.incarnation, error)
             raise error
+
         leader = Leader(node_id, leadership.term, name, leadership.incarnation)
         led = self._led.get(leadership.incarnation)
         if led is None or led.leader != leader:
@@ -254,6 +255,7 @@ class SessionTracker:
         session = led.sessions.get(key)
         if session is None or not may_end(session):
             return
+
         async with self._lock_session(led, key) as session:
             if may_end(session):  # The consumer may have reconnected while we waited for the lock.
                 session.connection, session.disconnected_at = None, self._clock()

@@ -268,6 +268,7 @@ class LimitSync:
 
     async def run_once(self) -> None:
         await self._call(limit_metadata.cache.refresh)
+
         use = self._measure()
         if use or self._reported:
             await self._call(limit_metadata.write_node_use, self._node_id, use)

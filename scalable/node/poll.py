@@ -65,5 +65,7 @@ class Poller:
             elif version != self._versions.get(key, poll.EXISTS):
                 self._versions[key] = version
                 notifier.fire(key, skip=tail_cache)
+
+            # The tail cache's readers compare the bounds with their own, and read only if they have missed something.
             if isinstance(version, LogBounds):
                 tail_cache.on_polled(key, version)

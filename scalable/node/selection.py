@@ -51,6 +51,7 @@ def hash_records(batch: StoredBatch) -> Sequence[int] | None:
         hash16, properties = hash_single_record(batch.payload, offset=batch.base_offset)
         if reserved.ENCRYPTION.encode() not in properties:
             return (hash16,)
+
     index = _decoded.get(batch, _Index)
     return None if index.hidden else index.hashes
 

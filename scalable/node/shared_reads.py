@@ -37,6 +37,7 @@ def announce(incarnation: int, places: Iterable[Place]) -> Iterator[dict[Place, 
     caller, reads = fairness.current(), {place: SharedRead(next(ticks)) for place in places}
     for place, read in reads.items():
         _running[caller, incarnation, place] = read
+
     try:
         yield reads
     finally:

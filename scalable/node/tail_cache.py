@@ -103,6 +103,7 @@ class TailCache:
         key = segment_key(incarnation, segment_id)
         tail = self._tails[key]
         tail.followers.remove(follower)
+
         if not tail.followers:
             for base_offset in list(tail.batches):
                 self._evict(key, base_offset)
@@ -135,10 +136,12 @@ class TailCache:
         tail = self._tails.get(key := segment_key(incarnation, segment_id))
         if tail is None or batch.base_offset in tail.stretches:
             return
+
         try:
             hashes = None if is_oversized(batch) else hash_records(batch)
         except BatchInvalid:
             return
+
         self._keep(key, batch)
         if hashes and batch.count <= SMALL_BATCH_RECORDS:
             _extend_stretch(tail, batch, hashes, after=after)
@@ -187,6 +190,7 @@ class TailCache:
 
     def _evict(self, key: str, base_offset: int) -> None:
         self.size_bytes -= self._oldest_first.pop((key, base_offset))
+
         tail = self._tails[key]
         batch = tail.batches.pop(base_offset)
         if tail.stretches.pop(base_offset, None) is not None:

@@ -81,6 +81,7 @@ class UsageMeter:
         except Exception:
             self.database_counters = self._database_rates = None
             raise
+
         self._database_rates = self.database_counters.rates_since(earlier) if earlier else None
         self.is_disk_full = disk.suspected_full.is_set() and await call(disk.probe_full)
 
