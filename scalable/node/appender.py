@@ -1,7 +1,19 @@
 """Group commit: store the waiting batches of all producers, segments and topics with one statement.
 
-The main lane runs on the event loop. Work that may have to wait uses separate lanes and service threads.
-See docs/design/group-commit.md.
+A *request* is a list of batches that is stored completely or not at all. A *lane* runs one statement at a
+time, and the requests that arrive meanwhile form its next *group*.
+
+The main lane runs on the event loop and never waits, so that no request can stall the others. A request that
+needs more moves to another lane, which uses a service thread:
+
+* An *admission* lane measures a topic's quotas first.
+* A *lock* lane waits briefly for a log that is locked, for example by a split.
+* A *rejection* lane stores nothing. It reads the layout to explain why a segment has refused a request.
+
+If the topic stores its payloads in Pulsar, a request joins the main lane only after its upload.
+
+Each request gets exactly one outcome, and a receipt only after the commit. The readers of the segments learn
+of the batches after that. See docs/design/group-commit.md.
 """
 
 import asyncio
@@ -92,13 +104,19 @@ class PendingAppend:
         caller: Caller | None = None,
         on_upload: Callable[[int], object] | None = None,
     ) -> None:
+        self.name = name
+        self.request = request
+        self.on_done = on_done
         self.on_upload = on_upload
+
         self.caller = caller or fairness.current()
-        self.name, self.request, self.on_done = name, request, on_done
         self.rows = len(request.batches)
         self.size_bytes = sum([len(batch.payload) + BATCH_MEMORY_BYTES for batch in request.batches])
+
         self.lock_deadline: float | None = None
+        """When the request fails, once it has found its log locked."""
         self.rejection: appends.Rejection | None = None
+        """What a rejection lane must explain."""
 
     def finish(self, outcome: Outcome) -> None:
         try:
@@ -108,10 +126,12 @@ class PendingAppend:
 
 
 class LaneKey(NamedTuple):
-    """`unmeasured` is the incarnation of the topic whose quotas the lane checks before each append.
+    """Identifies a lane by what it does.
 
-    A lane whose `wait` is None stores nothing. It explains the rejections of the others. Each `allocation`
-    has its own lanes for locks and rejections, because those can be slow.
+    Attributes:
+        wait: How long the statement waits for a locked log. None for a rejection lane, which stores nothing.
+        unmeasured: For an admission lane, the incarnation of the topic whose quotas it measures.
+        allocation: The tenant of a lock or rejection lane. Those can be slow, so each tenant has its own.
     """
 
     wait: LockWait | None
@@ -120,6 +140,13 @@ class LaneKey(NamedTuple):
 
 
 MAIN_LANE = LaneKey("never")
+
+
+class _DirectConnection(NamedTuple):
+    """The main lane's own connection, which the event loop drives."""
+
+    database: LoopConnection
+    appends: OptimisticAppends
 
 
 class Appender:
@@ -134,9 +161,10 @@ class Appender:
         self._lanes = lanes.Lanes("append", self._write)
         self._uploads: dict[PendingAppend, asyncio.Task[None]] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._direct: tuple[LoopConnection, OptimisticAppends] | None = None
+        self._direct: _DirectConnection | None = None
         self._connector = Connector("appends")
         self._active_until = 0.0
+        """The node renews its quota credits until then, because it has recently had an append."""
 
     @property
     def is_started(self) -> bool:
@@ -150,7 +178,8 @@ class Appender:
         """Give the main lane its own connection until that fails. Without one, it uses a service thread."""
         if (database := await self._connector.try_open(timeline)) is None:
             return
-        self._direct = database, OptimisticAppends(database.call)
+
+        self._direct = _DirectConnection(database, OptimisticAppends(database.call))
         try:
             await database.wait_closed()
         finally:
@@ -167,26 +196,33 @@ class Appender:
 
     def stop(self) -> None:
         """Fail all unfinished requests with Unavailable. Those of a running statement may still be stored."""
-        queued, self._loop = self._lanes.stop(), None
+        queued_requests = self._lanes.stop()
+        self._loop = None
+
         uploads, self._uploads = self._uploads, {}
         for task in uploads.values():
             task.cancel()
-        for pending in (*uploads, *queued):
+
+        for pending in (*uploads, *queued_requests):
             pending.finish(Unavailable(reference="append interrupted"))
 
     def submit(self, requests: Sequence[PendingAppend]) -> None:
         """Queue one or more requests for the same topic. A full lane fails them with TooManyRequests."""
-        incarnation = requests[0].request.incarnation
         requests[0].caller.allocation.note_publish()
-        payloads = [batch.payload for pending in requests for batch in pending.request.batches]
         self._active_until = monotonic() + quotas.ACTIVE_SECONDS
+
+        # There is no backend if the node must measure the topic's quotas before it can admit the payloads.
+        incarnation = requests[0].request.incarnation
+        payloads = [batch.payload for pending in requests for batch in pending.request.batches]
         backend = quotas.admit_from_memory(incarnation, payloads)
-        key = MAIN_LANE if backend else LaneKey("never", unmeasured=incarnation)
+
         for pending in requests:
             if backend == "pulsar":
                 self._start_upload(pending)
+            elif backend:
+                self._enqueue(MAIN_LANE, pending)
             else:
-                self._enqueue(key, pending)
+                self._enqueue(LaneKey("never", unmeasured=incarnation), pending)
 
     def append_from_thread(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
         """Store a request and block until it has committed. The caller must not be in a transaction.
@@ -226,15 +262,15 @@ class Appender:
     def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
         allocation = pending.caller.allocation
         if self._lanes.count_waiting_bytes(key, allocation) >= MAX_LANE_BYTES:
-            pending.finish(
-                fairness.refusal(
-                    pending.caller, "append lanes", "queued append bytes per tenant", MAX_LANE_BYTES
-                )
-            )
-        else:
-            self._lanes.put(key, pending, run_as=fairness.NODE.allocation if key == MAIN_LANE else allocation)
+            limit_name = "queued append bytes per tenant"
+            pending.finish(fairness.refusal(pending.caller, "append lanes", limit_name, MAX_LANE_BYTES))
+            return
+
+        run_as = fairness.NODE.allocation if key == MAIN_LANE else allocation
+        self._lanes.put(key, pending, run_as=run_as)
 
     async def _write(self, key: LaneKey, group: list[PendingAppend]) -> float:
+        """Store a lane's group, and return the seconds for which the lane must then pause."""
         if key.wait == "briefly":
             random.shuffle(group)  # Only the first request waits, so each must get its turn.
 
@@ -245,19 +281,22 @@ class Appender:
         self._finish(key, group, outcomes)
 
         # A statement does not wait for a locked producer, so the lock lane must.
-        is_stuck = key.wait == "briefly" and all(isinstance(each, LogLocked) for each in outcomes)
+        is_stuck = key.wait == "briefly" and all(isinstance(outcome, LogLocked) for outcome in outcomes)
         return LOCK_RETRY_SECONDS if is_stuck else 0
 
     async def _store(self, key: LaneKey, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
         requests = [pending.request for pending in group]
         try:
             if key.wait is None:
-                return await self._call(appends.explain, [each.rejection for each in group if each.rejection])
+                rejections = [pending.rejection for pending in group if pending.rejection]
+                return await self._call(appends.explain, rejections)
+
             GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
             sampler.work.add("groups", APPEND_GROUP_US)
+
             with GROUP_SECONDS.time():
-                if key == MAIN_LANE and self._direct and self._direct[0].check():
-                    return await self._direct[1].append_group(requests)
+                if key == MAIN_LANE and self._direct and self._direct.database.check():
+                    return await self._direct.appends.append_group(requests)
                 if key.unmeasured is None:
                     return await self._call(appends.append_group, requests, wait=key.wait)
                 return await self._call(
@@ -276,6 +315,7 @@ class Appender:
             return [error] * len(requests)
 
     def _finish(self, key: LaneKey, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
+        """Report the outcomes that are final, and pass the other requests to the lane that they need next."""
         for pending, outcome in zip(group, outcomes, strict=True):
             if isinstance(outcome, list) or key.wait is None:
                 pending.finish(outcome)
@@ -300,7 +340,9 @@ class Appender:
         if pending.lock_deadline is None:
             LOCK_WAITS.inc()
             timeout_ms = settings.DATABASES[DEFAULT_DB_ALIAS]["TIMEOUTS_MS"]["lock_timeout"]
-            pending.lock_deadline = monotonic() + (timeout_ms / 1000 or inf)
+            timeout_seconds = timeout_ms / 1000 if timeout_ms else inf  # In PostgreSQL, 0 means no limit.
+            pending.lock_deadline = monotonic() + timeout_seconds
+
         if monotonic() < pending.lock_deadline:
             self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
         else:
@@ -329,22 +371,25 @@ def refuse_upload(caller: Caller) -> PulsarUnavailable:
 
 
 def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
-    """Leave out transactional batches. Their gap in the cache makes readers ask the database."""
-    stored = [
-        (pending.request.incarnation, batch, result)
-        for pending, outcome in zip(group, outcomes, strict=True)
-        if isinstance(outcome, list)
-        for batch, result in zip(pending.request.batches, outcome, strict=True)
-        if not result.duplicate and batch.transaction is None
-    ]
+    """Put the stored batches in the tail cache, and wake the readers of their segments on all nodes."""
     appended: dict[tuple[int, int], list[StoredBatch]] = {}
-    for incarnation, batch, result in stored:
-        payload = with_schema_version(batch.payload, result.schema_version)
-        cached = StoredBatch(
-            result.base_offset, batch.header.count, payload, timestamp_us=result.timestamp_us
-        )
-        appended.setdefault((incarnation, batch.segment_id), []).append(cached)
+    for pending, outcome in zip(group, outcomes, strict=True):
+        if not isinstance(outcome, list):
+            continue
+
+        for batch, result in zip(pending.request.batches, outcome, strict=True):
+            # A transaction's batch is not visible yet. Its gap in the cache makes readers ask the database.
+            if result.duplicate or batch.transaction is not None:
+                continue
+
+            payload = with_schema_version(batch.payload, result.schema_version)
+            stored = StoredBatch(
+                result.base_offset, batch.header.count, payload, timestamp_us=result.timestamp_us
+            )
+            appended.setdefault((pending.request.incarnation, batch.segment_id), []).append(stored)
+
     tail_cache.add(appended)
-    if keys := {segment_key(*segment) for segment in appended}:
+    keys = {segment_key(incarnation, segment_id) for incarnation, segment_id in appended}
+    if keys:
         notifier.fire(*keys, skip=tail_cache)
         pubsub.notify_other_nodes(keys)

@@ -35,10 +35,13 @@ def of(subject: Subject) -> Caller:
 
 @lru_cache(maxsize=MAX_CACHED_CALLERS)
 def _find_caller(subject: Subject, version: UUID | None) -> Caller:
+    """The `version` of the access rules is only a part of the cache's key."""
     if subject.superuser or subject.system:
         names = frozenset({f"(role {subject.role})"})
     else:
         names = frozenset(scope.tenant or "(metrics)" for scope in rules.latest.grants_of(subject))
     if not names:
         return Caller(subject.role, WITHOUT_GRANTS)
-    return Caller(subject.role, _allocations.setdefault(names, TenantAllocation(",".join(sorted(names)))))
+
+    allocation = _allocations.setdefault(names, TenantAllocation(",".join(sorted(names))))
+    return Caller(subject.role, allocation)

@@ -1,6 +1,14 @@
 """Coalesce concurrent reads and batch concurrent writes.
 
-Only the calls of one caller are combined. A shared call would wait in another caller's queue.
+When an assignment changes, each of a subscription's 1,000 consumers rereads it. After a restart, all of them
+register at once. Three classes turn such bursts into a few calls, and `CoalescedServices` applies them:
+
+* `ReadCoalescer` runs equal reads once, and gives all callers the result.
+* `WriteBatcher` passes the values that arrive during one write to the next.
+* `GroupedCalls` runs different service calls together, so that they share their statements.
+
+A `Caller` is a role within a tenant. Only the calls of one such caller are combined, because a shared call
+would wait in another caller's queue. A *line* is a caller together with a key.
 """
 
 import asyncio
@@ -52,25 +60,33 @@ class ReadCoalescer(Generic[K, T]):
     async def read(self, key: K, read: Callable[[], Awaitable[T]]) -> T:
         """Return the result of a read that starts after this call."""
         line = fairness.current(), key
-        waiting = self._waiting.get(line)
-        if waiting is None:
-            waiting = asyncio.create_task(self._read(line, read, self._running.get(line)))
-            self._waiting[line] = waiting
-            # Retrieve the exception so that asyncio does not log it when all callers were cancelled.
-            waiting.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await wait_for_result(waiting)
+        next_read = self._waiting.get(line)
+        if next_read is None:
+            next_read = asyncio.create_task(self._read(line, read, self._running.get(line)))
+            next_read.add_done_callback(_retrieve_exception)
+            self._waiting[line] = next_read
+
+        return await wait_for_result(next_read)
 
     async def _read(
-        self, line: tuple[Caller, K], read: Callable[[], Awaitable[T]], before: asyncio.Task[T] | None
+        self, line: tuple[Caller, K], read: Callable[[], Awaitable[T]], previous_read: asyncio.Task[T] | None
     ) -> T:
-        if before is not None:
-            await asyncio.wait([before])
-        this = self._running[line] = self._waiting.pop(line)
+        if previous_read is not None:
+            await asyncio.wait([previous_read])
+
+        this_read = self._waiting.pop(line)
+        self._running[line] = this_read
         try:
             return await read()
         finally:
-            if self._running.get(line) is this:
+            if self._running.get(line) is this_read:
                 del self._running[line]
+
+
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging the task's exception if all its callers were cancelled."""
+    if not task.cancelled():
+        task.exception()
 
 
 class WriteBatcher(Generic[K, T, R]):
@@ -84,8 +100,10 @@ class WriteBatcher(Generic[K, T, R]):
         write: Callable[[K, Sequence[T]], Awaitable[Sequence[R]]],
         pause: Callable[[Sequence[T]], float] = lambda _: 0,
     ) -> None:
-        self._write, self._pause = write, pause
+        self._write = write
+        self._pause = pause
         self._waiting: dict[tuple[Caller, K], list[tuple[T, asyncio.Future[R]]]] = {}
+        """The values for each line's next write. A line is listed for as long as its task runs."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def write(self, key: K, value: T) -> R:
@@ -104,12 +122,14 @@ class WriteBatcher(Generic[K, T, R]):
         return await result
 
     async def _drain(self, line: tuple[Caller, K]) -> None:
+        _, key = line
         try:
             while waiting := self._waiting[line]:
                 self._waiting[line] = waiting[MAX_BATCH_SIZE:]
-                await self._write_batch(line[1], waiting[:MAX_BATCH_SIZE])
-                if seconds := self._pause([value for value, _ in waiting]):
-                    await asyncio.sleep(seconds)
+                await self._write_batch(key, waiting[:MAX_BATCH_SIZE])
+
+                if pause_seconds := self._pause([value for value, _ in waiting]):
+                    await asyncio.sleep(pause_seconds)
         finally:
             for _, future in self._waiting.pop(line):  # Only non-empty during shutdown.
                 future.cancel()
@@ -151,7 +171,9 @@ class GroupedCalls:
 
         if isinstance(outcome, Exception):
             raise outcome
-        return await self._call(function, *args, **kwargs) if outcome is None else outcome.value
+        if outcome is None:  # The group could not run this call, so it runs alone.
+            return await self._call(function, *args, **kwargs)
+        return outcome.value
 
     async def _run(
         self, _: None, group: Sequence[_GroupedCall]
@@ -165,7 +187,8 @@ class GroupedCalls:
 
 def _choose_pause(group: Sequence[_GroupedCall]) -> float:
     """The consumers of one topic cause no pause, because their handovers wait for these calls."""
-    return min(max(0, len({topic for topic, _ in group}) - 2) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
+    topics = {topic for topic, _ in group}
+    return min(max(0, len(topics) - 2) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
 
 class CoalescedServices:
@@ -204,9 +227,13 @@ class CoalescedServices:
         return await self._owned.write(subscription.subscription_id, (subscription, segment_ids))
 
     async def _read_owned(
-        self, _: int, requests: Sequence[tuple[SubscriptionRecord, Collection[int]]]
+        self, subscription_id: int, requests: Sequence[tuple[SubscriptionRecord, Collection[int]]]
     ) -> Sequence[Owned]:
-        subscription, segment_ids = requests[0][0], {key for _, keys in requests for key in keys}
+        subscription, _ = requests[0]
+        segment_ids: set[int] = set()
+        for _, requested_ids in requests:
+            segment_ids.update(requested_ids)
+
         owned = await self.grouped.call(
             subscription.incarnation, subscriptions.owned, subscription=subscription, segment_ids=segment_ids
         )

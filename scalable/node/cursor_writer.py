@@ -122,7 +122,8 @@ class CursorWriter:
         queued = _QueuedWrite(service, request, future, caller, rows, rows * ROW_BYTES)
         self._lanes.put(lane, queued, run_as=self._allocations[lane])
 
-        if isinstance(outcome := await future, Exception):
+        outcome = await future
+        if isinstance(outcome, Exception):
             raise outcome
         return outcome
 
@@ -132,13 +133,19 @@ class CursorWriter:
             queued.finish(Unavailable(reference="cursor write interrupted"))
 
     async def _write(self, lane: Lane, group: list[_QueuedWrite]) -> float:
-        for service in dict.fromkeys(each.service for each in group):
-            if writes := [each for each in group if each.service is service and not each.outcome.done()]:
-                started_at = monotonic()
-                outcomes = await self._store(lane, service, [each.request for each in writes])
-                lanes.charge(writes, monotonic() - started_at)
-                for queued, outcome in zip(writes, outcomes, strict=True):
-                    queued.finish(outcome)
+        """Write a group with one call per service. Return the seconds for which the lane must then pause."""
+        for service in dict.fromkeys(write.service for write in group):
+            # The outcome of a write is done already if its caller was cancelled.
+            writes = [write for write in group if write.service is service and not write.outcome.done()]
+            if not writes:
+                continue
+
+            started_at = monotonic()
+            outcomes = await self._store(lane, service, [write.request for write in writes])
+            lanes.charge(writes, monotonic() - started_at)
+
+            for write, outcome in zip(writes, outcomes, strict=True):
+                write.finish(outcome)
 
         if lane is Lane.QUEUES:  # Deliveries wait for this lane.
             return 0

@@ -1,4 +1,17 @@
-"""The stages that every message passes on its way to a consumer. See docs/design/delivery.md."""
+"""The stages that every message passes on its way to a consumer.
+
+Streams, queues, Pulsar's ordered consumers and REST each choose their next batches in their own way. All else
+is the same for them, and lives in `DeliveryStages` so that no read path can forget it:
+
+1. Wait while the subscription is paused or a rate limit is reached.
+2. Load the payloads that are stored in Pulsar.
+3. Find the *covered* messages, which this subscription must not get. A replica has acknowledged them, or they
+   were redriven for another subscription.
+4. Count what was sent, for the rate limits and the statistics.
+
+A read path implements `Read`. The stages call its `fetch`, *prepare* each batch with stages 2 and 3, and pass
+the results to its `assemble`. See docs/design/delivery.md.
+"""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -74,7 +87,9 @@ class DeliveryStages:
         subscription: SubscriptionRecord | None,
         source: LoadSource = "segments",
     ) -> None:
-        self._topic, self._incarnation, self._subscription = topic, incarnation, subscription
+        self._topic = topic
+        self._incarnation = incarnation
+        self._subscription = subscription
         self._source = source
 
         self._replicated = subscription if subscription and subscription.replicated else None
@@ -110,9 +125,9 @@ class DeliveryStages:
         It releases `memory` before it waits for Pulsar, whose outage must not stop the role's other topics.
         A `shared` read also serves other subscriptions, so it is not filtered.
         """
-        fetched, results = await node.call(self._fetch_and_try_to_finish, read, shared)
-        if results:
-            return results[0]
+        fetched, result = await node.call(self._fetch_and_try_to_finish, read, shared)
+        if result is not None:
+            return result
 
         if memory is not None:
             memory.release()
@@ -154,27 +169,36 @@ class DeliveryStages:
     def serve_request(self, segment_id: int, offset: int, *, max_bytes: int, max_batches: int) -> ReadResult:
         """Run all stages for one page, in a request's thread. Raises Throttled or the page's error."""
         self._throttle.admit()
-        room, room_bytes = self.measure_room()
-        requests = [ReadRequest(segment_id, offset, room)]
+        room_messages, room_bytes = self.measure_room()
+        requests = [ReadRequest(segment_id, offset, room_messages)]
         read = PageRead(self._topic, self._incarnation, requests, min(max_bytes, room_bytes), max_batches)
+
         fetched = read.fetch()
-        (page,) = read.assemble(self._prepare(fetched, payloads.download(_locations(fetched))))
+        entries = payloads.download(_locations(fetched))
+        (page,) = read.assemble(self._prepare(fetched, entries))
         if isinstance(page, ScalableError):
             raise page
-        if batches := page.batches:
-            messages = sum(each.count for each in batches) - max(0, offset - batches[0].base_offset)
-            sent = [(segment_id, messages, sum(len(each.payload) for each in batches))]
+
+        if page.batches:
+            skipped_count = max(0, offset - page.batches[0].base_offset)  # The read may start within a batch.
+            messages = sum(batch.count for batch in page.batches) - skipped_count
+            size_bytes = sum(len(batch.payload) for batch in page.batches)
+
+            sent = [(segment_id, messages, size_bytes)]
             self._spend(sent)
             node.call_on_loop(self._count, sent)
         return page
 
     def _fetch_and_try_to_finish(
         self, read: Read[B, T], shared: bool
-    ) -> tuple[Sequence[tuple[int, B]], list[T]]:
+    ) -> tuple[Sequence[tuple[int, B]], T | None]:
+        """Return the fetched batches, and the read's result unless it must wait for payloads from Pulsar."""
         fetched = read.fetch()
         if _locations(fetched):
-            return fetched, []
-        return fetched, [read.assemble(self._prepare(fetched, {}, shared=shared))]
+            return fetched, None
+
+        prepared = self._prepare(fetched, {}, shared=shared)
+        return fetched, read.assemble(prepared)
 
     def _prepare(
         self,
@@ -184,20 +208,26 @@ class DeliveryStages:
         shared: bool = False,
         keys: Collection[KeyRange] = (),
     ) -> Iterator[Prepared[B]]:
-        replicas = (
-            DeliveryFilter(self._replicated, fetched, keys) if self._replicated and not shared else None
-        )
+        """Yield each batch with its payload and its covered offsets, until the filter's budget is spent."""
+        replica_filter = None
+        if self._replicated and not shared:
+            replica_filter = DeliveryFilter(self._replicated, fetched, keys)
+
         for segment_id, batch in fetched:
             if not shared and self.excludes(batch):
-                yield Prepared(batch, ((batch.base_offset, batch.base_offset + batch.count),))
+                all_offsets = batch.base_offset, batch.base_offset + batch.count
+                yield Prepared(batch, covered=(all_offsets,))
                 continue
+
             try:
-                loaded = payloads.fill(segment_id, batch, entries)
+                loaded_batch = payloads.fill(segment_id, batch, entries)
             except ScalableError as error:
                 yield Prepared(batch, error=error)
             else:
-                yield Prepared(loaded, replicas.find_covered(segment_id, loaded) if replicas else ())
-            if replicas and replicas.budget.is_spent:
+                covered = replica_filter.find_covered(segment_id, loaded_batch) if replica_filter else ()
+                yield Prepared(loaded_batch, covered)
+
+            if replica_filter and replica_filter.budget.is_spent:
                 return
 
     def _spend(self, sent: Sequence[Sent]) -> None:
@@ -220,6 +250,7 @@ class DeliveryStages:
 
 
 def _locations(fetched: Iterable[tuple[int, StoredBatch | ClaimedBatch]]) -> list[EntryLocation]:
+    """Return the distinct locations of the payloads that must be loaded from Pulsar."""
     return list(dict.fromkeys(batch.location for _, batch in fetched if batch.location))
 
 
@@ -248,42 +279,61 @@ class PageRead:
         return self.list_batches()
 
     def list_batches(self) -> list[tuple[int, StoredBatch]]:
-        return [
-            (request.segment_id, batch)
-            for request, page in zip(self.requests, self.pages, strict=False)
-            if isinstance(page, ReadResult)
-            for batch in page.batches
-        ]
+        batches = []
+        for request, page in zip(self.requests, self.pages, strict=False):
+            if isinstance(page, ReadResult):
+                batches += [(request.segment_id, batch) for batch in page.batches]
+        return batches
 
     def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> list[ReadResult | ScalableError]:
-        pages, budget = list[ReadResult | ScalableError](), Budget()
+        """Rebuild the pages from the prepared batches. Leave out the last pages if a budget is spent."""
+        pages: list[ReadResult | ScalableError] = []
+        budget = Budget()
         for request, page in zip(self.requests, self.pages, strict=False):
             if isinstance(page, ScalableError) or not page.batches:
                 pages.append(page)
-            elif not budget.is_spent and (batches := list(islice(prepared, len(page.batches)))):
-                pages.append(batches[0].error or self._build_page(request.offset, page, batches, budget))
-            else:
+                continue
+            if budget.is_spent:
                 break
+
+            prepared_batches = list(islice(prepared, len(page.batches)))
+            if not prepared_batches:
+                break
+
+            if first_error := prepared_batches[0].error:
+                pages.append(first_error)
+            else:
+                pages.append(self._build_page(request.offset, page, prepared_batches, budget))
         return pages
 
     def _build_page(
         self, offset: int, page: ReadResult, prepared: Sequence[Prepared[StoredBatch]], budget: Budget
     ) -> ReadResult:
-        """End before the first batch that is unreadable, unprepared or beyond the budget for cutting."""
-        kept: list[StoredBatch] = []
-        taken = 0
+        """Return a page without its covered messages. A batch becomes one for each run of the other messages.
+
+        The page ends before the first batch that is unreadable, unprepared or beyond the budget for cutting.
+        """
+        batches: list[StoredBatch] = []
+        handled_count = 0
         for batch, covered, error in prepared:
-            if error or (taken and budget.is_spent):
+            if error or (handled_count and budget.is_spent):
                 break
-            taken += 1
+
+            handled_count += 1
             if not covered:
-                kept.append(batch)
+                batches.append(batch)
                 continue
+
             uncovered = subtract_ranges([(batch.base_offset, batch.base_offset + batch.count)], covered)
-            if runs := [range(first, end) for first, end in uncovered if end > offset]:
+            runs = [range(first, end) for first, end in uncovered if end > offset]
+            if runs:
                 budget.charge(batch.payload)
-                kept += cut_batch(batch, runs[: self.max_batches])
-            if len(kept) >= self.max_batches:
-                return replace(page, batches=tuple(kept), next_offset=kept[-1].base_offset + kept[-1].count)
-        next_offset = page.batches[taken].base_offset if taken < len(page.batches) else page.next_offset
-        return replace(page, batches=tuple(kept), next_offset=next_offset)
+                batches += cut_batch(batch, runs[: self.max_batches])
+
+            if len(batches) >= self.max_batches:  # The next page may start within this stored batch.
+                next_offset = batches[-1].base_offset + batches[-1].count
+                return replace(page, batches=tuple(batches), next_offset=next_offset)
+
+        is_cut_short = handled_count < len(page.batches)
+        next_offset = page.batches[handled_count].base_offset if is_cut_short else page.next_offset
+        return replace(page, batches=tuple(batches), next_offset=next_offset)

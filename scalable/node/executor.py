@@ -1,4 +1,8 @@
-"""Run synchronous services from the event loop on a thread pool."""
+"""Run synchronous services from the event loop on a thread pool.
+
+A call first waits for a *slot* in a fair pool, which has one per thread. It then goes straight to the job
+queue of an idle thread, so calls never wait behind each other in a queue that knows no tenants.
+"""
 
 import asyncio
 import select
@@ -49,6 +53,7 @@ class ServiceExecutor:
         self._slots = FairPool(name, total=threads, waiting_per_role=threads * WAITING_PER_THREAD)
         self._threads: list[threading.Thread] = []
         self._idle: list[SimpleQueue[Job | None]] = []
+        """The job queues of the idle threads. None tells a thread to end."""
         self._lock = threading.Lock()
         self._closed = False
 
@@ -75,8 +80,9 @@ class ServiceExecutor:
     def _submit(self, call: Callable[[], T], slot: Reservation) -> asyncio.Future[T]:
         """Hand a call to a thread. Its slot stays taken until it returns, even if the caller has gone."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        job = future, partial(copy_context().run, call), slot
         try:
-            self._find_thread().put((future, partial(copy_context().run, call), slot))
+            self._find_thread().put(job)
         except RuntimeError:
             slot.release()
             raise
@@ -93,6 +99,7 @@ class ServiceExecutor:
             thread.join()
 
     def _find_thread(self) -> SimpleQueue[Job | None]:
+        """Return the job queue of an idle thread, or of a new one."""
         with self._lock:
             if self._closed:
                 raise RuntimeError("The service executor is closed.")
@@ -108,7 +115,8 @@ class ServiceExecutor:
 
     @limit_statements(SHORT_STATEMENT_SECONDS)  # One stuck append would hold up all the others.
     def _work(self, jobs: SimpleQueue[Job | None]) -> None:
-        connection, used_at = connections[DEFAULT_DB_ALIAS], monotonic()
+        connection = connections[DEFAULT_DB_ALIAS]
+        used_at = monotonic()
         while job := jobs.get():
             if monotonic() - used_at >= HEALTH_CHECK_IDLE_SECONDS and not connection.is_usable():
                 drop(connection)
@@ -120,6 +128,7 @@ class ServiceExecutor:
         connection.close()
 
     def _run(self, connection: BaseDatabaseWrapper, job: Job, jobs: SimpleQueue[Job | None]) -> None:
+        """Run a job on this thread, and have the event loop complete its future."""
         future, call, slot = job
         complete: Callable[[], object] = future.cancel
         started_at = cpu_time()

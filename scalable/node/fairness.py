@@ -1,7 +1,15 @@
 """Divide a node's event loop, threads and memory between tenants, and between the roles of each tenant.
 
-A context variable names the caller on whose behalf code runs. Use everything else here only on the event
-loop. See docs/design/isolation.md.
+A *caller* is a role together with its tenant's *allocation*. A context variable names the caller on whose
+behalf code runs. Three mechanisms keep a caller from delaying the others:
+
+* **Time slices.** After a tenant has used the event loop for 2 ms, its work waits for a later iteration.
+* **The CPU quota.** A tenant earns a fraction of the elapsed time, and can save up a second's worth. It is
+  *busy* if it has spent over half of that, and *quiet* otherwise. It is *contended* while another, quiet
+  tenant is publishing. Only a contended tenant is paused when its quota is spent.
+* **Pools.** A `FairPool` hands out threads or bytes as `Reservation`s, within limits per role and tenant.
+
+Apart from the context variable, use this module only on the event loop. See docs/design/isolation.md.
 """
 
 from __future__ import annotations
@@ -91,7 +99,9 @@ class FairQueue(Generic[T]):
         return self._length
 
     def __iter__(self) -> Iterator[T]:
-        return (item for roles in self._allocations.values() for items in roles.values() for item in items)
+        for roles in self._allocations.values():
+            for items in roles.values():
+                yield from items
 
     def count_role(self, caller: Caller) -> int:
         roles = self._allocations.get(caller.allocation)
@@ -111,9 +121,14 @@ class FairQueue(Generic[T]):
 
     def pop(self, caller: Caller | None = None) -> T:
         """Remove the oldest item of `caller`, or of whoever is next. That caller then goes to the back."""
-        caller = caller or next(iter(next(iter(self._allocations.values()))))
+        if caller is None:
+            first_roles = next(iter(self._allocations.values()))
+            caller = next(iter(first_roles))
+
+        # Inserting a key again moves it to the end of its dict.
         roles = self._allocations[caller.allocation] = self._allocations.pop(caller.allocation)
         items = roles[caller] = roles.pop(caller)
+
         item = items[0]
         self.remove(caller, item)
         return item
@@ -139,13 +154,20 @@ class TenantAllocation:
     """
 
     def __init__(self, name: str, *, weight: float = 1, limited: bool = True) -> None:
-        self.name, self.weight, self._is_limited = name, weight, limited
+        self.name = name
+        self.weight = weight
+        self._is_limited = limited
+
         self._slice_seconds = 0.0
-        self._ran_at = -inf
+        """How much of the current time slice the tenant has used."""
+        self._ran_at: float | None = None
+        """When the event loop last finished work for the tenant."""
         self._spent_until = -inf
         """The time up to which the CPU quota is spent. The tenant is paused while this is in the future."""
+
         self._waiting: FairQueue[Callable[[], None]] = FairQueue()
         self._serving_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which `_serve` is scheduled or running, if any."""
 
     @property
     def must_wait(self) -> bool:
@@ -171,22 +193,34 @@ class TenantAllocation:
             _quiet_publishers.add(self, monotonic() + PROTECTION_SECONDS)
 
     def charge(self, seconds: float) -> None:
-        """Record time that a thread or the database spent for this tenant."""
-        fraction, now = settings.SCALABLE_TENANT_TIME_FRACTION, monotonic()
-        if self._is_limited and fraction < 1:
-            until = max(self._spent_until, now - BURST_SECONDS) + seconds / fraction
-            if until > now:
-                until = min(until, now + MAX_PAUSE_SECONDS) if self.is_contended else now
-            self._spent_until = until
+        """Record time that a thread or the database spent for this tenant.
+
+        With a quota of a quarter, 10 ms of work spend what the tenant earns in 40 ms.
+        """
+        fraction = settings.SCALABLE_TENANT_TIME_FRACTION
+        if not self._is_limited or fraction >= 1:
+            return
+
+        now = monotonic()
+        spent_until = max(self._spent_until, now - BURST_SECONDS) + seconds / fraction
+        if spent_until > now:
+            # A tenant that delays no quiet one may overspend without a pause.
+            max_pause_seconds = MAX_PAUSE_SECONDS if self.is_contended else 0
+            spent_until = min(spent_until, now + max_pause_seconds)
+        self._spent_until = spent_until
 
     def charge_loop(self, started_at: float) -> None:
         """Record that the event loop has worked for this tenant since `started_at` (monotonic seconds)."""
-        if self._is_limited:
-            if started_at - self._ran_at > TIME_SLICE_SECONDS:
-                self._slice_seconds = 0
-            now = self._ran_at = monotonic()
-            self._slice_seconds += now - started_at
-            self.charge(now - started_at)
+        if not self._is_limited:
+            return
+
+        # After a break as long as a time slice, a new slice begins.
+        if self._ran_at is None or started_at - self._ran_at > TIME_SLICE_SECONDS:
+            self._slice_seconds = 0
+
+        now = self._ran_at = monotonic()
+        self._slice_seconds += now - started_at
+        self.charge(now - started_at)
 
     def call_in_time_slice(self, caller: Caller, callback: Callable[[], None], *, once: bool = False) -> None:
         """Run `callback` in a later time slice. With `once`, do nothing if `caller` is already waiting."""
@@ -204,16 +238,16 @@ class TenantAllocation:
             loop.call_soon(self._serve, context=Context())
 
     def _serve(self) -> None:
+        """Start a new time slice, and run waiting callbacks while it lasts."""
         self._slice_seconds = 0
         try:
             # The work is charged only after it has run, so a throttled tenant must start it piece by piece.
             for _ in range(1 if self.is_contended else WAKES_PER_TIME_SLICE):
-                if (
-                    self._waiting
-                    and self._slice_seconds < TIME_SLICE_SECONDS
-                    and self._spent_until <= monotonic()
-                ):
-                    self._waiting.pop()()
+                has_time = self._slice_seconds < TIME_SLICE_SECONDS and self._spent_until <= monotonic()
+                if not (self._waiting and has_time):
+                    break
+                callback = self._waiting.pop()
+                callback()
         finally:
             self._serving_loop = None
             if self._waiting:
@@ -221,20 +255,28 @@ class TenantAllocation:
 
 
 class _QuietPublishers:
-    """Remembers the last two, which is enough to tell any tenant whether there is another."""
+    """The last two quiet tenants that have published. That tells any tenant whether there is another."""
 
     def __init__(self) -> None:
-        self._last: tuple[TenantAllocation | None, float] = (None, -inf)
-        self._previous: tuple[TenantAllocation | None, float] = (None, -inf)
+        # Each is an allocation, and the time until which it is protected.
+        self._last: tuple[TenantAllocation, float] | None = None
+        self._previous: tuple[TenantAllocation, float] | None = None
 
     def add(self, allocation: TenantAllocation, until: float) -> None:
-        if self._last[0] is not allocation:
-            self._previous = self._last
+        if self._last is not None:
+            last_allocation, _ = self._last
+            if last_allocation is not allocation:
+                self._previous = self._last
         self._last = allocation, until
 
     def has_other(self, allocation: TenantAllocation) -> bool:
-        _, until = self._previous if self._last[0] is allocation else self._last
-        return until > monotonic()
+        for publisher in (self._last, self._previous):
+            if publisher is None:
+                break
+            other_allocation, protected_until = publisher
+            if other_allocation is not allocation:
+                return protected_until > monotonic()
+        return False
 
 
 _quiet_publishers = _QuietPublishers()
@@ -271,7 +313,7 @@ def shared_context(allocation: TenantAllocation | None = None) -> Context:
 
 
 class _Step:
-    """The running step of a metered coroutine, if there is one."""
+    """When the running `Metered` coroutine was resumed or last charged. None if no such coroutine runs."""
 
     started_at: float | None = None
 
@@ -318,11 +360,18 @@ class Metered(Coroutine[Any, Any, T]):
 class FairPool:
     """A limited amount, such as threads or bytes, that callers reserve.
 
-    A caller that is below its limits gets all that it asks for, so nothing is too large to be served.
-    The last quarter is kept for tenants that have less than `floor`. The tenant that has least goes first.
-    Likewise, a tenant's roles have `per_role` together, and the rest is kept for those below `floor`.
-    `waiting_per_role` needs no limit if each connection waits for at most one reservation.
-    `per_busy_tenant` applies next to a quiet tenant. It limits the work that has not been charged yet.
+    A caller that is below its limits gets all that it asks for, so nothing is too large to be served. Among
+    the waiting callers, the tenant that has least goes first.
+
+    Args:
+        total: The size of the pool. Its last quarter is kept for tenants that have less than `floor`.
+        per_tenant: The limit of a tenant.
+        per_busy_tenant: The limit of a busy tenant next to a quiet one. It bounds the work that is not charged
+            yet.
+        per_role: Once a tenant's roles have this much together, only those below `floor` get more.
+        floor: A tenant or role with less than this may use what is kept back from the others.
+        waiting_per_role: How many reservations a role may have waiting. It needs no limit if each connection
+            waits for at most one.
     """
 
     def __init__(
@@ -336,13 +385,21 @@ class FairPool:
         floor: int = 1,
         waiting_per_role: float = inf,
     ) -> None:
-        self.name, self.total, self.used = name, total, 0
-        self._per_tenant, self._per_role, self._floor = per_tenant, per_role, floor
-        self._per_busy_tenant, self._waiting_per_role = per_busy_tenant, waiting_per_role
+        self.name = name
+        self.total = total
         self._common = total - max(1, total // 4)
+        """The part of the pool that every tenant may use."""
+        self._per_tenant = per_tenant
+        self._per_busy_tenant = per_busy_tenant
+        self._per_role = per_role
+        self._floor = floor
+        self._waiting_per_role = waiting_per_role
+
+        self.used = 0
         self._by_allocation: dict[TenantAllocation, int] = {}
         self._by_role: dict[Caller, int] = {}
         self._waiting: FairQueue[Reservation] = FairQueue()
+
         pools[name] = self
 
     @property
@@ -368,15 +425,24 @@ class FairPool:
             raise refusal(caller, self.name, f"{self.name} per {level}", limit)
 
     def _find_limit(self, caller: Caller) -> tuple[str, float] | None:
-        used, weight = self._by_allocation.get(caller.allocation, 0), caller.allocation.weight
-        if self.used >= (self.total if used < self._floor else self._common):
+        """Return the level and the value of a limit that the caller has reached, if any."""
+        allocation = caller.allocation
+        tenant_used = self._by_allocation.get(allocation, 0)
+
+        node_limit = self.total if tenant_used < self._floor else self._common
+        if self.used >= node_limit:
             return "node", self.total
-        if used >= self._per_role * weight and self._by_role.get(caller, 0) >= self._floor:
-            return "role", self._per_role * weight
-        if used >= self._per_busy_tenant and caller.allocation.is_busy and caller.allocation.is_contended:
+
+        role_limit = self._per_role * allocation.weight
+        if tenant_used >= role_limit and self._by_role.get(caller, 0) >= self._floor:
+            return "role", role_limit
+
+        if tenant_used >= self._per_busy_tenant and allocation.is_busy and allocation.is_contended:
             return "busy tenant", self._per_busy_tenant
-        if used >= self._per_tenant * weight:
-            return "tenant", self._per_tenant * weight
+
+        tenant_limit = self._per_tenant * allocation.weight
+        if tenant_used >= tenant_limit:
+            return "tenant", tenant_limit
         return None
 
     def _add(self, caller: Caller, amount: int) -> None:
@@ -393,36 +459,48 @@ class FairPool:
         )
 
     def _enqueue(self, reservation: Reservation) -> None:
-        caller, per_role = reservation.caller, self._waiting_per_role
-        if caller.role and len(self._waiting) >= per_role and _is_refusable.get():
-            if self._waiting.count_role(caller) >= per_role:
-                raise refusal(caller, self.name, f"waits for {self.name} per role", per_role)
-            if self._waiting.count_allocation(caller.allocation) >= (
-                per_tenant := TENANT_WAITING_FACTOR * per_role
-            ):
-                raise refusal(caller, self.name, f"waits for {self.name} per tenant", per_tenant)
+        caller = reservation.caller
+        if caller.role and len(self._waiting) >= self._waiting_per_role and _is_refusable.get():
+            self._check_waiting_limits(caller)
+
         self._waiting.put(caller, reservation)
-        if self.has_room(caller):
+        if self.has_room(caller):  # It waits only for time, so no release would dispatch it.
             self._dispatch_later(caller.allocation)
 
-    def _dispatch(self, scheduled: TenantAllocation | None = None) -> None:
-        while caller := self._find_next(scheduled):
-            if caller.allocation is scheduled:
-                scheduled = None
-            self._waiting.pop(caller)._grant()
+    def _check_waiting_limits(self, caller: Caller) -> None:
+        role_limit = self._waiting_per_role
+        if self._waiting.count_role(caller) >= role_limit:
+            raise refusal(caller, self.name, f"waits for {self.name} per role", role_limit)
 
-    def _find_next(self, scheduled: TenantAllocation | None) -> Caller | None:
-        for caller in self._waiting.callers(lambda allocation: self._by_allocation.get(allocation, 0)):
-            if self.has_room(caller):
-                if caller.allocation is scheduled or not caller.allocation.must_wait:
-                    return caller
-                self._dispatch_later(caller.allocation)
+        tenant_limit = TENANT_WAITING_FACTOR * role_limit
+        if self._waiting.count_allocation(caller.allocation) >= tenant_limit:
+            raise refusal(caller, self.name, f"waits for {self.name} per tenant", tenant_limit)
+
+    def _dispatch(self, in_time_slice: TenantAllocation | None = None) -> None:
+        """Grant the waiting reservations whose callers have room and time.
+
+        `in_time_slice` is the tenant whose time slice makes this call. It gets one grant without a new wait.
+        """
+        while caller := self._find_next(in_time_slice):
+            if caller.allocation is in_time_slice:
+                in_time_slice = None
+            reservation = self._waiting.pop(caller)
+            reservation._grant()
+
+    def _find_next(self, in_time_slice: TenantAllocation | None) -> Caller | None:
+        """Return the next caller to serve. Those that have room, but no time, get a later dispatch."""
+        for caller in self._waiting.callers(rank=lambda allocation: self._by_allocation.get(allocation, 0)):
+            if not self.has_room(caller):
+                continue
+            if caller.allocation is in_time_slice or not caller.allocation.must_wait:
+                return caller
+            self._dispatch_later(caller.allocation)
         return None
 
     def _dispatch_later(self, allocation: TenantAllocation) -> None:
-        allocation.call_in_time_slice(
-            Caller(f"pool {id(self)}", allocation), partial(self._dispatch, allocation), once=True
-        )
+        # The pool waits like one more role of the tenant, so it has at most one place in the tenant's queue.
+        pool_as_caller = Caller(f"pool {id(self)}", allocation)
+        allocation.call_in_time_slice(pool_as_caller, partial(self._dispatch, allocation), once=True)
 
 
 class Reservation:
@@ -431,8 +509,11 @@ class Reservation:
     __slots__ = ("_pool", "_request", "amount", "caller")
 
     def __init__(self, pool: FairPool, caller: Caller) -> None:
-        self._pool, self.caller, self.amount = pool, caller, 0
+        self._pool = pool
+        self.caller = caller
+        self.amount = 0
         self._request: tuple[int, Callable[[], None]] | None = None
+        """While the reservation waits: the amount to add, and the function to call then."""
 
     def __enter__(self) -> Self:
         return self
@@ -459,11 +540,12 @@ class Reservation:
 
         Raises TooManyRequests if the task is refusable, and its role or tenant has too many requests waiting.
         """
-        if is_granted := self._pool._can_grant(self.caller):
+        if self._pool._can_grant(self.caller):
             self.resize(self.amount + amount)
-        else:
-            self._wait(amount, on_granted)
-        return is_granted
+            return True
+
+        self._wait(amount, on_granted)
+        return False
 
     def resize_or_refuse(self, amount: int) -> None:
         """Like `resize`, but raise TooManyRequests instead of growing once a limit is reached."""
@@ -490,7 +572,9 @@ class Reservation:
 
     def _grant(self) -> None:
         assert self._request is not None
-        (amount, on_granted), self._request = self._request, None
+        amount, on_granted = self._request
+        self._request = None
+
         self.resize(self.amount + amount)
         on_granted()
 

@@ -40,9 +40,10 @@ class _Lane(Generic[R]):
 
     def fill_group(self) -> None:
         """Take the oldest waiting requests from the tenants in turn."""
-        rows, size_bytes, limit_bytes = 0, 0, MAX_GROUP_BYTES
-        if any(allocation.is_contended for allocation in self.waiting_bytes):
-            limit_bytes = CONTENDED_GROUP_BYTES
+        is_contended = any(allocation.is_contended for allocation in self.waiting_bytes)
+        limit_bytes = CONTENDED_GROUP_BYTES if is_contended else MAX_GROUP_BYTES
+
+        rows = size_bytes = 0
         while self.waiting and rows < MAX_GROUP_ROWS and size_bytes < limit_bytes:
             request = self.waiting.pop()
             self.group.append(request)
@@ -59,7 +60,8 @@ class Lanes(Generic[K, R]):
     """
 
     def __init__(self, name: str, write: Callable[[K, list[R]], Awaitable[float]]) -> None:
-        self._name, self._write = name, write
+        self._name = name
+        self._write = write
         self._lanes: dict[K, _Lane[R]] = {}
 
     def count_waiting_bytes(self, key: K, allocation: TenantAllocation) -> int:
@@ -100,7 +102,8 @@ def charge(group: Iterable[Request], seconds: float) -> None:
     """Divide the duration of a group's statement among its tenants, by size."""
     sizes: dict[TenantAllocation, int] = {}
     for request in group:
-        sizes[request.caller.allocation] = sizes.get(request.caller.allocation, 0) + request.size_bytes
+        allocation = request.caller.allocation
+        sizes[allocation] = sizes.get(allocation, 0) + request.size_bytes
 
     total_bytes = COMMIT_BYTES + sum(sizes.values())
     for allocation, size_bytes in sizes.items():

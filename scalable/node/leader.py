@@ -1,7 +1,22 @@
 """Consumer sessions of the topics that this node leads (PIP-468, Consumer Session Lifecycle).
 
-Connection state is kept in memory. A disconnected consumer keeps its segments for the grace period,
-which restarts when the leader changes. The database fences the writes of a former leader by its term.
+One node per topic, its *leader*, knows which consumers are connected. A consumer's *registration* is stored in
+the database, and its `Session` is here in memory. A session is in one of these states:
+
+* *Connected*: it has a connection. A newer connection with the same consumer name replaces that one.
+* *Disconnected*: the consumer keeps its segments for the grace period. A *sweep*, once a second, reports such
+  consumers to the database, and removes those whose grace period has ended.
+* *Inherited*: it was connected to a former leader. The grace period starts again, and is extended while other
+  inherited consumers keep arriving, because thousands of them need time to reconnect.
+
+Invariants:
+
+* Each takeover raises the topic's *term*, by which the database rejects the writes of a former leader.
+  Nobody tells the former leader, so each sweep checks the terms.
+* A session's lock is held while its registration is written or removed, even if the client has gone by then.
+* A consumer that waits for its turn to join is *expected*, and its session does not expire.
+
+See docs/design/controller.md.
 """
 
 import asyncio
@@ -11,7 +26,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from math import inf
 from typing import Any, Protocol
 
 from scalable.domain.errors import (
@@ -90,7 +104,10 @@ class LedTopic:
     last_used_at: float
     sessions: dict[SessionKey, Session] = field(default_factory=dict)
     reported: dict[int, dict[str, float] | None] = field(default_factory=dict)
-    """The reported disconnections and their times by subscription id. None for those of a former leader."""
+    """The disconnections that the database knows: their times by subscription id and consumer.
+
+    None stands for those that a former leader has reported, which makes the next report replace them.
+    """
     reporting: asyncio.Lock = field(default_factory=asyncio.Lock)
     grace_seconds: float = 0.0
     """The session grace when it was last read."""
@@ -103,13 +120,19 @@ class SessionTracker:
         self._call = call
         self._grouped = GroupedCalls(call)
         self._clock = clock
+        self._removals = WriteBatcher(self._remove_all)
+
         self._led: dict[int, LedTopic] = {}
+        """By the topic's incarnation."""
         self._expected: dict[tuple[TopicName, str], int] = {}
-        self._last_return_at = -inf
-        self._leads_until = inf
+        """How many joins are under way, by topic and consumer name."""
+        self._last_return_at: float | None = None
+        """When an inherited session last got its connection, on any topic."""
+
+        self._leads_until: float | None = None
+        """No other node can take over a topic before this time. None until a sweep has named a time."""
         self._leased: set[int] = set()
         """The topics that have granted a lease since the last sweep."""
-        self._removals = WriteBatcher(self._remove_all)
 
     @property
     def led(self) -> int:
@@ -150,7 +173,9 @@ class SessionTracker:
         async with self._lock_session(led, key):
             if self._led.get(led.leader.incarnation) is not led:
                 raise NotLeader(topic=str(led.leader.topic), url="")
-            with self.expect(led.leader.topic, key[1]):  # A sweep would report it as disconnected.
+
+            _, consumer = key
+            with self.expect(led.leader.topic, consumer):  # A sweep would report it as disconnected.
                 await _run_to_completion(register())
             return self.connect(led, key, connection)
 
@@ -166,15 +191,18 @@ class SessionTracker:
         """Attach a connection to the session and return the one it replaces."""
         session = led.sessions.setdefault(key, Session())
         previous, session.connection = session.connection, connection
+
         if session.is_inherited:
-            session.is_inherited, self._last_return_at = False, self._clock()
+            session.is_inherited = False
+            self._last_return_at = self._clock()
         return None if previous is connection else previous
 
     def disconnect(self, led: LedTopic, key: SessionKey, connection: Connection) -> None:
         """Start the grace period, unless a newer connection holds the session."""
         session = led.sessions.get(key)
         if session is not None and session.connection is connection:
-            session.connection, session.disconnected_at = None, self._clock()
+            session.connection = None
+            session.disconnected_at = self._clock()
 
     def session(self, led: LedTopic, key: SessionKey) -> Session:
         """Return a consumer's session, creating a disconnected one if needed."""
@@ -186,8 +214,10 @@ class SessionTracker:
 
     def grant_lease(self, led: LedTopic) -> float | None:
         """Return the seconds for which no connected session can expire, or None if another node may lead."""
-        if self._clock() > self._leads_until or self._led.get(led.leader.incarnation) is not led:
+        may_be_replaced = self._leads_until is not None and self._clock() > self._leads_until
+        if may_be_replaced or self._led.get(led.leader.incarnation) is not led:
             return None
+
         self._leased.add(led.leader.incarnation)
         return max(MIN_GRACE_SECONDS, led.grace_seconds)
 
@@ -210,20 +240,23 @@ class SessionTracker:
 
     def list_saturated(self) -> set[SessionKey]:
         """Return the consumers whose handlers are all occupied by long jobs."""
-        return {
-            key
-            for led in self._led.values()
-            for key, session in led.sessions.items()
-            if session.connection is not None and session.connection.is_saturated
-        }
+        saturated_keys = set()
+        for led in self._led.values():
+            for key, session in led.sessions.items():
+                if session.connection is not None and session.connection.is_saturated:
+                    saturated_keys.add(key)
+        return saturated_keys
 
     def list_disconnected(self, incarnation: int, subscription_id: int) -> list[str]:
         """Return a subscription's consumers that are in their grace period."""
         led = self._led.get(incarnation)
+        if led is None:
+            return []
+
         return [
             consumer
-            for (key, consumer), session in (led.sessions.items() if led else ())
-            if key == subscription_id and session.connection is None
+            for (session_subscription_id, consumer), session in led.sessions.items()
+            if session_subscription_id == subscription_id and session.connection is None
         ]
 
     def address(self, incarnation: int, key: SessionKey) -> str:
@@ -258,7 +291,8 @@ class SessionTracker:
 
         async with self._lock_session(led, key) as session:
             if may_end(session):  # The consumer may have reconnected while we waited for the lock.
-                session.connection, session.disconnected_at = None, self._clock()
+                session.connection = None
+                session.disconnected_at = self._clock()
                 await self._remove(led, key, vanished=vanished)
 
     @asynccontextmanager
@@ -271,26 +305,35 @@ class SessionTracker:
                     yield session
                     return
 
-    async def sweep(self, *, node_id: uuid.UUID, alive_until: float = inf) -> None:
+    async def sweep(self, *, node_id: uuid.UUID, alive_until: float | None = None) -> None:
         """Drop lost leaderships, adopt topics whose leader died and expire sessions.
 
         The node's last heartbeat keeps the others from taking its topics before `alive_until`.
         """
         await self._drop_lost_leaderships(node_id)
         self._leads_until = alive_until
-        if orphans := await self._call(sessions.orphaned_topics):
-            await asyncio.gather(*(self._adopt(name, node_id) for name in orphans))
-        grace_seconds = await self._read_grace_periods()
+
+        if orphaned_topics := await self._call(sessions.orphaned_topics):
+            await asyncio.gather(*(self._adopt(name, node_id) for name in orphaned_topics))
+
+        grace_periods = await self._read_grace_periods()
         for led in list(self._led.values()):
-            seconds = grace_seconds.get(led.leader.incarnation)
-            if seconds is None and led.sessions and not led.reported:  # Nobody is absent.
-                continue
-            if not led.reporting.locked():  # First, or they could get the ranges of those that expire.
-                await self.report_disconnected(led)
-            if expired := [key for key in led.sessions if self._is_expired(led, key, seconds)]:
-                await asyncio.gather(*(self._expire(led, key, seconds) for key in expired))
-            if not led.sessions and self._clock() - led.last_used_at > IDLE_SECONDS:
-                self._led.pop(led.leader.incarnation, None)
+            grace_seconds = grace_periods.get(led.leader.incarnation)
+            is_everyone_connected = grace_seconds is None and not led.reported
+            if not (led.sessions and is_everyone_connected):
+                await self._sweep_topic(led, grace_seconds)
+
+    async def _sweep_topic(self, led: LedTopic, grace_seconds: float | None) -> None:
+        # Report first, or disconnected consumers could get the ranges of those that expire.
+        if not led.reporting.locked():
+            await self.report_disconnected(led)
+
+        expired_keys = [key for key in led.sessions if self._is_expired(led, key, grace_seconds)]
+        if expired_keys:
+            await asyncio.gather(*(self._expire(led, key, grace_seconds) for key in expired_keys))
+
+        if not led.sessions and self._clock() - led.last_used_at > IDLE_SECONDS:
+            self._led.pop(led.leader.incarnation, None)
 
     async def report_disconnected(self, led: LedTopic) -> None:
         """Store the changes, so that disconnected consumers get no ranges and the diagnosis can name them."""
@@ -298,41 +341,62 @@ class SessionTracker:
             await _run_to_completion(self._report_changes(led))
 
     async def _report_changes(self, led: LedTopic) -> None:
-        current: dict[int, dict[str, float]] = {key: {} for key in led.reported}
-        for (key, consumer), session in led.sessions.items():
-            if session.lock.locked() and consumer not in (led.reported.get(key) or ()):
+        """Write the disconnected consumers of each subscription in which they differ from the last report."""
+        # A subscription of the last report must get an empty list if all its consumers are back.
+        disconnected: dict[int, dict[str, float]] = {subscription_id: {} for subscription_id in led.reported}
+        for key, session in led.sessions.items():
+            subscription_id, consumer = key
+            if session.lock.locked() and consumer not in (led.reported.get(subscription_id) or ()):
                 continue  # It is joining or leaving.
-            if self._is_absent(led, (key, consumer)) and not self._may_be_returning(session, RETURN_SECONDS):
-                current.setdefault(key, {})[consumer] = session.disconnected_at
-        if changes := {key: list(each) for key, each in current.items() if each != led.reported.get(key)}:
+            if self._is_absent(led, key) and not self._may_be_returning(session, RETURN_SECONDS):
+                disconnected.setdefault(subscription_id, {})[consumer] = session.disconnected_at
+
+        changes = {
+            subscription_id: list(consumers)
+            for subscription_id, consumers in disconnected.items()
+            if consumers != led.reported.get(subscription_id)
+        }
+        if changes:
             with suppress(TermSuperseded):  # The next sweep steps down.
                 await self._call(sessions.report_disconnected, leader=led.leader, consumers=changes)
-        led.reported = {key: each for key, each in current.items() if each}
+
+        led.reported = {
+            subscription_id: consumers for subscription_id, consumers in disconnected.items() if consumers
+        }
 
     async def _drop_lost_leaderships(self, node_id: uuid.UUID) -> None:
         """Step down from topics that another node has taken over. A former leader is not notified."""
         terms = {incarnation: led.leader.term for incarnation, led in self._led.items()}
-        lost = await self._call(sessions.lost_leaderships, node_id=node_id, terms=terms) if terms else {}
-        for incarnation, current_term in lost.items():
+        if not terms:
+            return
+
+        newer_terms = await self._call(sessions.lost_leaderships, node_id=node_id, terms=terms)
+        for incarnation, current_term in newer_terms.items():
             led = self._led.get(incarnation)
+            # The node may have taken the topic back during the query.
             if led is not None and led.leader.term == terms[incarnation]:
-                topic, term = str(led.leader.topic), terms[incarnation]
-                self._step_down(
-                    incarnation, TermSuperseded(topic=topic, term=term, current_term=current_term)
-                )
+                topic = str(led.leader.topic)
+                error = TermSuperseded(topic=topic, term=led.leader.term, current_term=current_term)
+                self._step_down(incarnation, error)
 
     async def _load_topic(self, leader: Leader) -> LedTopic:
+        """Start to lead a topic, with a disconnected session for each of its registered consumers."""
         led = LedTopic(leader, last_used_at=self._clock())
-        found = await self._grouped.call(leader.topic, sessions.registrations, incarnation=leader.incarnation)
-        for each in found:
-            session = led.sessions[each.subscription_id, each.name] = Session(disconnected_at=self._clock())
-            if each.is_disconnected:
-                led.reported[each.subscription_id] = None
-            else:
-                session.is_inherited = True
-        known = self._led.get(leader.incarnation)
-        if known is not None and known.leader == leader:  # A concurrent call got here first.
-            return known
+        registrations = await self._grouped.call(
+            leader.topic, sessions.registrations, incarnation=leader.incarnation
+        )
+
+        for registration in registrations:
+            session = Session(disconnected_at=self._clock(), is_inherited=not registration.is_disconnected)
+            led.sessions[registration.subscription_id, registration.name] = session
+            if registration.is_disconnected:
+                led.reported[registration.subscription_id] = None
+
+        already_led = self._led.get(leader.incarnation)
+        if already_led is not None and already_led.leader == leader:  # A concurrent call got here first.
+            return already_led
+
+        # Any sessions from an earlier term of this node are out of date.
         self._step_down(leader.incarnation, NotLeader(topic=str(leader.topic), url=""))
         self._led[leader.incarnation] = led
         return led
@@ -345,44 +409,64 @@ class SessionTracker:
 
     async def _read_grace_periods(self) -> Mapping[int, float]:
         """Return the grace period in seconds of each topic with a disconnected consumer or a new lease."""
-        leased, self._leased = self._leased, set()
+        leased_incarnations, self._leased = self._leased, set()
         incarnations = [
-            led.leader.incarnation
-            for led in self._led.values()
-            if led.leader.incarnation in leased or any(self._is_absent(led, key) for key in led.sessions)
+            incarnation
+            for incarnation, led in self._led.items()
+            if incarnation in leased_incarnations or any(self._is_absent(led, key) for key in led.sessions)
         ]
         if not incarnations:
             return {}
-        found = await self._call(sessions.session_graces, incarnations=incarnations)
-        for incarnation in found.keys() & self._led.keys():
-            self._led[incarnation].grace_seconds = found[incarnation]
-        found = {incarnation: max(MIN_GRACE_SECONDS, seconds) for incarnation, seconds in found.items()}
-        return dict.fromkeys(incarnations, 0.0) | found  # Sessions of deleted topics expire immediately.
+
+        stored_periods = await self._call(sessions.session_graces, incarnations=incarnations)
+
+        grace_periods = dict.fromkeys(incarnations, 0.0)  # The sessions of a deleted topic expire at once.
+        for incarnation, grace_seconds in stored_periods.items():
+            grace_periods[incarnation] = max(MIN_GRACE_SECONDS, grace_seconds)
+            if incarnation in self._led:
+                self._led[incarnation].grace_seconds = grace_seconds
+        return grace_periods
 
     async def _expire(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> None:
         session = led.sessions.get(key)
+        if session is None or not self._is_expired(led, key, grace_seconds):
+            return
         # A client that has the lock may be waiting for its turn. The next sweep looks at its session again.
-        if session is not None and self._is_expired(led, key, grace_seconds) and not session.lock.locked():
-            async with session.lock:
-                # A client that was next in line for the lock may have reconnected.
-                if led.sessions.get(key) is session and self._is_expired(led, key, grace_seconds):
-                    await self._try_to_remove(led, key)
+        if session.lock.locked():
+            return
+
+        async with session.lock:
+            # A client that was next in line for the lock may have reconnected.
+            if led.sessions.get(key) is session and self._is_expired(led, key, grace_seconds):
+                await self._try_to_remove(led, key)
 
     def _is_absent(self, led: LedTopic, key: SessionKey) -> bool:
-        return led.sessions[key].connection is None and (led.leader.topic, key[1]) not in self._expected
+        """Return whether a consumer is neither connected nor waiting to join."""
+        _, consumer = key
+        return led.sessions[key].connection is None and (led.leader.topic, consumer) not in self._expected
 
     def _is_expired(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> bool:
         if grace_seconds is None or not self._is_absent(led, key):
             return False
+
         session = led.sessions[key]
-        is_over = self._clock() - session.disconnected_at >= grace_seconds
-        return is_over and not self._may_be_returning(session, min(grace_seconds, RETURN_SECONDS))
+        is_grace_over = self._clock() - session.disconnected_at >= grace_seconds
+        return is_grace_over and not self._may_be_returning(session, min(grace_seconds, RETURN_SECONDS))
 
     def _may_be_returning(self, session: Session, patience_seconds: float) -> bool:
-        """Return whether a former leader's consumer may be waiting behind others, unseen by this node."""
-        progressed_at = min(self._last_return_at, session.disconnected_at + MAX_RETURN_SECONDS)
-        quiet_seconds = self._clock() - max(session.disconnected_at, progressed_at)
-        return session.is_inherited and quiet_seconds < patience_seconds
+        """Return whether a former leader's consumer may be waiting behind others, unseen by this node.
+
+        That is assumed until no such consumer has arrived for `patience_seconds`. Arrivals count only during
+        the first MAX_RETURN_SECONDS of the session.
+        """
+        if not session.is_inherited:
+            return False
+
+        quiet_since = session.disconnected_at
+        if self._last_return_at is not None:
+            last_counted_return_at = min(self._last_return_at, session.disconnected_at + MAX_RETURN_SECONDS)
+            quiet_since = max(quiet_since, last_counted_return_at)
+        return self._clock() - quiet_since < patience_seconds
 
     async def _try_to_remove(self, led: LedTopic, key: SessionKey) -> None:
         try:
@@ -412,7 +496,10 @@ class SessionTracker:
     def _step_down(self, incarnation: int, error: ScalableError) -> None:
         """Discard a topic's sessions and close their connections with `error`."""
         led = self._led.pop(incarnation, None)
-        for session in led.sessions.values() if led is not None else ():
+        if led is None:
+            return
+
+        for session in led.sessions.values():
             if session.connection is not None:
                 session.connection.fail(error)
 

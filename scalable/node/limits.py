@@ -1,4 +1,11 @@
-"""The limits that each node enforces by itself, on rates and connections."""
+"""The limits that each node enforces by itself, on rates and connections.
+
+A limit belongs to a *path*, which names a tenant or a namespace. A client is subject to those of both.
+
+Each rate has a *meter*, which is a leaky bucket. A client that finds room may take a whole batch, even if that
+overfills the meter, so no batch is too large to pass. The other clients wait in one line per namespace.
+Sharing the meters between nodes would need a round trip for each batch. See docs/design/isolation.md.
+"""
 
 import asyncio
 import threading
@@ -73,8 +80,10 @@ class Throttle:
         self._message_keys: list[_Key] = [(path, messages) for path in paths]
         self._size_keys: list[_Key] = [(path, size) for path in paths]
         self._keys = self._message_keys + self._size_keys
+
+        line_key = self._keys[0]  # The namespace's limit on messages
         with _lock:
-            self._line = _lines.get(self._keys[0]) or _lines.setdefault(self._keys[0], _Line())
+            self._line = _lines.get(line_key) or _lines.setdefault(line_key, _Line())
 
     @classmethod
     def for_publishing(cls, topic: TopicName) -> "Throttle":
@@ -105,22 +114,28 @@ class Throttle:
     async def wait(self) -> None:
         """Return when it is this client's turn and the rates have room."""
         async with self._line.turn:
-            if full := self._find_full():
-                throttled[full[1]] += 1
-            while full:
-                seconds = _meters[full].wait_seconds(monotonic()) + ROOM_SECONDS
-                await asyncio.sleep(min(seconds, RECHECK_SECONDS))
-                full = self._find_full()
+            full_key = self._find_full()
+            if full_key:
+                _, limit_name = full_key
+                throttled[limit_name] += 1
+
+            while full_key:
+                wait_seconds = _meters[full_key].wait_seconds(monotonic()) + ROOM_SECONDS
+                await asyncio.sleep(min(wait_seconds, RECHECK_SECONDS))
+                full_key = self._find_full()
                 self._line.has_free_turn = True
 
     def admit(self, messages: int = 0, size_bytes: int = 0) -> None:
         """Spend for a request, which cannot wait. A read calls `spend` afterwards. Raises Throttled."""
         with _lock:
-            if full := self._find_full():
-                if not (self._line.has_free_turn and self._line.turn.locked()):
-                    meter = _meters[full]
-                    raise _refuse(*full, int(meter.capacity), meter.wait_seconds(monotonic()))
+            if full_key := self._find_full():
+                may_follow_waiter = self._line.has_free_turn and self._line.turn.locked()
+                if not may_follow_waiter:
+                    path, limit_name = full_key
+                    meter = _meters[full_key]
+                    raise _refuse(path, limit_name, int(meter.capacity), meter.wait_seconds(monotonic()))
                 self._line.has_free_turn = False
+
             self.spend(messages, size_bytes)
 
     def _find_full(self) -> _Key | None:
@@ -132,14 +147,18 @@ class Throttle:
 
 
 def _measure_room(keys: list[_Key], now: float) -> int:
-    of_namespace, of_tenant = _meters[keys[0]], _meters[keys[1]]
-    room = min(of_namespace.capacity - of_namespace.level(now), of_tenant.capacity - of_tenant.level(now))
-    return max(1, int(room))
+    namespace_key, tenant_key = keys
+    namespace_meter = _meters[namespace_key]
+    tenant_meter = _meters[tenant_key]
+
+    namespace_room = namespace_meter.capacity - namespace_meter.level(now)
+    tenant_room = tenant_meter.capacity - tenant_meter.level(now)
+    return max(1, int(min(namespace_room, tenant_room)))
 
 
 def _get_limit(path: str, name: Limit) -> int:
-    is_system = path.partition("/")[0] == SYSTEM_TENANT
-    return MAX_VALUE if is_system else limit_metadata.cache.latest.get(path, name)
+    tenant, _, _ = path.partition("/")
+    return MAX_VALUE if tenant == SYSTEM_TENANT else limit_metadata.cache.latest.get(path, name)
 
 
 def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SECONDS) -> Throttled:
@@ -169,9 +188,13 @@ class ConnectionCounts:
     def __init__(self) -> None:
         self.by_path: Counter[str] = Counter()
         self.by_role: Counter[str] = Counter()
+
         self._places: Counter[str] = Counter()
+        """Like `by_path`, but each segment reader counts."""
         self._readers: defaultdict[Hashable, Counter[int]] = defaultdict(Counter)
+        """How many readers each segment has, by group."""
         self._added: dict[object, tuple[str, tuple[str, ...], SegmentConnection | None]] = {}
+        """The role, paths and reader of each connection, for `remove`."""
 
     def add(
         self,
@@ -188,22 +211,17 @@ class ConnectionCounts:
         New clients are refused first, which leaves room for the connections of consumers that have joined.
         """
         _check_socket_limit(len(self._added), settings.SCALABLE_MAX_SOCKETS, "connections per node")
+
         is_counted = self._is_counted(reader)
         if is_counted:
-            limit = settings.SCALABLE_MAX_SOCKETS_PER_ROLE * (limits.FOLLOW_UP_FACTOR if is_follow_up else 1)
-            _check_socket_limit(self.by_role[role], limit, "connections per role")
-        paths, free = self._find_paths(scope, granted), settings.SCALABLE_MAX_SOCKETS - len(self._added)
+            factor = limits.FOLLOW_UP_FACTOR if is_follow_up else 1
+            role_limit = settings.SCALABLE_MAX_SOCKETS_PER_ROLE * factor
+            _check_socket_limit(self.by_role[role], role_limit, "connections per role")
+
+        paths = self._find_paths(scope, granted)
         for path in paths:
-            if (limit := _get_limit(path, "connections")) == MAX_VALUE:
-                continue
-            places = limits.SHARED_LIMIT_FACTOR * free
-            if is_follow_up:
-                limit, places = limit * limits.FOLLOW_UP_FACTOR, places * limits.FOLLOW_UP_FACTOR
-            # A dead-letter producer also needs a shared socket, which has no scope.
-            elif not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX):
-                limit = limits.with_reserve(limit * limits.FOLLOW_UP_FACTOR)
-            if self._places[path] >= places or (is_counted and self.by_path[path] >= limit):
-                raise _refuse(path, "connections", min(limit, places))
+            self._check_path_limit(path, scope, is_follow_up=is_follow_up, is_counted=is_counted)
+
         self._added[connection] = role, paths, reader
         self._places.update(paths)
         if reader:
@@ -212,35 +230,69 @@ class ConnectionCounts:
             self.by_role[role] += 1
             self.by_path.update(paths)
 
-    def remove(self, connection: object) -> None:
-        if (added := self._added.pop(connection, None)) is None:
+    def _check_path_limit(self, path: str, scope: Scope, *, is_follow_up: bool, is_counted: bool) -> None:
+        limit = _get_limit(path, "connections")
+        if limit == MAX_VALUE:
             return
-        role, paths, reader = added
+
+        # With fixed limits alone, a few tenants could fill the node. So they shrink with its free places.
+        free_places = settings.SCALABLE_MAX_SOCKETS - len(self._added)
+        max_places = limits.SHARED_LIMIT_FACTOR * free_places
+
+        if is_follow_up:
+            limit *= limits.FOLLOW_UP_FACTOR
+            max_places *= limits.FOLLOW_UP_FACTOR
+        elif not scope.tenant or scope.topic.endswith(TOPIC_SUFFIX):
+            # A dead-letter producer gets a reserve. It also needs a shared socket, which has no scope.
+            limit = limits.with_reserve(limit * limits.FOLLOW_UP_FACTOR)
+
+        if self._places[path] >= max_places or (is_counted and self.by_path[path] >= limit):
+            raise _refuse(path, "connections", min(limit, max_places))
+
+    def remove(self, connection: object) -> None:
+        if connection not in self._added:
+            return
+
+        role, paths, reader = self._added.pop(connection)
         _decrement(self._places, paths)
         if reader:
             _decrement(self._readers[reader.group], [reader.segment_id])
             if not self._readers[reader.group]:
                 del self._readers[reader.group]
+
         if self._is_counted(reader):
             _decrement(self.by_role, [role])
             _decrement(self.by_path, paths)
 
     def _is_counted(self, reader: SegmentConnection | None) -> bool:
-        """A group counts as often as it reads its most popular segment."""
-        counts = self._readers.get(reader.group) if reader else None
-        return not (reader and counts) or all(each <= counts[reader.segment_id] for each in counts.values())
+        """Return whether adding a connection would raise the counts of its role and paths.
+
+        A group counts as many connections as its most popular segment has readers. If two consumers of one
+        client read 16 segments each, only the first reader of each consumer counts.
+        """
+        if reader is None:
+            return True
+
+        readers_by_segment = self._readers.get(reader.group)
+        return not readers_by_segment or readers_by_segment[reader.segment_id] >= max(
+            readers_by_segment.values()
+        )
 
     def _find_paths(self, scope: Scope, granted: Collection[Scope] | None) -> tuple[str, ...]:
-        """A connection without a scope counts for one of the tenants in which its role has grants.
+        """Return the paths whose limits apply to a connection.
 
-        It takes the emptiest, or a tenant could lock a foreign role out by granting it something.
+        A connection without a scope counts for one of the tenants in which its role has grants. It takes the
+        emptiest, or a tenant could lock a foreign role out by granting it something.
         """
         if scope.tenant:
             return limits.paths(scope.tenant, scope.namespace)
         if granted is None:
             return ()
-        tenants = sorted({each.tenant for each in granted}) or [""]
-        return (min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections")),)
+
+        # All roles without a grant share the empty path.
+        tenants = sorted({granted_scope.tenant for granted_scope in granted}) or [""]
+        emptiest_tenant = min(tenants, key=lambda path: self.by_path[path] / _get_limit(path, "connections"))
+        return (emptiest_tenant,)
 
 
 def _check_socket_limit(count: int, limit: int, name: str) -> None:
@@ -262,7 +314,9 @@ class LimitSync:
     """Reads the settings, and reports this node's use so that every node can show it."""
 
     def __init__(self, node_id: uuid.UUID, connections: ConnectionCounts, call: Call) -> None:
-        self._node_id, self._connections, self._call = node_id, connections, call
+        self._node_id = node_id
+        self._connections = connections
+        self._call = call
         self._measured_at = monotonic()
         self._reported: Use = {}
 
@@ -275,19 +329,27 @@ class LimitSync:
             self._reported = use
 
     def _measure(self) -> Use:
-        now, use = monotonic(), defaultdict[str, dict[Limit, int]](dict)
-        seconds, self._measured_at = max(now - self._measured_at, SYNC_SECONDS), now
+        """Return the use since the last call. Also give the meters their current limits, and drop idle ones."""
+        now = monotonic()
+        elapsed_seconds = max(now - self._measured_at, SYNC_SECONDS)
+        self._measured_at = now
+
+        use = defaultdict[str, dict[Limit, int]](dict)
         for (path, name), meter in list(_meters.items()):
             with _lock:
                 meter.add(0, monotonic())  # The time so far drains at the old rate.
                 if meter.total:
-                    use[path][name] = round(meter.total / seconds)
+                    use[path][name] = round(meter.total / elapsed_seconds)
                 elif not meter.level(monotonic()):
                     del _meters[path, name]
-                meter.total, meter.capacity = 0, _get_limit(path, name)
+
+                meter.total = 0
+                meter.capacity = _get_limit(path, name)
+
         for path, count in self._connections.by_path.items():
             use[path]["connections"] = count
         for path, size_bytes in audit.budgets.measure().items():
             use[path]["auditBytesPerDay"] = size_bytes
+
         # A socket is counted before its path is validated, and JSON columns cannot hold every character.
         return {path: amounts for path, amounts in use.items() if path.isprintable()}

@@ -48,6 +48,7 @@ class Movable:
         self.caller = reservation.caller
         self._reservation = reservation
         self._parked: Reservation | None = None
+        """The reservation in `uploads`, which has the whole amount while any upload runs."""
         self._uploads = 0
 
     @property

@@ -44,22 +44,28 @@ class Poller:
 
     async def step(self) -> None:
         """Poll the next part of the keys. After an error, their next poll finds the same changes."""
-        step, watched = next(self._steps), notifier.watched_keys
-        for key in self._versions.keys() - watched:
+        step = next(self._steps)
+        watched_keys = notifier.watched_keys
+        for key in self._versions.keys() - watched_keys:
             del self._versions[key]
-        by_prefix = defaultdict(list)
-        for key in watched:
+
+        # A key such as `segment:5:3` has the kind `segment` and the id `5:3`.
+        keys_by_kind = defaultdict(list)
+        for key in watched_keys:
             if hash(key) % STEPS == step:
-                by_prefix[key.partition(":")[0]].append(key)
-        for prefix, read in _READERS.items():
-            for start in range(0, len(by_prefix[prefix]), PAGE_KEYS):
-                keys = by_prefix[prefix][start : start + PAGE_KEYS]
-                versions = await self._call(read, [key.partition(":")[2] for key in keys])
+                kind, _, _ = key.partition(":")
+                keys_by_kind[kind].append(key)
+
+        for kind, read_versions in _READERS.items():
+            for start in range(0, len(keys_by_kind[kind]), PAGE_KEYS):
+                keys = keys_by_kind[kind][start : start + PAGE_KEYS]
+                ids = [key.partition(":")[2] for key in keys]
+                versions = await self._call(read_versions, ids)
                 self._fire_changed(zip(keys, versions, strict=True))
 
     def _fire_changed(self, versions: Iterable[tuple[str, object]]) -> None:
         for key, version in versions:
-            if version is None:  # Repeat this, because a waiter may arrive after the deletion.
+            if version is None:  # It is deleted. Fire each time, because a waiter may arrive later.
                 notifier.fire(key)
             # A new key fires too, because the version that its waiters have read is unknown.
             elif version != self._versions.get(key, poll.EXISTS):

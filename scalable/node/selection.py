@@ -1,4 +1,10 @@
-"""Select the records of a batch that a queue consumer or the reader of a key range needs."""
+"""Select the records of a batch that a queue consumer or the reader of a key range needs.
+
+A batch is stored as its producer sent it, but these consumers may get only some of its records. Each gets a
+new batch with just those. Many consumers want parts of the same batch, so the decoded batches are cached.
+
+A record's *position* is its index in the stored batch. Its offset is the batch's base offset plus that.
+"""
 
 import threading
 from collections import OrderedDict
@@ -29,7 +35,11 @@ class KeysHidden(Exception):
 
 
 class Selection(NamedTuple):
-    """The wanted records of a batch's first `scanned`. Without `positions`, `payload` is empty or whole."""
+    """The selected records among the first `scanned` of a batch.
+
+    If some were selected, `payload` is a new batch with the records at `positions`. If all or none were,
+    `positions` is empty, and `payload` is the stored batch or empty.
+    """
 
     payload: bytes
     positions: tuple[int, ...]
@@ -61,25 +71,38 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
 
     Raises BatchInvalid, or KeysHidden for a part of a segment.
     """
-    index, base, scanned = _decoded.get(batch, _Index), batch.base_offset, batch.count
-    positions, hidden = index.find(hashes), index.hidden
-    passed = clip_ranges(acknowledged, base, base + batch.count)
-    if passed or first_offset > base:
-        unwanted = {offset - base for run in ((base, first_offset), *passed) for offset in range(*run)}
-        positions = [each for each in positions if each not in unwanted]
-        hidden = hidden - unwanted
-    if hidden and hashes != ALL_HASHES:
+    index = _decoded.get(batch, _Index)
+    positions = index.find(hashes)
+    hidden_positions = index.hidden
+
+    base_offset = batch.base_offset
+    acknowledged_ranges = clip_ranges(acknowledged, base_offset, base_offset + batch.count)
+    if acknowledged_ranges or first_offset > base_offset:
+        unwanted_positions = set(range(first_offset - base_offset))
+        for first, end in acknowledged_ranges:
+            unwanted_positions.update(range(first - base_offset, end - base_offset))
+
+        positions = [position for position in positions if position not in unwanted_positions]
+        hidden_positions = hidden_positions - unwanted_positions
+
+    if hidden_positions and hashes != ALL_HASHES:
         raise KeysHidden
-    if len(positions) in (0, batch.count):
-        return Selection(batch.payload if positions else b"", (), scanned)
+    if not positions:
+        return Selection(b"", (), batch.count)
+    if len(positions) == batch.count:
+        return Selection(batch.payload, (), batch.count)
+
+    # A part can compress worse than the whole, and exceed the size limit. Halve it until it fits.
+    scanned_count = batch.count
     while True:
         try:
-            return Selection(index.select(positions), tuple(positions), scanned)
-        except BatchInvalid:  # A part can compress worse than the whole, and exceed the size limit.
+            return Selection(index.select(positions), tuple(positions), scanned_count)
+        except BatchInvalid:
             if len(positions) == 1:
                 raise
             half = len(positions) // 2
-            positions, scanned = positions[:half], positions[half]
+            scanned_count = positions[half]
+            positions = positions[:half]
 
 
 def decode_claimed(batch: ClaimedBatch) -> DecodedBatch:
@@ -92,6 +115,8 @@ def _decode_without_hashes(batch: ClaimedBatch) -> DecodedBatch:
 
 
 class _Index(HashIndex):
+    """A decoded batch with its hashes. `hidden` has the positions of the records that are encrypted batches."""
+
     def __init__(self, batch: StoredBatch) -> None:
         super().__init__(batch.payload, base_offset=batch.base_offset)
         records = decode_batch(batch.payload) if self.may_have_property(reserved.ENCRYPTION) else ()
@@ -108,16 +133,23 @@ class _DecodedCache:
 
     def get(self, batch: B, decode: Callable[[B], D]) -> D:
         key = decode, batch.base_offset, batch.payload
-        if cached := self._entries.get(key):
-            return cast("D", cached[0])
+        if entry := self._entries.get(key):
+            cached_batch, _ = entry
+            return cast("D", cached_batch)
+
+        # Decode outside the lock. If two threads do that at once, the cache keeps the first result.
         size_bytes = len(batch.payload) + estimate_decoded_bytes(batch) + INDEX_OVERHEAD_BYTES
-        entry = decode(batch), size_bytes
+        decoded_batch = decode(batch)
+
         with self._lock:
-            if self._entries.setdefault(key, entry) is entry:
+            if key not in self._entries:
+                self._entries[key] = decoded_batch, size_bytes
                 self._size_bytes += size_bytes
+
             while self._size_bytes > CACHE_BYTES:
-                self._size_bytes -= self._entries.popitem(last=False)[1][1]
-        return entry[0]
+                _, (_, evicted_bytes) = self._entries.popitem(last=False)
+                self._size_bytes -= evicted_bytes
+        return decoded_batch
 
 
 _decoded = _DecodedCache()

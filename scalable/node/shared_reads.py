@@ -1,4 +1,9 @@
-"""Let the readers at one offset of a segment wait for one query. See docs/design/stream-reads.md."""
+"""Let the readers at one offset of a segment wait for one query.
+
+The key ranges of a divided segment belong to different sessions, but all need the same batches. The first
+reader that misses the tail cache *announces* its read. The others `find` that read and add themselves to its
+waiters, while their sessions serve other ranges. See docs/design/stream-reads.md.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -34,7 +39,8 @@ def find(incarnation: int, place: Place) -> SharedRead | None:
 @contextmanager
 def announce(incarnation: int, places: Iterable[Place]) -> Iterator[dict[Place, SharedRead]]:
     """Offer reads of places that have none running. Call their waiters however the block ends."""
-    caller, reads = fairness.current(), {place: SharedRead(next(ticks)) for place in places}
+    caller = fairness.current()
+    reads = {place: SharedRead(started_at=next(ticks)) for place in places}
     for place, read in reads.items():
         _running[caller, incarnation, place] = read
 

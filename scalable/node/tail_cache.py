@@ -1,7 +1,19 @@
 """Keep the batches that this node has just committed or read, and know which key ranges they concern.
 
-A committed batch never changes, so a cached one is always correct. The cache never claims to be complete:
-any change that it did not see itself makes the followers read the database. See docs/design/stream-reads.md.
+Most consumers read at the tail of a log, so they can get a batch from here instead of from the database.
+A reader *follows* its segment, and looks up the batch that starts at its offset.
+
+If a segment is divided into 64 key ranges, a message that was sent alone concerns only one of 64 readers. The
+cache therefore indexes consecutive small batches by hash, in a *stretch*. A reader finds its own batches in a
+stretch by binary search, and then moves to the end of the stretch.
+
+Invariants:
+
+* A committed batch never changes, so a cached one is always correct.
+* The cache never claims to be complete. Any change that it did not see makes the followers read the database.
+* A stretch has no gap: it knows the hashes of all visible messages from its first batch to its end.
+
+See docs/design/stream-reads.md.
 """
 
 from array import array
@@ -36,7 +48,9 @@ class Stretch:
     __slots__ = ("_base_offsets", "_hashes", "end_offset")
 
     def __init__(self) -> None:
-        self._hashes, self._base_offsets = array("H"), array("q")  # Both are in the order of the hashes.
+        # Both arrays have an item per record, in the order of the hashes.
+        self._hashes = array("H")
+        self._base_offsets = array("q")
         self.end_offset = 0
 
     @property
@@ -52,8 +66,10 @@ class Stretch:
 
     def find(self, hashes: Hashes, first_offset: int) -> list[int]:
         """Return the ascending base offsets of a key range's batches, from an offset on."""
-        own = self._base_offsets[bisect_left(self._hashes, hashes[0]) : bisect_right(self._hashes, hashes[1])]
-        return sorted({offset for offset in own if offset >= first_offset})
+        first_hash, last_hash = hashes
+        start = bisect_left(self._hashes, first_hash)
+        end = bisect_right(self._hashes, last_hash)
+        return sorted({offset for offset in self._base_offsets[start:end] if offset >= first_offset})
 
 
 class Follower(Protocol):
@@ -113,18 +129,25 @@ class TailCache:
     def add(self, appended: Mapping[tuple[int, int], Sequence[StoredBatch]]) -> None:
         """Cache the batches of a commit, given by incarnation and segment id, and tell the followers."""
         budget = None
-        for segment, batches in appended.items():
-            if (tail := self._tails.get(key := segment_key(*segment))) is None:
+        for (incarnation, segment_id), batches in appended.items():
+            key = segment_key(incarnation, segment_id)
+            tail = self._tails.get(key)
+            if tail is None:
                 continue
+
             for batch in batches:
                 self._keep(key, batch)
+
             hashes = None
             if not all(follower.is_whole for follower in tail.followers):
-                budget = budget or Budget(cpu_seconds=APPEND_CPU_SECONDS)
+                if budget is None:
+                    budget = Budget(cpu_seconds=APPEND_CPU_SECONDS)
                 hashes = _hash_appended(tail, batches, budget)
+
             end_offset = max([batch.base_offset + batch.count for batch in batches])
             for follower in tail.followers:
                 follower.on_appended(batches[0].base_offset, end_offset, hashes)
+
         self.shrink(settings.SCALABLE_TAIL_CACHE_BYTES)
 
     def share(self, incarnation: int, segment_id: int, batch: StoredBatch, *, after: int) -> None:
@@ -133,7 +156,8 @@ class TailCache:
         The log must have no visible messages between the offset `after` and the batch. A corrupt batch is
         left out, because an operator may skip it. The caller must have decoded one that is oversized.
         """
-        tail = self._tails.get(key := segment_key(incarnation, segment_id))
+        key = segment_key(incarnation, segment_id)
+        tail = self._tails.get(key)
         if tail is None or batch.base_offset in tail.stretches:
             return
 
@@ -168,25 +192,32 @@ class TailCache:
 
     def evict_without_timestamps(self, incarnation: int) -> None:
         """Evict the batches that were cached without a commit timestamp, so that readers load it."""
-        prefix = segment_key(incarnation, 0).removesuffix("0")
-        for key in [key for key in self._tails if key.startswith(prefix)]:
-            for batch in [batch for batch in self._tails[key].batches.values() if not batch.timestamp_us]:
-                self._evict(key, batch.base_offset)
+        topic_prefix = segment_key(incarnation, 0).removesuffix("0")
+        for key, tail in self._tails.items():
+            if not key.startswith(topic_prefix):
+                continue
+
+            for batch in list(tail.batches.values()):
+                if not batch.timestamp_us:
+                    self._evict(key, batch.base_offset)
 
     def shrink(self, limit_bytes: int) -> None:
         """Evict the oldest batches until the cache fits the limit."""
         while self.size_bytes > limit_bytes:
-            self._evict(*next(iter(self._oldest_first)))
+            key, base_offset = next(iter(self._oldest_first))
+            self._evict(key, base_offset)
 
     def _keep(self, key: str, batch: StoredBatch) -> None:
-        if batch.base_offset not in (batches := self._tails[key].batches):
-            batches[batch.base_offset] = batch
-            self._oldest_first[key, batch.base_offset] = size_bytes = (
-                len(batch.payload)
-                + ENTRY_OVERHEAD_BYTES
-                + min(batch.count, SMALL_BATCH_RECORDS) * STRETCH_RECORD_BYTES
-            )
-            self.size_bytes += size_bytes
+        batches = self._tails[key].batches
+        if batch.base_offset in batches:
+            return
+
+        stretch_bytes = min(batch.count, SMALL_BATCH_RECORDS) * STRETCH_RECORD_BYTES
+        size_bytes = len(batch.payload) + ENTRY_OVERHEAD_BYTES + stretch_bytes
+
+        batches[batch.base_offset] = batch
+        self._oldest_first[key, batch.base_offset] = size_bytes
+        self.size_bytes += size_bytes
 
     def _evict(self, key: str, base_offset: int) -> None:
         self.size_bytes -= self._oldest_first.pop((key, base_offset))
@@ -199,11 +230,13 @@ class TailCache:
 
 def _hash_appended(tail: _Tail, batches: Sequence[StoredBatch], budget: Budget) -> list[int] | None:
     """Return the sorted hashes of consecutive small batches, or None if every reader must look for itself."""
-    found, offset = list[int](), batches[0].base_offset
+    all_hashes: list[int] = []
+    next_offset = batches[0].base_offset
     for batch in batches:
         is_large = batch.count > SMALL_BATCH_RECORDS or is_oversized(batch)
-        if is_large or batch.base_offset != offset or budget.is_spent:
+        if is_large or batch.base_offset != next_offset or budget.is_spent:
             return None
+
         budget.charge(batch.payload)
         try:
             hashes = hash_records(batch)
@@ -211,15 +244,19 @@ def _hash_appended(tail: _Tail, batches: Sequence[StoredBatch], budget: Budget) 
             return None
         if hashes is None:
             return None
-        _extend_stretch(tail, batch, hashes, after=offset)
-        found += hashes
-        offset += batch.count
-    return sorted(found)
+
+        _extend_stretch(tail, batch, hashes, after=next_offset)
+        all_hashes += hashes
+        next_offset += batch.count
+    return sorted(all_hashes)
 
 
 def _extend_stretch(tail: _Tail, batch: StoredBatch, hashes: Sequence[int], *, after: int) -> None:
-    stretch = tail.stretches[batch.base_offset] = tail.open_stretches.pop(after, Stretch())
+    """Add a batch to the open stretch that ends at the offset `after`, or else to a new stretch."""
+    stretch = tail.open_stretches.pop(after, Stretch())
     stretch.extend(batch, hashes)
+
+    tail.stretches[batch.base_offset] = stretch
     if not stretch.is_full:
         tail.open_stretches[stretch.end_offset] = stretch
 

@@ -48,14 +48,21 @@ class UsageMeter:
 
     async def measure_node(self, window_seconds: float = WINDOW_SECONDS) -> None:
         """Watch the node for one window."""
-        started_at, earlier_work, totals = time.monotonic(), sampler.work.read(), astuple(sampler.totals)
-        delays = [await _measure_delay_seconds()]
-        while (elapsed_seconds := time.monotonic() - started_at) < window_seconds:
-            delays.append(await _measure_delay_seconds())
+        started_at = time.monotonic()
+        earlier_work = sampler.work.read()
+        earlier_totals = astuple(sampler.totals)
 
-        work, limit_cores = sampler.work.read(), read_cpu_limit_cores()
+        delays_seconds = [await _measure_delay_seconds()]
+        while (elapsed_seconds := time.monotonic() - started_at) < window_seconds:
+            delays_seconds.append(await _measure_delay_seconds())
+
+        work = sampler.work.read()
+        limit_cores = read_cpu_limit_cores()
         cpu_ratio = round((work.cpu_seconds - earlier_work.cpu_seconds) / elapsed_seconds, 3)
-        limit_ratio, loop_delay_ms = cpu_ratio / limit_cores, round(fmean(delays) * 1000, 1)
+        limit_ratio = cpu_ratio / limit_cores
+        loop_delay_ms = round(fmean(delays_seconds) * 1000, 1)
+        traffic = Traffic(*map(sub, astuple(sampler.totals), earlier_totals))
+
         is_saturated = self._saturation.update(limit_ratio=limit_ratio, loop_delay_ms=loop_delay_ms)
         self._recent_work.add(
             work.shares_since(earlier_work), limit_ratio=limit_ratio, loop_delay_ms=loop_delay_ms
@@ -65,7 +72,7 @@ class UsageMeter:
             cpu_ratio=cpu_ratio,
             loop_delay_ms=loop_delay_ms,
             connections=len(connection_registry),
-            rates=Traffic(*map(sub, astuple(sampler.totals), totals)).rates(round(elapsed_seconds * 1000)),
+            rates=traffic.rates(round(elapsed_seconds * 1000)),
             is_saturated=is_saturated,
             database=self._database_rates,
             is_disk_full=self.is_disk_full,
@@ -75,14 +82,16 @@ class UsageMeter:
         )
 
     async def measure_database(self, call: Call) -> None:
-        earlier = self.database_counters
+        earlier_counters = self.database_counters
         try:
             self.database_counters = await call(self._statistics.read_counters)
         except Exception:
             self.database_counters = self._database_rates = None
             raise
 
-        self._database_rates = self.database_counters.rates_since(earlier) if earlier else None
+        self._database_rates = (
+            self.database_counters.rates_since(earlier_counters) if earlier_counters else None
+        )
         self.is_disk_full = disk.suspected_full.is_set() and await call(disk.probe_full)
 
 

@@ -17,7 +17,8 @@ DELIVERED_BATCH_US = 15
 MESSAGE_US = 0.2
 BYTE_US = 0.003
 REST_REQUEST_US = 3_000
-CLAIM_US, CLAIMED_MESSAGE_US = 200, 10
+CLAIM_US = 200
+CLAIMED_MESSAGE_US = 10
 DELIVERY_COSTS: Mapping[LoadSource, tuple[LoadSource, int]] = {
     "segments": ("groups", 400),
     "queues": ("queues", 500),
