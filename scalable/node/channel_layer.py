@@ -42,6 +42,7 @@ async def listen(*, origin: str, subscribed: asyncio.Event) -> None:
             channel = await layer.new_channel()
             await layer.group_add(GROUP, channel)
         await _ping(layer, channel)
+
         while True:
             # Cancelling `receive` unsubscribes the channel, so it cannot run under a timeout.
             receiving = asyncio.create_task(layer.receive(channel))
@@ -51,6 +52,7 @@ async def listen(*, origin: str, subscribed: asyncio.Event) -> None:
                 await asyncio.wait([receiving], timeout=TIMEOUT_SECONDS)
             if not receiving.done():
                 raise redis.ConnectionError("the channel layer did not deliver a ping")
+
             message = receiving.result()
             subscribed.set()
             if message["type"] == "watch.changed" and message["origin"] != origin:

@@ -39,11 +39,13 @@ def health_metrics() -> Iterator[Metric]:
     yield from _pipeline_metrics(checked)
     yield from _restart_metrics(checked)
     yield from _problem_metrics(checked)
+
     # A saturated node has a metric of its own, with a less urgent alert.
     kinds = [each.kind for each in checked.components if each.has_failed and each.status != "saturated"]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
     for kind in get_args(rest.ComponentKind):
         unhealthy.add_metric([kind], kinds.count(kind))
+
     failures = CounterMetricFamily(
         "scalable_schedule_failures", "Failed runs of a periodic task.", labels=["schedule"]
     )
@@ -51,17 +53,20 @@ def health_metrics() -> Iterator[Metric]:
     for task in cluster.list_schedules():
         failures.add_metric([task.name], task.failures)
         paused.add_metric([task.name], task.paused)
+
     yield from (unhealthy, failures, paused)
 
 
 def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     diagnosis = get_cluster_diagnosis(checked, limit=MAX_PROBLEM_SERIES)
+
     counts = GaugeMetricFamily(
         "scalable_problems", "Problems that need attention.", labels=["kind", "severity"]
     )
     for kind in KINDS:
         for severity in get_args(Severity):
             counts.add_metric([kind, severity], diagnosis.counts.get((kind, severity), 0))
+
     starts = GaugeMetricFamily(
         "scalable_problem_start_timestamp_seconds",
         "Start of each of the most urgent problems.",
@@ -69,6 +74,7 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     )
     for each in diagnosis.problems:
         starts.add_metric([each.kind, each.severity, each.path, each.subject], each.started_at_ms / 1000)
+
     causes = GaugeMetricFamily(
         "scalable_problem_cause_info",
         "Cause of each of the most urgent problems.",
@@ -76,6 +82,7 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     )
     for each in diagnosis.problems:
         causes.add_metric([each.kind, each.path, each.subject, each.details["cause"]], 1)
+
     silenced = GaugeMetricFamily(
         "scalable_problem_silence_end_timestamp_seconds",
         "End of the silence of each of the most urgent problems that has one.",
@@ -85,6 +92,7 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
         if problem.silenced_until_ms:
             labels = [problem.kind, problem.path, problem.subject]
             silenced.add_metric(labels, problem.silenced_until_ms / 1000)
+
     yield from (counts, starts, causes, silenced)
     yield GaugeMetricFamily(
         "scalable_diagnosis_stale", "1 if the problems of topics are out of date.", value=diagnosis.is_stale
@@ -100,6 +108,7 @@ def _restart_metrics(checked: cluster.Health) -> Iterator[Metric]:
         "Time and cause of a process's last restart.",
         labels=["kind", "name", "error"],
     )
+
     for process in checked.restarts:
         count.add_metric([process.kind, process.name], process.count)
         error = process.last_error[:MAX_LABEL_CHARACTERS]
@@ -117,6 +126,7 @@ def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
     skipped = CounterMetricFamily(
         "scalable_load_pipeline_skipped", "Unusable samples and missing messages.", labels=["query", "reason"]
     )
+
     for query in checked.pipeline:
         if query.lag_ms is not None:
             lag.add_metric([query.query], query.lag_ms / 1000)
@@ -137,6 +147,7 @@ def webhook_metrics() -> Iterator[Metric]:
     pending = GaugeMetricFamily("scalable_webhook_pending", "Deliveries that wait.", labels=labels)
     failing = GaugeMetricFamily("scalable_webhook_failing", "1 if the last attempt failed.", labels=labels)
     muted = GaugeMetricFamily("scalable_webhook_muted", "1 if the webhook is muted.", labels=labels)
+
     for webhook, count in list_webhooks():
         finished.add_metric([webhook.name, "delivered"], webhook.delivered)
         finished.add_metric([webhook.name, "failed"], webhook.failed)
@@ -170,6 +181,7 @@ def lag_metrics() -> Iterator[Metric]:
         name: GaugeMetricFamily(f"scalable_subscription_{name}", text, labels=LAG_LABELS)
         for name, text in PENDING_GAUGES.items()
     }
+
     for each in read_lags():
         labels = [each.topic, each.name, each.type]
         lag.add_metric(labels, each.lag_ms / 1000)
@@ -196,16 +208,20 @@ def storage_metrics() -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "scalable_pulsar_storage_bytes", "Size of the messages in Pulsar.", value=stored_bytes()
     )
+
     for name, text in LOSS_COUNTERS.items():
         yield CounterMetricFamily(f"scalable_{name}", text, value=stats.counters[name])
+
     available = GaugeMetricFamily("scalable_disk_available_bytes", "Disk space left for messages.")
     if stats.disk is not None:
         available.add_metric([], stats.disk.available_bytes())
     yield available
+
     dead_rows = GaugeMetricFamily("scalable_dead_rows", "Rows that await vacuum.", labels=["table"])
     for table, count in stats.dead_rows.items():
         dead_rows.add_metric([table], count)
     yield dead_rows
+
     yield from _payload_table_metrics(stats.payload_tables)
     yield from _usage_metrics(stats)
     yield from _loss_metrics(stats)
@@ -237,6 +253,7 @@ def node_storage_metrics() -> Iterator[Metric]:
     for quota, count in quotas.rejections.items():
         rejected.add_metric([quota], count)
     yield rejected
+
     for metric in pulsar_cluster.ALL:
         yield from metric.collect()
 
@@ -249,12 +266,14 @@ def _usage_metrics(stats: StorageMetrics) -> Iterator[Metric]:
     ratio = GaugeMetricFamily(
         "scalable_quota_usage_ratio", "Used fraction of a quota.", labels=["resource", "quota", "action"]
     )
+
     for topic, usage in stats.topics:
         name = str(topic.name)
         storage.add_metric([name], usage.storage_bytes)
         backlog.add_metric([name], usage.largest_backlog_bytes)
         for limit in usage.compare(topic.quota):
             ratio.add_metric([name, limit.quota, topic.quota.action], limit.used_bytes / limit.limit_bytes)
+
     for name, limit in stats.namespaces.items():
         ratio.add_metric([name, limit.quota, "reject"], limit.used_bytes / limit.limit_bytes)
     yield from (storage, backlog, ratio)
@@ -268,6 +287,7 @@ def _loss_metrics(stats: StorageMetrics) -> Iterator[Metric]:
     skipped = CounterMetricFamily(
         "scalable_subscription_skipped_messages", "Unacknowledged messages that were skipped.", labels=labels
     )
+
     for topic, subscription, missed_count, skipped_count in stats.losses:
         missed.add_metric([topic, subscription], missed_count)
         skipped.add_metric([topic, subscription], skipped_count)
@@ -318,6 +338,7 @@ def transaction_metrics() -> Iterator[Metric]:
         "Longest time that an open transaction is past its deadline.",
         value=stats.overdue_seconds,
     )
+
     aborted = GaugeMetricFamily(
         "scalable_transactions_recently_aborted",
         "Aborted transactions that are still retained.",
@@ -353,11 +374,13 @@ _PEER_GAUGES = {
 def replication_metrics() -> Iterator[Metric]:
     by_id = link_metadata.summarize_peers(None)
     totals = {peer.name: by_id[peer.peer_id] for peer in peers.read_all()}
+
     links = GaugeMetricFamily("scalable_replication_links", "Replicated topics.", labels=["peer", "state"])
     for peer, total in totals.items():
         for state in LinkState:
             links.add_metric([peer, state.value], total.links.get(state, 0))
     yield links
+
     for attribute, (name, description) in _PEER_GAUGES.items():
         gauge = GaugeMetricFamily(name, description, labels=["peer"])
         for peer, total in totals.items():
@@ -391,6 +414,7 @@ def replicated_subscription_metrics() -> Iterator[Metric]:
         "1 if a peer ignores the subscription.",
         labels=REPLICATED_SUBSCRIPTION_LABELS,
     )
+
     for topic, name, exchanged_at_ms, has_conflict in list_stalest(limit=MAX_REPLICATED_SUBSCRIPTIONS):
         exchanged.add_metric([str(topic), name], (exchanged_at_ms or 0) / 1000)
         conflict.add_metric([str(topic), name], has_conflict)
@@ -410,6 +434,7 @@ def migration_metrics() -> Iterator[Metric]:
     failing = GaugeMetricFamily(
         "scalable_migration_failing", "1 if the migration reports an error.", labels=["topic"]
     )
+
     for migration in list_unfinished():
         labels, partitions = [str(migration.topic)], migration.details.partitions
         copied.add_metric(labels, sum(copy.copied_messages for copy in partitions))
@@ -455,6 +480,7 @@ def limit_metrics() -> Iterator[Metric]:
     labels = ["resource", "limit"]
     used = GaugeMetricFamily("scalable_limit_used", "Use of a tenant's or namespace's limit.", labels=labels)
     ratio = GaugeMetricFamily("scalable_limit_usage_ratio", "Used fraction of a limit.", labels=labels)
+
     for each in limits.list_fullest(MAX_LIMIT_SERIES):
         used.add_metric([each.path, each.name], each.used)
         ratio.add_metric([each.path, each.name], each.ratio)
@@ -467,6 +493,7 @@ def node_limit_metrics() -> Iterator[Metric]:
     for name, count in counts.items():
         hits.add_metric([name], count)
     yield hits
+
     yield CounterMetricFamily(
         "scalable_audit_omitted_denials",
         "Denied requests that the audit log only counted.",

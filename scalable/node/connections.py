@@ -290,9 +290,11 @@ class PresenceTracker:
             list(segment_ids),
             is_key_shared,
         )
+
         self._connections[socket] = record
         if is_at_entry_limit:
             self._limit_checks[record.id] = is_at_entry_limit
+
         try:
             await self._inserts.write((incarnation, subscription_id), record)
         except (Error, ScalableError) as error:
@@ -303,6 +305,7 @@ class PresenceTracker:
         record = self._connections.pop(socket, None)
         if record is None:
             return
+
         self._limit_checks.pop(record.id, None)
         try:
             await self._deletes.write(record.incarnation, record.id)

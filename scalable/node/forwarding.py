@@ -38,9 +38,11 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
     """
     if url in {None, node.url} or FORWARDED_HEADER in request.headers:
         return None
+
     headers = {name: request.headers[name] for name in _CREDENTIAL_HEADERS if name in request.headers}
     if isinstance(request.auth, bytes):  # A client certificate cannot be passed on.
         headers = {"Authorization": f"Bearer {mint_token(role=str(request.user), ttl_seconds=TOKEN_SECONDS)}"}
+
     release_before_waiting()  # The leader may be forwarding as many requests to this node.
     try:
         response = httpx.get(
@@ -55,6 +57,7 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
     except (httpx.HTTPError, ValueError) as error:
         logger.info("Could not forward the request to the leader at %s: %s", url, error)
         return None
+
     return body if response.is_success else None
 
 

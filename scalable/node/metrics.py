@@ -187,9 +187,11 @@ def _metrics(stats: ClusterMetrics) -> Iterator[Metric]:
 def _totals(totals: Totals) -> Iterator[Metric]:
     if settings.SCALABLE_READ_ONLY:  # The autoscaler does not run in read-only mode.
         totals = replace(totals, overdue_seconds=None)
+
     for attribute, (name, text) in GAUGES.items():
         value = getattr(totals, attribute)
         yield GaugeMetricFamily(name, text, value=value or 0)
+
     known = totals.watermark_age_seconds is not None
     yield GaugeMetricFamily(
         "scalable_load_pipeline_seen", "1 once a load pipeline has reported.", value=known
@@ -202,9 +204,11 @@ def _operation_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     )
     for labels, count in stats.counted.operations.items():
         ended.add_metric(labels, count)
+
     running = GaugeMetricFamily("scalable_operations_running", "Unfinished operations.", labels=["kind"])
     for kind, count in stats.running_operations.items():
         running.add_metric([kind], count)
+
     yield from (ended, running)
 
 
@@ -219,6 +223,7 @@ def _topic_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
         key: CounterMetricFamily(*definition, labels=["topic"]) for key, definition in TOPIC_COUNTERS.items()
     }
     capped = {key: GaugeMetricFamily(*definition, labels=["topic"]) for key, definition in CAPPED.items()}
+
     for topic in stats.topics:
         active.add_metric([topic.name], topic.active_segments)
         if topic.evaluated_seconds_ago is not None:
@@ -227,6 +232,7 @@ def _topic_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
             family.add_metric([topic.name], topic.counted[key])
         for key, gauge in capped.items():
             gauge.add_metric([topic.name], getattr(topic, key))
+
     yield from (active, age, *counted.values(), *capped.values())
 
 
@@ -237,11 +243,13 @@ def _segment_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
         )
         for name, text in RATES.items()
     ]
+
     for topic in stats.topics:
         for segment_id, rates in topic.rates.items():
             for family, rate in zip(families, rates, strict=True):
                 if rate is not None:
                     family.add_metric([topic.name, str(segment_id)], rate)
+
     yield from families
 
 
@@ -254,11 +262,13 @@ def _subscription_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     backlog = GaugeMetricFamily(
         "scalable_subscription_backlog_messages", "Messages in the subscription's backlog.", labels=labels
     )
+
     for topic in stats.topics:
         for values, subscription in _labelled(topic):
             consumers.add_metric(values, subscription.consumers)
             assignable.add_metric(values, subscription.assignable_segments)
             backlog.add_metric(values, subscription.backlog_messages)
+
     yield from (consumers, assignable, backlog)
 
 
@@ -279,6 +289,7 @@ class NodeCollector(Collector):
         yield from cluster_metrics.node_storage_metrics()
         yield from cluster_metrics.node_limit_metrics()
         yield from cluster_metrics.node_transaction_metrics()
+
         for metric in (
             appender.GROUP_BATCHES,
             appender.GROUP_SECONDS,
@@ -290,6 +301,7 @@ class NodeCollector(Collector):
             usage.LOOP_DELAY_SECONDS,
         ):
             yield from metric.collect()
+
         totals = sampler.totals
         for name, text, value in (
             ("scalable_messages_in", "Messages stored by this node.", totals.messages_in),
@@ -322,8 +334,10 @@ def _usage_metrics() -> Iterator[Metric]:
         "Connections that count towards the node's limit.",
         value=len(connection_registry),
     )
+
     commits = CounterMetricFamily("scalable_database_commits", "The database's commits, including reads.")
     wal = CounterMetricFamily("scalable_database_wal_bytes", "Write-ahead log of the database server.")
+
     if counters and counters.commits is not None:
         commits.add_metric([], counters.commits)
     if counters and counters.wal_bytes is not None:
@@ -335,10 +349,12 @@ def _pool_gauges() -> Iterator[Metric]:
     used = GaugeMetricFamily("scalable_pool_used", "Threads, joins or bytes in use.", labels=["pool"])
     size = GaugeMetricFamily("scalable_pool_size", "The size of the pool.", labels=["pool"])
     waiting = GaugeMetricFamily("scalable_pool_waiting", "Calls and connections that wait.", labels=["pool"])
+
     for pool in tuple(fairness.pools.values()):
         used.add_metric([pool.name], pool.used)
         size.add_metric([pool.name], pool.total)
         waiting.add_metric([pool.name], pool.waiting)
+
     yield from (used, size, waiting)
 
 
@@ -346,6 +362,7 @@ def _gauges() -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "scalable_node_ready", "1 while the node is ready.", value=node.not_ready_reason is None
     )
+
     connected = pubsub.status.error is None
     yield GaugeMetricFamily(
         "scalable_pubsub_connected", "1 while subscribed to notifications.", value=connected
@@ -360,6 +377,7 @@ def _gauges() -> Iterator[Metric]:
         "Unix time of the last database restart, restore or failover.",
         value=node.timeline / 1e6,
     )
+
     yield GaugeMetricFamily(
         "scalable_tail_cache_bytes", "Size of the tail cache.", value=tail_cache.size_bytes
     )
@@ -371,6 +389,7 @@ def _gauges() -> Iterator[Metric]:
         "Batches that stream readers took from the database.",
         value=tail_cache.misses,
     )
+
     yield GaugeMetricFamily("scalable_node_led_topics", "Topics led by this node.", value=node.leader.led)
     yield GaugeMetricFamily(
         "scalable_executor_pending_calls", "Running and queued service calls.", value=node.pending_calls

@@ -154,6 +154,7 @@ class Watch:
                     await self._event.wait()
             except TimeoutError:
                 return frozenset()
+
         fired, self._fired = frozenset(self._fired), set()
         self._event.clear()
         return fired
@@ -260,6 +261,7 @@ class Notifier:
         event = threading.Event()
         with self._lock:
             self._blocked.setdefault(key, set()).add(event)
+
         try:
             yield event
         finally:
@@ -271,6 +273,7 @@ class Notifier:
     def _wake_blocked(self, keys: Iterable[str]) -> None:
         if not self._blocked:
             return
+
         with self._lock:
             events = [event for key in keys for event in self._blocked.get(key, ())]
         for event in events:

@@ -140,6 +140,7 @@ async def run() -> None:
             logger.warning("Cannot receive notifications (%r). Retrying in %.1f s", error, delay_seconds)
         finally:
             status.error = "not connected"
+
         await asyncio.sleep(delay_seconds)
         delay_seconds = min(delay_seconds * 2, RETRY_SECONDS_MAX)
 
@@ -160,6 +161,7 @@ class Subscriber:
         """Receive notifications until either connection fails."""
         watches = channel_layer.listen(origin=_layer_publisher.origin, subscribed=self._layer_subscribed)
         tasks = [asyncio.create_task(watches), asyncio.create_task(self._listen_directly())]
+
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             done.pop().result()
@@ -172,6 +174,7 @@ class Subscriber:
         await self._layer_subscribed.wait()
         valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
         client = valkey.connect_async(connect_timeout_seconds=PUBLISH_TIMEOUT_SECONDS)
+
         async with client, client.pubsub() as subscriber:
             await subscriber.subscribe(channel())
             while True:
@@ -185,6 +188,7 @@ class Subscriber:
         # Only a ping distinguishes a dead connection from an idle one.
         if self._unanswered:
             raise redis.ConnectionError("Redis did not respond to a ping")
+
         self._unanswered += 1
         await subscriber.ping()
 

@@ -118,21 +118,26 @@ class Node:
         """Register the node in the database and start its background tasks."""
         for warning in settings.SCALABLE_SETTING_WARNINGS:
             logger.warning(warning)
+
         self.id = uuid.uuid4()
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
+
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
         self._reserved = {
             allocation: ServiceExecutor(threads=1, name=f"{allocation.name} threads")
             for allocation in VITAL_ALLOCATIONS
         }
+
         self.timeline = await self._executor.call(retry_during_outage, self._register)
         pauses = await self._executor.call(retry_during_outage, partial(pause_metadata.read_state, self.id))
         self.paused.apply(pauses.subscription_ids)  # This must precede the first consumer.
+
         self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
+
         self._loop = asyncio.get_running_loop()
         self._start_tasks()
         follow = partial(self._follow_timeline, self._reserved[HEARTBEAT])
@@ -152,6 +157,7 @@ class Node:
 
     def _start_tasks(self) -> None:
         self.appender.start()
+
         self._start_task("pubsub", pubsub.run)
         self._start_task(
             "connection_registry", partial(connection_registry.run, self.call), allocation=ACCESS
@@ -162,16 +168,19 @@ class Node:
             every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS,
             allocation=HEARTBEAT,
         )
+
         self._start_task(
             "clock", partial(self.call, clock_steps.check_clock), every_seconds=clock_steps.CHECK_SECONDS
         )
         self._start_task("pauses", partial(self.paused.run, self.id))
+
         self._start_task("node_usage", self.usage.measure_node, every_seconds=0)
         self._start_task(
             "database_usage", partial(self.usage.measure_database, self.call), every_seconds=WINDOW_SECONDS
         )
         limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
         self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
+
         if settings.SCALABLE_OIDC_ISSUER:
             self._start_task("provider_keys", refresh_provider_keys, every_seconds=provider.REFRESH_SECONDS)
         if self._sample_publisher is not None:
@@ -179,15 +188,18 @@ class Node:
 
     def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
         self.poller = poll.Poller(self.call)  # Versions can repeat on a new timeline.
+
         self._start_task(
             "poll", self.poller.step, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS / poll.STEPS
         )
+
         self._start_task("append_connection", partial(self.appender.connect, self.timeline))
         self._start_task("queue_connection", partial(self.cursors.connect, self.timeline))
         self._start_task(
             "quota_credits", self.appender.renew_credits, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
         )
         self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
+
         self._start_task(
             "key_ranges",
             partial(self._balance_key_ranges, balancer.Balancer()),
@@ -200,6 +212,7 @@ class Node:
         self._start_task(
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
+
         self._start_task("sampler", partial(sampler.run, publisher, self.call))
         self._start_task("traffic", partial(sampler.traffic.run, self.call))
 
@@ -209,10 +222,12 @@ class Node:
         if self._timeline_task is not None:
             self._tasks.append(self._timeline_task)
         await self._stop_tasks()
+
         self.appender.stop()
         self.cursors.stop()
         if self._executor is not None:
             await self._deregister(self._executor)
+
         self._loop = self._executor = self._sample_publisher = self._timeline_task = None
         self.timeline, self.changing_timeline = 0, False
 
@@ -222,6 +237,7 @@ class Node:
             _, pending = await asyncio.wait(running, timeout=CANCEL_SECONDS)
             for task in pending:
                 logger.warning("The task %s has not stopped. Cancelling it again", task.get_name())
+
         await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
 
@@ -230,11 +246,13 @@ class Node:
         timeline = await executor.call(current_timeline, refresh=True)
         if timeline == self.timeline:
             return
+
         logger.warning("The database has started timeline %s. Asking all clients to reconnect", timeline)
         self.changing_timeline = True
         await self._stop_tasks()
         # The watch feeds and dispatchers end with their sockets.
         await connection_registry.evict_all(Unavailable(reference=f"timeline {timeline}"))
+
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
         self.appender.stop()
@@ -244,6 +262,7 @@ class Node:
             sampler.note_loss(self._sample_publisher)
         sampler.reset()
         tail_cache.shrink(0)
+
         self.timeline, self.changing_timeline = timeline, False
         self._start_tasks()
 
@@ -257,6 +276,7 @@ class Node:
             await executor.call(session_service.remove_node, node_id=self.id)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
+
         reserved, self._reserved = self._reserved, {}
         for each in (executor, *reserved.values()):
             await asyncio.to_thread(each.close)
@@ -266,6 +286,7 @@ class Node:
         """Run a synchronous service on a thread. A full queue raises TooManyRequests, except in sessions."""
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
+
         executor = self._reserved.get(fairness.current().allocation, self._executor)
         if self.timeline:
             work = partial(function, *args, **kwargs)
@@ -292,6 +313,7 @@ class Node:
         except Exception:
             self._not_ready_reason = "the heartbeat cannot be written"
             raise
+
         self._heartbeat_at, self._not_ready_reason = started_at, None
 
     async def _sweep_sessions(self) -> None:
@@ -306,6 +328,7 @@ class Node:
         if connected := self.leader.list_connected():
             saturated = self.leader.list_saturated()
             await self.call(ranges.run, connected, now_seconds=time.monotonic(), saturated=saturated)
+
         while ranges.rejoining:
             await asyncio.sleep(balancer.REJOIN_POLL_SECONDS)
             await self.call(ranges.run, connected, now_seconds=time.monotonic(), only_rejoining=True)

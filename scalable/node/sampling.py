@@ -70,6 +70,7 @@ class HotKeySampler:
         """Return the sampled keys of a batch, or an empty list if it is skipped."""
         if not has_readable_keys(header) or not self._has_budget():
             return []
+
         keys: list[str] = []
         try:
             for index in self._blocks(header):
@@ -77,6 +78,7 @@ class HotKeySampler:
         except BatchInvalid:  # Consumers report the error. The attempt still uses up budget.
             keys.clear()
             self._budget -= min(header.count, MAX_KEY_RECORDS)
+
         self._budget -= len(keys) + BATCH_COST_RECORDS + header.uncompressed_bytes // BYTES_PER_RECORD
         return keys
 
@@ -91,6 +93,7 @@ class HotKeySampler:
         if header.count <= MAX_KEY_RECORDS and len(header.buckets) <= MAX_KEY_BLOCKS:
             yield from range(len(header.buckets))
             return
+
         self._rotation += 1
         index = self._rotation % len(header.buckets)
         if header.buckets[index].count <= MAX_KEY_RECORDS:
@@ -149,6 +152,7 @@ class SamplePublisher:
             self._queued_at = time.monotonic()
         starts_ms = (at_ms - each.interval_ms for each in samples if each.msg_in or each.msg_out)
         self.unpublished_since_ms = _earliest(self.unpublished_since_ms, *starts_ms)
+
         for start in range(0, max(1, len(samples)), MAX_SAMPLES):
             message = SampleMessage(
                 node=self.node_id,
@@ -186,6 +190,7 @@ class SamplePublisher:
                 logger.warning("Could not store load samples. Retrying with the next interval", exc_info=True)
             self._failing = True
             return False
+
         self._failing = False
         return True
 
@@ -375,6 +380,7 @@ class Sampler:
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
+
         if topic.tenant != SYSTEM_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
             self._waiting.append((counts, publish, header, source))
@@ -410,6 +416,7 @@ class Sampler:
         """Count a batch that was delivered, unless it has load samples. An idle cluster reads those too."""
         if topic.tenant == SYSTEM_TENANT:
             return
+
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_out += messages
             traffic.bytes_out += size
@@ -440,6 +447,7 @@ class Sampler:
             self.take(publisher)
             if not any(tracked.busy for tracked in self._topics.values()):
                 break
+
         async with asyncio.timeout(FINISH_SECONDS):
             await publisher.publish(call)
             self.note_loss(publisher)
@@ -532,6 +540,7 @@ class Sampler:
         for incarnation in incarnations:
             watch.add(topic_key(incarnation))  # Subscribe before reading so that no change is missed.
         found = await call(load_samples.topic_sampling, incarnations=incarnations)
+
         has_new_policy = False
         for incarnation in incarnations:
             if topic := found.get(incarnation):
@@ -539,6 +548,7 @@ class Sampler:
                 self._track(topic)
             else:
                 self._untrack(watch, incarnation)
+
         if has_new_policy:  # It may have changed before it was watched.
             await self._refresh_topics(call, watch, list(found))
 
@@ -568,6 +578,7 @@ class Sampler:
         watch.discard(topic_key(incarnation))
         self._changed.discard(incarnation)
         self._counts.pop(incarnation, None)
+
         tracked = self._topics.pop(incarnation, None)
         if tracked is not None:
             self._unwatch_policy(watch, tracked.sampling)
@@ -600,9 +611,11 @@ class Sampler:
     def _add_segment(self, new: NewSegment) -> None:
         self._seen_rows.add(new.row_id)
         self._above_row = max(self._above_row, new.row_id)
+
         incarnation = new.topic.incarnation
         if new.segment_id not in self._counts.get(incarnation, {}):
             self._new[incarnation, new.segment_id] = new.topic
+
         tracked = self._topics.get(incarnation)
         if tracked is not None and new.segment_id not in tracked.sampling.ranges:
             self._changed.add(incarnation)  # The notification of the layout change may have been lost.
@@ -615,6 +628,7 @@ class Sampler:
     def _seconds_to_wait(self) -> float:
         if self._changed:
             return 0.0
+
         due_ms = min([self._idle_due_ms, *(tracked.due_ms for tracked in self._topics.values())])
         return min(POLL_INTERVAL_SECONDS, max(0.0, (due_ms - self._clock_ms()) / 1000))
 

@@ -74,6 +74,7 @@ class PublishSocket(DataSocket):
         )
 
     def reject(self, publish: Publish, error: ScalableError) -> None:
+        # Responses must stay in order, so the earlier receipts go first.
         self.send_receipts()
         self.push(
             SendError(
@@ -183,6 +184,7 @@ class ProducersSocket(PublishSocket):
     def _open(self, request: OpenProducer) -> None:
         if request.producer_id in self._producers:
             raise FrameInvalid(problem=f"producer ID {request.producer_id} is in use")
+
         try:
             if len(self._producers) >= MAX_PRODUCERS:
                 raise TooManyRequests(limit=MAX_PRODUCERS, retry_after_seconds=RETRY_AFTER_SECONDS)
@@ -206,9 +208,11 @@ class ProducersSocket(PublishSocket):
         received = decode_publish(data)
         if not all(publish.producer_id for publish in received):
             raise FrameInvalid(problem="each batch needs a producer ID")
+
         by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
         for validated in await validate_all(received):
             by_producer[validated.publish.producer_id].append(validated)
+
         for producer_id, batches in by_producer.items():
             if producer := self._producers.get(producer_id):
                 producer.publish(batches)
@@ -236,6 +240,7 @@ class SharedProducer:
             async with self._socket.call_slots, take_turn(is_abandoned=self._ended.is_set):
                 if not self._ended.is_set():
                     await self._open()
+
             await self._ended.wait()
             if self._is_final:
                 async with self._socket.call_slots:
@@ -253,6 +258,7 @@ class SharedProducer:
         request, session = self._request, self._session
         await session.authorize()
         await verify_timeline(session.subject, session.topic, request.observed)
+
         if request.primary and request.incarnation is None:
             await node.call(find_incarnation, name=session.topic, recreate=True)
         last_sequence = await session.open(
@@ -260,6 +266,7 @@ class SharedProducer:
         )
         if self._ended.is_set():
             return
+
         self._is_open = True
         self._socket.push(
             ProducerOpened(
@@ -271,12 +278,14 @@ class SharedProducer:
                 permit_bytes=MAX_QUEUED_BYTES,
             )
         )
+
         if request.primary:
             self._feed = feeds.join_incarnation(self, session.incarnation)
 
     def publish(self, batches: list[Accepted | Invalid]) -> None:
         if self._ended.is_set():
             return
+
         try:
             if not self._is_open:
                 raise FrameInvalid(problem="a batch arrived before producer_opened was sent")

@@ -107,9 +107,11 @@ class NamespaceWatchConsumer(Socket):
         if not self._sending and len(frames) == 1:
             self.push(self._next_text(frames[0]))
             return
+
         if len(self._waiting) >= settings.SCALABLE_WATCH_QUEUE_FRAMES:
             self.drop(ReaderTooSlow(limit=len(self._waiting)))
             return
+
         self._waiting.append(frames)
         if not self._sending:
             self._sending = True

@@ -158,6 +158,7 @@ class FilterGroup:
     def _broadcast(self, diff: TopicListDiff) -> None:
         if not diff:
             return
+
         self._snapshot = self._hash = None
         frames = _encode_diff(diff, limit_bytes=_part_bytes())
         for watcher in tuple(self._watchers):
@@ -172,6 +173,7 @@ class NamespaceFeed:
         self._groups: dict[Filters, FilterGroup] = {}
         self._members: dict[ListWatcher, Filters] = {}
         self._filter_bytes = 0
+
         self._position: Position | None = None
         self._watch: Watch | None = None
         self._task: asyncio.Task[None] | None = None
@@ -185,9 +187,11 @@ class NamespaceFeed:
         size = filter_size_bytes(filters)
         if self._filter_bytes + size > FILTER_BYTES_MAX:
             raise TooManyRequests(limit=FILTER_BYTES_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
+
         self._filter_bytes += size
         key = self._members[watcher] = frozenset(filters.items())
         self._groups.setdefault(key, FilterGroup(self.name, filters)).join(watcher, known_hash)
+
         if self._watch is not None:
             self._watch.notify(_NEW_WATCHER)
         if self._task is None:
@@ -203,6 +207,7 @@ class NamespaceFeed:
             self._groups[key].leave(watcher)
             if not self._groups[key]:
                 del self._groups[key]
+
         if not self._members and self._task is not None:
             self._task.cancel()
 
@@ -213,6 +218,7 @@ class NamespaceFeed:
                 is_current = await self._refresh(self._watch)
                 if self.ended:
                     return
+
                 retry_seconds = None if is_current else settings.SCALABLE_WATCH_RESYNC_SECONDS
                 if key in await self._watch.wait(retry_seconds):
                     await asyncio.sleep(COALESCING_SECONDS)
@@ -290,6 +296,7 @@ class NamespaceFeeds:
         feed = self._feeds.get(name)
         if feed is None or feed.ended:
             feed = NamespaceFeed(name)
+
         feed.join(watcher, filters=filters, known_hash=known_hash)
         self._feeds[name] = feed
         return feed

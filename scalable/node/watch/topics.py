@@ -77,9 +77,11 @@ class TopicFeed:
         if self._ended:
             watcher.topic_deleted(self.incarnation)
             return
+
         self._watchers[watcher] = None
         if self._snapshot is not None:
             watcher.topic_changed(self._snapshot)
+
         if self._task is None:
             self._task = asyncio.create_task(
                 self._follow(), name=f"watch of topic {self.incarnation}", context=shared_context()
@@ -111,6 +113,7 @@ class TopicFeed:
             # Keep the watchers connected.
             logger.exception("Cannot read topic %s for its watchers", self.incarnation)
             return False
+
         if state is None:
             self._end()
         else:
@@ -121,10 +124,12 @@ class TopicFeed:
         before = self._state
         if before is not None and before.is_equivalent(state):
             return
+
         # A node may have seemed dead only between two polls.
         node.poller.forget(topology_key(self.incarnation))
         self._state, self._snapshot = state, TopicUpdate(state)
         update = self._snapshot if before is None else TopicUpdate(state, before)
+
         for watcher in tuple(self._watchers):
             watcher.topic_changed(update)
 
@@ -190,6 +195,7 @@ async def verify_timeline(subject: Subject, topic: TopicName | None, observed: O
         return
     if topic is None:
         raise FrameInvalid(problem="only the endpoints of a topic accept observed")
+
     await node.call(
         losses.verify_and_report,
         subject=subject,

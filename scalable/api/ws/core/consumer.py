@@ -179,6 +179,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         if not self._dropped:
             self._dropped = True
             self.send_queue.end_with(encode(error_frame(error)), CloseRequest(error.close_code, error.code))
+
         if not self._evicted:  # A client that was already dropped may still be reading.
             self._evicted = True
             # This timer outlives the consumer, because the kernel may still hold unsent data.
@@ -209,6 +210,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         """Authenticate and authorize the client, then accept or reject the handshake."""
         route = self.scope["url_route"]
         route["kwargs"] = decode_parameters(self.scope, route["kwargs"])
+
         try:
             credentials = await authenticate(self.scope, permission=self.permission)
             self.admit(credentials)
@@ -218,6 +220,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         except Exception as error:
             await deny(self.scope, self.base_send, known_error(error))
             raise StopConsumer from error
+
         self.send_queue.reservation = memory.outgoing.reservation()
         await self.accept(select_subprotocol(self.scope))
         self.spawn(self._write_frames())
@@ -227,6 +230,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         if self.send_queue.close_request is not None:
             return
+
         try:
             await self._handle_frame(text_data, bytes_data)
         except PROTOCOL_ERRORS as error:
@@ -240,16 +244,19 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         size = _size_bytes(text, data)
         if size > settings.SCALABLE_MAX_FRAME_BYTES:
             raise FrameTooLarge(size_bytes=size, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
+
         if text is None:
             if self.hello is None:
                 raise HelloMissing(limit_seconds=settings.SCALABLE_SOCKET_HELLO_SECONDS)
             await self.data_received(data or b"")
             return
+
         try:
             check_limit(text.encode(), ORDINARY if self.hello is None else self.frame_limit)
         except TooManyValues as error:
             raise FrameInvalid(problem=str(error)) from error
         frame = decode(self.frames, text)
+
         if isinstance(frame, Close):
             await self.close_requested(frame)
             self.end()
@@ -265,6 +272,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             raise FrameInvalid(problem="hello may only be sent once")
         if hello.protocol != PROTOCOL_VERSION:
             raise ProtocolUnsupported(version=hello.protocol, supported=[PROTOCOL_VERSION])
+
         self.hello = hello
         try:
             await self._verify_timeline(hello)
@@ -284,15 +292,18 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             frame = entry.unless_expired() if isinstance(entry, ExpiringFrame) else entry
             if frame is None:
                 continue
+
             self._sending_since = time.monotonic()
             if "send" not in self._timers:
                 self.call_later("send", self._send_timeout_seconds / 10, self._check_send_timeout)
+
             try:
                 await self.base_send(_message(frame))
             except DISCONNECT_ERRORS:
                 pass  # Keep draining: a frame handler may be waiting for capacity.
             finally:
                 self._sending_since = None
+
             if isinstance(frame, CloseRequest):
                 return
             del entry, frame  # An idle socket would keep its last delivery.
@@ -302,11 +313,13 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         if self._sending_since is None:
             del self._timers["send"]
             return
+
         if has_sent is None:
             watch_sending = self.scope.get("extensions", {}).get(WATCH_SENDING_EXTENSION)
             has_sent = watch_sending() if watch_sending else None
         elif has_sent():
             self._sending_since = time.monotonic()
+
         remaining_seconds = self._sending_since + self._send_timeout_seconds - time.monotonic()
         if remaining_seconds > 0:
             self.call_later("send", remaining_seconds, lambda: self._check_send_timeout(has_sent))
@@ -330,6 +343,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         reset = self.scope.get("extensions", {}).get(RESET_EXTENSION)
         if reset is not None:
             reset()
+
         if not self.is_released:  # Do not interrupt the clean-up in `closed`.
             self._cancel_main()
 

@@ -32,12 +32,14 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
     """
     check_host(scope)
     access_scope = AccessScope.from_path(scope["url_route"]["kwargs"])
+
     token, certificate = get_token(scope), get_certificate(scope)
     if token is not None or certificate is not None:
         subject = await identify(call=node.call, token=token, certificate=certificate)
         credentials = Credentials(subject, permission, access_scope)
     else:
         credentials = await _authenticate_session(scope, permission, access_scope)
+
     check_origin(scope, credentials.subject)
     await load_rules(credentials, node.call)
     return replace(credentials, subscription=scope["url_route"]["kwargs"].get("subscription", ""))
@@ -48,6 +50,7 @@ async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
     if "websocket.http.response" not in scope.get("extensions", {}):
         await send({"type": "websocket.close", "code": error.close_code, "reason": error.code})
         return
+
     status = error.http_status
     response_headers = {"Content-Type": "application/json", **headers_for(error, status)}
     headers = [(name.lower().encode(), value.encode()) for name, value in response_headers.items()]
@@ -84,6 +87,7 @@ def get_token(scope: Scope) -> str | None:
         if scheme.lower() != "bearer" or not token:
             raise Unauthenticated(problem="the header is not 'Bearer <token>'")
         return token.strip()
+
     for offered in scope.get("subprotocols", ()):
         if offered.startswith(TOKEN_SUBPROTOCOL_PREFIX):
             return str(offered.removeprefix(TOKEN_SUBPROTOCOL_PREFIX))
@@ -114,10 +118,12 @@ def is_own_origin(scope: Scope) -> bool:
     origin = get_header(scope, b"origin")
     if origin is None:
         return False
+
     try:
         url = urlsplit(origin)
     except ValueError:
         return False
+
     is_own = (url.scheme, url.netloc) == (_page_scheme(scope), get_header(scope, b"host"))
     return is_own or origin in settings.CSRF_TRUSTED_ORIGINS
 
@@ -134,6 +140,7 @@ async def _authenticate_session(
     found = await node.call(read_login, session_key=key) if key else None
     if found is None:
         raise Unauthenticated(problem="no credentials were provided")
+
     subject, session = found
     if not is_own_origin(scope):  # Browsers always send Origin. Other clients must use a token.
         raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)

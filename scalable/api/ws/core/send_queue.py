@@ -81,6 +81,7 @@ class SendQueue:
             return
         if not force and len(self._frames) >= self._hard_frames:
             raise ReaderTooSlow(limit=self._hard_frames)
+
         self._frames.append(frame)
         self._resize(self._bytes + len(frame))
         self._wake_taker()
@@ -104,6 +105,7 @@ class SendQueue:
             self._resize(0)
         if self._close_request is None:
             self._close_request = close_request
+
         self._wake_taker()
         while self._waiters:
             self._wake_waiter()
@@ -121,8 +123,10 @@ class SendQueue:
                 return self._close_request
             self._taker = asyncio.get_running_loop().create_future()
             await self._taker
+
         frame = self._frames.popleft()
         self._resize(self._bytes - len(frame))
+
         if self._waiters and self.has_capacity:
             self._wake_waiter()
         return frame
