@@ -35,16 +35,20 @@ MAX_PROBLEM_SERIES = 200
 
 
 def health_metrics() -> Iterator[Metric]:
-    checked = cluster.check_health()
-    yield from _pipeline_metrics(checked)
-    yield from _restart_metrics(checked)
-    yield from _problem_metrics(checked)
+    health = cluster.check_health()
+    yield from _pipeline_metrics(health)
+    yield from _restart_metrics(health)
+    yield from _problem_metrics(health)
 
     # A saturated node has a metric of its own, with a less urgent alert.
-    kinds = [each.kind for each in checked.components if each.has_failed and each.status != "saturated"]
+    failed_kinds = [
+        component.kind
+        for component in health.components
+        if component.has_failed and component.status != "saturated"
+    ]
     unhealthy = GaugeMetricFamily("scalable_unhealthy_components", "Unhealthy components.", labels=["kind"])
     for kind in get_args(rest.ComponentKind):
-        unhealthy.add_metric([kind], kinds.count(kind))
+        unhealthy.add_metric([kind], failed_kinds.count(kind))
 
     failures = CounterMetricFamily(
         "scalable_schedule_failures", "Failed runs of a periodic task.", labels=["schedule"]
@@ -57,8 +61,8 @@ def health_metrics() -> Iterator[Metric]:
     yield from (unhealthy, failures, paused)
 
 
-def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
-    diagnosis = get_cluster_diagnosis(checked, limit=MAX_PROBLEM_SERIES)
+def _problem_metrics(health: cluster.Health) -> Iterator[Metric]:
+    diagnosis = get_cluster_diagnosis(health, limit=MAX_PROBLEM_SERIES)
 
     counts = GaugeMetricFamily(
         "scalable_problems", "Problems that need attention.", labels=["kind", "severity"]
@@ -72,16 +76,18 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
         "Start of each of the most urgent problems.",
         labels=["kind", "severity", "resource", "subject"],
     )
-    for each in diagnosis.problems:
-        starts.add_metric([each.kind, each.severity, each.path, each.subject], each.started_at_ms / 1000)
+    for problem in diagnosis.problems:
+        starts.add_metric(
+            [problem.kind, problem.severity, problem.path, problem.subject], problem.started_at_ms / 1000
+        )
 
     causes = GaugeMetricFamily(
         "scalable_problem_cause_info",
         "Cause of each of the most urgent problems.",
         labels=["kind", "resource", "subject", "cause"],
     )
-    for each in diagnosis.problems:
-        causes.add_metric([each.kind, each.path, each.subject, each.details["cause"]], 1)
+    for problem in diagnosis.problems:
+        causes.add_metric([problem.kind, problem.path, problem.subject, problem.details["cause"]], 1)
 
     silenced = GaugeMetricFamily(
         "scalable_problem_silence_end_timestamp_seconds",
@@ -99,7 +105,7 @@ def _problem_metrics(checked: cluster.Health) -> Iterator[Metric]:
     )
 
 
-def _restart_metrics(checked: cluster.Health) -> Iterator[Metric]:
+def _restart_metrics(health: cluster.Health) -> Iterator[Metric]:
     count = CounterMetricFamily(
         "scalable_process_restarts", "Restarts of a process after a failure.", labels=["kind", "name"]
     )
@@ -109,14 +115,14 @@ def _restart_metrics(checked: cluster.Health) -> Iterator[Metric]:
         labels=["kind", "name", "error"],
     )
 
-    for process in checked.restarts:
+    for process in health.restarts:
         count.add_metric([process.kind, process.name], process.count)
         error = process.last_error[:MAX_LABEL_CHARACTERS]
         last.add_metric([process.kind, process.name, error], process.last_restart_at_ms / 1000)
     yield from (count, last)
 
 
-def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
+def _pipeline_metrics(health: cluster.Health) -> Iterator[Metric]:
     lag = GaugeMetricFamily(
         "scalable_load_pipeline_lag_seconds", "Age of a query's watermark.", labels=["query"]
     )
@@ -127,7 +133,7 @@ def _pipeline_metrics(checked: cluster.Health) -> Iterator[Metric]:
         "scalable_load_pipeline_skipped", "Unusable samples and missing messages.", labels=["query", "reason"]
     )
 
-    for query in checked.pipeline:
+    for query in health.pipeline:
         if query.lag_ms is not None:
             lag.add_metric([query.query], query.lag_ms / 1000)
         duration.add_metric([query.query], query.batch_duration_ms / 1000)
@@ -182,13 +188,14 @@ def lag_metrics() -> Iterator[Metric]:
         for name, text in PENDING_GAUGES.items()
     }
 
-    for each in read_lags():
-        labels = [each.topic, each.name, each.type]
-        lag.add_metric(labels, each.lag_ms / 1000)
-        suggested.add_metric(labels, each.suggested_consumers)
-        paused.add_metric(labels, int(each.is_paused))
-        for name, gauge in pending.items() if each.type == "STREAM" else ():
-            gauge.add_metric(labels, getattr(each, name))
+    for subscription in read_lags():
+        labels = [subscription.topic, subscription.name, subscription.type]
+        lag.add_metric(labels, subscription.lag_ms / 1000)
+        suggested.add_metric(labels, subscription.suggested_consumers)
+        paused.add_metric(labels, int(subscription.is_paused))
+        if subscription.type == "STREAM":
+            for name, gauge in pending.items():
+                gauge.add_metric(labels, getattr(subscription, name))
     yield from (lag, suggested, paused, *pending.values())
 
 
@@ -231,9 +238,11 @@ def _payload_table_metrics(tables: Sequence[PayloadTable]) -> Iterator[Metric]:
     counts = GaugeMetricFamily("scalable_payload_tables", "Payload tables.", labels=["state"])
     sizes = GaugeMetricFamily("scalable_payload_table_bytes", "Size of the payload tables.", labels=["state"])
     for state in get_args(State):
-        counts.add_metric([state], sum(table.state == state for table in tables))
-        sizes.add_metric([state], sum(table.size_bytes for table in tables if table.state == state))
+        tables_in_state = [table for table in tables if table.state == state]
+        counts.add_metric([state], len(tables_in_state))
+        sizes.add_metric([state], sum(table.size_bytes for table in tables_in_state))
     yield from (counts, sizes)
+
     yield CounterMetricFamily(
         "scalable_payload_table_truncations",
         "Payload tables that were emptied.",
@@ -311,10 +320,10 @@ def capacity_metrics() -> Iterator[Metric]:
     if report:
         created.add_metric([], report.created_at_ms / 1000)
     if report and not capacity.is_stale(report):
-        dated = capacity.list_dated_outlooks(
+        outlooks = capacity.list_dated_outlooks(
             report, fewer_days_than=HORIZON_DAYS + 1, limit=MAX_OUTLOOK_SERIES
         )
-        for outlook in dated:
+        for outlook in outlooks:
             days_left.add_metric(
                 [outlook.resource.kind, owner_path(outlook.resource)], outlook.days_left or 0
             )
@@ -372,8 +381,8 @@ _PEER_GAUGES = {
 
 
 def replication_metrics() -> Iterator[Metric]:
-    by_id = link_metadata.summarize_peers(None)
-    totals = {peer.name: by_id[peer.peer_id] for peer in peers.read_all()}
+    totals_by_peer_id = link_metadata.summarize_peers(None)
+    totals = {peer.name: totals_by_peer_id[peer.peer_id] for peer in peers.read_all()}
 
     links = GaugeMetricFamily("scalable_replication_links", "Replicated topics.", labels=["peer", "state"])
     for peer, total in totals.items():
@@ -436,7 +445,8 @@ def migration_metrics() -> Iterator[Metric]:
     )
 
     for migration in list_unfinished():
-        labels, partitions = [str(migration.topic)], migration.details.partitions
+        labels = [str(migration.topic)]
+        partitions = migration.details.partitions
         copied.add_metric(labels, sum(copy.copied_messages for copy in partitions))
         remaining.add_metric(labels, sum(copy.remaining_entries for copy in partitions))
         failing.add_metric(labels, int(migration.details.error is not None))
@@ -451,23 +461,23 @@ def attached_metrics() -> Iterator[Metric]:
 
     def gauge(name: str, description: str, value: Callable[[ClusterRecord], float]) -> Metric:
         family = GaugeMetricFamily(name, description, labels=["pulsar_cluster"])
-        for each in clusters:
-            family.add_metric([each.name], value(each))
+        for record in clusters:
+            family.add_metric([record.name], value(record))
         return family
 
     yield gauge(
         "scalable_attached_cluster_up",
         "1 if the cluster is connected.",
-        lambda each: each.state == "CONNECTED",
+        lambda record: record.state == "CONNECTED",
     )
-    yield gauge("scalable_attached_topics", "Mirrored topics.", lambda each: each.topics)
+    yield gauge("scalable_attached_topics", "Mirrored topics.", lambda record: record.topics)
     yield gauge(
-        "scalable_attached_stale_topics", "Topics without a current poll.", lambda each: each.stale_topics
+        "scalable_attached_stale_topics", "Topics without a current poll.", lambda record: record.stale_topics
     )
     yield gauge(
         "scalable_attached_managed_topics",
         "Topics taken over from Pulsar's autoscaler.",
-        lambda each: each.managed_topics,
+        lambda record: record.managed_topics,
     )
 
 
@@ -481,9 +491,9 @@ def limit_metrics() -> Iterator[Metric]:
     used = GaugeMetricFamily("scalable_limit_used", "Use of a tenant's or namespace's limit.", labels=labels)
     ratio = GaugeMetricFamily("scalable_limit_usage_ratio", "Used fraction of a limit.", labels=labels)
 
-    for each in limits.list_fullest(MAX_LIMIT_SERIES):
-        used.add_metric([each.path, each.name], each.used)
-        ratio.add_metric([each.path, each.name], each.ratio)
+    for usage in limits.list_fullest(MAX_LIMIT_SERIES):
+        used.add_metric([usage.path, usage.name], usage.used)
+        ratio.add_metric([usage.path, usage.name], usage.ratio)
     yield from (used, ratio)
 
 

@@ -1,4 +1,10 @@
-"""The open WebSockets of this node."""
+"""The open connections of this node: whether each may stay, and their presence in the database.
+
+A connection can outlive the permission with which it was opened. `ConnectionRegistry` therefore keeps each
+connection's credentials, checks them again whenever the access rules change, and *evicts* those that fail.
+
+`PresenceTracker` writes a row for each producer and queue consumer, so that any node can list them.
+"""
 
 import asyncio
 import logging
@@ -76,7 +82,8 @@ class ConnectionRegistry:
 
     def __init__(self) -> None:
         self._connections: dict[Connection, Credentials] = {}
-        self._checked: AccessRules | None = None
+        self._checked_rules: AccessRules | None = None
+        """The rules against which all connections have been checked."""
         self.counts = ConnectionCounts()
 
     def __len__(self) -> int:
@@ -134,41 +141,52 @@ class ConnectionRegistry:
 
     async def check(self, call: Call) -> None:
         """Evict the sockets whose token, permission or login is no longer valid."""
-        known = await call(rules.refresh)
-        if known is not self._checked:
-            await self._check_rules(known)
-            await self._check_subscriptions(known, call)
-            self._checked = known
+        access_rules = await call(rules.refresh)
+        if access_rules is not self._checked_rules:
+            await self._check_rules(access_rules)
+            await self._check_subscriptions(access_rules, call)
+            self._checked_rules = access_rules
+
         logins = {
             connection: credentials.login
             for connection, credentials in self._connections.items()
             if credentials.login
         }
         if logins:
-            users = {login.key: login.user_id for login in logins.values()}
-            alive = await call(find_valid_logins, users)
+            user_ids = {login.key: login.user_id for login in logins.values()}
+            valid_logins = await call(find_valid_logins, user_ids)
             for connection, login in logins.items():
-                self._check_login(connection, login, alive.get(login.key))
+                self._check_login(connection, login, valid_logins.get(login.key))
 
-    async def _check_rules(self, known: AccessRules) -> None:
-        for number, (connection, credentials) in enumerate(tuple(self._connections.items()), start=1):
+    async def _check_rules(self, access_rules: AccessRules) -> None:
+        connections = tuple(self._connections.items())
+        for number, (connection, credentials) in enumerate(connections, start=1):
             try:
-                _check(credentials, known)
+                _check(credentials, access_rules)
             except ScalableError as error:
                 self._evict(connection, error)
+
             if number % CHECKS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
-    async def _check_subscriptions(self, known: AccessRules, call: Call) -> None:
+    async def _check_subscriptions(self, access_rules: AccessRules, call: Call) -> None:
+        """Evict the consumers whose role may no longer use their subscription."""
         paths = {
             connection: SubscriptionPath._make((*astuple(credentials.scope), credentials.subscription))
             for connection, credentials in self._connections.items()
             if credentials.subscription and not credentials.subject.superuser
         }
-        found = await call(read_roles, set(paths.values())) if paths else {}
+        if not paths:
+            return
+
+        roles_by_path = await call(read_roles, set(paths.values()))
         for connection, path in paths.items():
-            credentials, roles = self._connections.get(connection), found.get(path)
-            if credentials and roles and not may_use(credentials.subject, credentials.scope, roles, known):
+            credentials = self._connections.get(connection)  # It may have closed during the query.
+            roles = roles_by_path.get(path)
+            if not credentials or not roles:
+                continue
+
+            if not may_use(credentials.subject, credentials.scope, roles, access_rules):
                 role = credentials.subject.role
                 self._evict(connection, SubscriptionForbidden(role=role, subscription=path.subscription))
 
@@ -176,10 +194,14 @@ class ConnectionRegistry:
         credentials = self._connections.get(connection)
         if credentials is None:
             return
-        subject = credentials.subject
+
         if state is None or state.auth_hash != login.auth_hash:
             self._evict(connection, Unauthenticated(problem="the login session has ended"))
-        elif state.role != subject.role or (state.superuser != subject.superuser and not subject.mappings):
+            return
+
+        subject = credentials.subject
+        has_superuser_changed = state.superuser != subject.superuser and not subject.mappings
+        if state.role != subject.role or has_superuser_changed:
             self._evict(
                 connection, Unauthenticated(problem="the user's name or superuser status has changed")
             )
@@ -202,11 +224,10 @@ async def identify(*, call: Call, token: str | None = None, certificate: bytes |
         claims = identity.read_certificate(certificate)
     else:
         raise Unauthenticated(problem="no credentials were provided")
-    return (
-        await call(authorization.build_subject, claims)
-        if claims.names
-        else authorization.build_subject(claims)
-    )
+
+    if claims.names:  # Mapping names from another system to a role can need the database.
+        return await call(authorization.build_subject, claims)
+    return authorization.build_subject(claims)
 
 
 async def refresh_provider_keys() -> None:
@@ -223,20 +244,25 @@ async def load_rules(credentials: Credentials, call: Call) -> None:
     """
     subject, permission = credentials.subject, credentials.permission
     fairness.bind(callers.of(subject))
-    depends = authorization.needs_rules(subject, permission)
-    if rules.fresh is None and (subject.token_id or depends or find_username(subject.role)):
+
+    needs_rules = authorization.needs_rules(subject, permission)
+    if rules.fresh is None and (subject.token_id or needs_rules or find_username(subject.role)):
         await call(rules.current)
-    elif depends and not authorization.has_permission(
+    elif needs_rules and not authorization.has_permission(
         subject=subject, permission=permission, scope=credentials.scope, known=rules.latest
     ):
         await call(rules.refresh)
-    fairness.bind(callers.of(subject))
+
+    fairness.bind(callers.of(subject))  # The allocation follows from the rules, which may have changed.
 
 
-def _check(credentials: Credentials, known: AccessRules) -> None:
-    authorization.check_revoked(subject=credentials.subject, known=known)
+def _check(credentials: Credentials, access_rules: AccessRules) -> None:
+    authorization.check_revoked(subject=credentials.subject, known=access_rules)
     authorization.require(
-        subject=credentials.subject, permission=credentials.permission, scope=credentials.scope, known=known
+        subject=credentials.subject,
+        permission=credentials.permission,
+        scope=credentials.scope,
+        known=access_rules,
     )
 
 
@@ -257,11 +283,17 @@ class PresenceTracker:
     """
 
     def __init__(self, node_id: uuid.UUID, call: Call) -> None:
-        self._node_id, self._call = node_id, call
+        self._node_id = node_id
+        self._call = call
+
         self._connections: dict[object, ConnectionRecord] = {}
+        self._inserts = WriteBatcher(self._insert_all)
+        self._deletes = WriteBatcher(self._delete_all)
+
         self._limit_checks: dict[uuid.UUID, Callable[[], bool]] = {}
+        """Tells for a connection id whether the consumer is at its limit of entries."""
         self._has_recorded_limits = False
-        self._inserts, self._deletes = WriteBatcher(self._insert_all), WriteBatcher(self._delete_all)
+        """Whether any row may say so, and would therefore have to be cleared."""
 
     async def add(
         self,
@@ -323,16 +355,25 @@ class PresenceTracker:
     async def reconcile(self) -> None:
         """Repair the rows after a failed write, a database restore or a long pause of this node."""
         # Read the rows first. A connection is in memory before it has a row, so a new one never looks closed.
-        stored = await self._call(presence.list_connection_ids, self._node_id)
-        if closed := stored - {record.id for record in self._connections.values()}:
-            await self._call(presence.delete, closed)
-        if missing := [record for record in self._connections.values() if record.id not in stored]:
-            await self._call(presence.insert, self._node_id, missing)
+        stored_ids = await self._call(presence.list_connection_ids, self._node_id)
+
+        open_ids = {record.id for record in self._connections.values()}
+        if closed_ids := stored_ids - open_ids:
+            await self._call(presence.delete, closed_ids)
+
+        missing_records = [record for record in self._connections.values() if record.id not in stored_ids]
+        if missing_records:
+            await self._call(presence.insert, self._node_id, missing_records)
+
         await self._record_limits()
 
     async def _record_limits(self) -> None:
-        reached = [key for key, is_reached in self._limit_checks.items() if is_reached()]
-        self._has_recorded_limits |= bool(reached)  # A write that fails may still be stored.
-        if self._has_recorded_limits:
-            await self._call(presence.write_at_entry_limit, self._node_id, reached)
-            self._has_recorded_limits = bool(reached)
+        limited_ids = [
+            connection_id for connection_id, is_at_limit in self._limit_checks.items() if is_at_limit()
+        ]
+        if not limited_ids and not self._has_recorded_limits:
+            return
+
+        self._has_recorded_limits = True  # A write that fails may still be stored.
+        await self._call(presence.write_at_entry_limit, self._node_id, limited_ids)
+        self._has_recorded_limits = bool(limited_ids)

@@ -26,8 +26,8 @@ _CREDENTIAL_HEADERS = ("Authorization", "Cookie")
 def _find_target(request: Request) -> str:
     """Return the path and the query. Only the raw path tells a slash in a name from a separator."""
     path, mark, query = request.get_full_path_info().partition("?")
-    raw: bytes | None = getattr(request, "scope", {}).get("raw_path")
-    return (quote(raw, safe="/%") if raw else path) + mark + query
+    raw_path: bytes | None = getattr(request, "scope", {}).get("raw_path")
+    return (quote(raw_path, safe="/%") if raw_path else path) + mark + query
 
 
 def forward_to_leader(request: Request, url: str | None) -> Any:

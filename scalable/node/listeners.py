@@ -14,8 +14,8 @@ from scalable.services.topics import watch
 
 def read_listeners() -> dict[str, BinaryUrls]:
     """Return the listeners of the live nodes by node URL."""
-    found = controller.live_listeners(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
-    return found | {node.url: node.binary_urls}
+    live_listeners = controller.live_listeners(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    return live_listeners | {node.url: node.binary_urls}
 
 
 def find_listener(topic: TopicName) -> BinaryUrls | None:
@@ -27,22 +27,29 @@ def find_listener(topic: TopicName) -> BinaryUrls | None:
     incarnation = find_incarnation(topic) if len(listeners) > 1 else None
     if incarnation is None:
         return None
-    return listeners.get(acquire_leadership(name=topic, node_id=node.id).url)
+
+    leadership = acquire_leadership(name=topic, node_id=node.id)
+    return listeners.get(leadership.url)
 
 
 def find_segment_listeners(topic: TopicName) -> dict[int, BinaryUrls]:
     """Return the listener of each active segment's node. For the other segments, any node will do."""
     listeners = read_listeners()
     incarnation = find_incarnation(topic) if len(listeners) > 1 else None
-    placement = {} if incarnation is None else watch.place_active_segments(incarnation=incarnation)
+    if incarnation is None:
+        return {}
+
+    placement = watch.place_active_segments(incarnation=incarnation)
     return {segment_id: listeners[url] for segment_id, url in placement.items() if url in listeners}
 
 
-def choose_listener(found: BinaryUrls | None, *, needs_tls: bool) -> BinaryUrls:
+def choose_listener(listener: BinaryUrls | None, *, needs_tls: bool) -> BinaryUrls:
     """Return another node's listener if the client can use it, and otherwise this node's."""
-    if found is not None and (found.tls if needs_tls else found.plain):
-        return found
-    return node.binary_urls
+    if listener is None:
+        return node.binary_urls
+
+    url = listener.tls if needs_tls else listener.plain
+    return listener if url else node.binary_urls
 
 
 def reject_listener_name(name: str) -> None:

@@ -139,16 +139,18 @@ class ClusterCollector(Collector):
 
     def __init__(self) -> None:
         self._lock = Lock()
-        self._expires_at = float("-inf")
+        self._expires_at: float | None = None
         self._text = b""
 
     def render(self) -> bytes:
         """Return the text. The more CPU time it took from the node's clients, the longer it is reused."""
         with self._lock:
-            if monotonic() >= self._expires_at:
-                cpu_seconds = thread_time()
+            if self._expires_at is None or monotonic() >= self._expires_at:
+                started_at_cpu = thread_time()
                 self._text = generate_latest(self)
-                pause_seconds = min((thread_time() - cpu_seconds) / MAX_CPU_FRACTION, MAX_PAUSE_SECONDS)
+                cpu_seconds = thread_time() - started_at_cpu
+
+                pause_seconds = min(cpu_seconds / MAX_CPU_FRACTION, MAX_PAUSE_SECONDS)
                 self._expires_at = monotonic() + max(settings.SCALABLE_METRICS_CACHE_SECONDS, pause_seconds)
             return self._text
 
@@ -192,9 +194,9 @@ def _totals(totals: Totals) -> Iterator[Metric]:
         value = getattr(totals, attribute)
         yield GaugeMetricFamily(name, text, value=value or 0)
 
-    known = totals.watermark_age_seconds is not None
+    has_pipeline_reported = totals.watermark_age_seconds is not None
     yield GaugeMetricFamily(
-        "scalable_load_pipeline_seen", "1 once a load pipeline has reported.", value=known
+        "scalable_load_pipeline_seen", "1 once a load pipeline has reported.", value=has_pipeline_reported
     )
 
 
@@ -219,21 +221,21 @@ def _topic_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     age = GaugeMetricFamily(
         "scalable_topic_evaluation_age_seconds", "Time since the topic's last evaluation.", labels=["topic"]
     )
-    counted = {
+    counters = {
         key: CounterMetricFamily(*definition, labels=["topic"]) for key, definition in TOPIC_COUNTERS.items()
     }
-    capped = {key: GaugeMetricFamily(*definition, labels=["topic"]) for key, definition in CAPPED.items()}
+    cap_gauges = {key: GaugeMetricFamily(*definition, labels=["topic"]) for key, definition in CAPPED.items()}
 
     for topic in stats.topics:
         active.add_metric([topic.name], topic.active_segments)
         if topic.evaluated_seconds_ago is not None:
             age.add_metric([topic.name], topic.evaluated_seconds_ago)
-        for key, family in counted.items():
+        for key, family in counters.items():
             family.add_metric([topic.name], topic.counted[key])
-        for key, gauge in capped.items():
+        for key, gauge in cap_gauges.items():
             gauge.add_metric([topic.name], getattr(topic, key))
 
-    yield from (active, age, *counted.values(), *capped.values())
+    yield from (active, age, *counters.values(), *cap_gauges.values())
 
 
 def _segment_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
@@ -264,10 +266,10 @@ def _subscription_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     )
 
     for topic in stats.topics:
-        for values, subscription in _labelled(topic):
-            consumers.add_metric(values, subscription.consumers)
-            assignable.add_metric(values, subscription.assignable_segments)
-            backlog.add_metric(values, subscription.backlog_messages)
+        for label_values, subscription in _labelled(topic):
+            consumers.add_metric(label_values, subscription.consumers)
+            assignable.add_metric(label_values, subscription.assignable_segments)
+            backlog.add_metric(label_values, subscription.backlog_messages)
 
     yield from (consumers, assignable, backlog)
 
@@ -313,7 +315,7 @@ class NodeCollector(Collector):
 
 
 def _usage_metrics() -> Iterator[Metric]:
-    latest, counters = node.usage.latest, node.usage.database_counters
+    latest = node.usage.latest
     yield GaugeMetricFamily(
         "scalable_node_saturated",
         "1 while the node is saturated.",
@@ -335,6 +337,7 @@ def _usage_metrics() -> Iterator[Metric]:
         value=len(connection_registry),
     )
 
+    counters = node.usage.database_counters
     commits = CounterMetricFamily("scalable_database_commits", "The database's commits, including reads.")
     wal = CounterMetricFamily("scalable_database_wal_bytes", "Write-ahead log of the database server.")
 
@@ -363,9 +366,9 @@ def _gauges() -> Iterator[Metric]:
         "scalable_node_ready", "1 while the node is ready.", value=node.not_ready_reason is None
     )
 
-    connected = pubsub.status.error is None
+    is_subscribed = pubsub.status.error is None
     yield GaugeMetricFamily(
-        "scalable_pubsub_connected", "1 while subscribed to notifications.", value=connected
+        "scalable_pubsub_connected", "1 while subscribed to notifications.", value=is_subscribed
     )
     yield GaugeMetricFamily(
         "scalable_node_heartbeat_age_seconds",

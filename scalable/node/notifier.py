@@ -165,10 +165,14 @@ class Notifier:
 
     def __init__(self) -> None:
         self._watches: dict[str, set[Listener]] = {}
+        """The listeners on the event loop, by key."""
         self._blocked: dict[str, set[threading.Event]] = {}
+        """The threads in `wait_blocking`, by key."""
+
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pending: set[str] = set()
+        """The keys that other threads have fired, until `_drain` passes them on in the event loop."""
 
     @property
     def is_watched(self) -> bool:
@@ -192,12 +196,15 @@ class Notifier:
     def fire_threadsafe(self, *keys: str) -> None:
         """Wake the waiters of these keys from any thread."""
         self._wake_blocked(keys)
+
         with self._lock:
-            loop, idle = self._loop, not self._pending
+            loop = self._loop
+            is_drain_scheduled = bool(self._pending)
             # Unwatched keys can be dropped, because a new waiter reads the database after it subscribes.
             self._pending.update(key for key in keys if key in self._watches)
-            call = idle and bool(self._pending)
-        if loop is not None and call:
+            needs_drain = bool(self._pending) and not is_drain_scheduled
+
+        if loop is not None and needs_drain:
             self._call_soon(loop)
 
     def resync(self) -> None:
@@ -215,10 +222,10 @@ class Notifier:
         deadline = time.monotonic() + timeout_seconds
         with self._blocking(key) as event:
             while (value := predicate()) is None:
-                remaining = deadline - time.monotonic()
-                if remaining <= 0:
+                remaining_seconds = deadline - time.monotonic()
+                if remaining_seconds <= 0:
                     return None
-                event.wait(min(remaining, RECHECK_SECONDS))
+                event.wait(min(remaining_seconds, RECHECK_SECONDS))
                 event.clear()
         return value
 
@@ -226,7 +233,8 @@ class Notifier:
         """Set the event loop that receives notifications from other threads."""
         with self._lock:
             if loop is not self._loop:
-                self._loop, self._pending = loop, set()
+                self._loop = loop
+                self._pending = set()
 
     def subscribe(self, key: str, watch: Listener) -> None:
         self._watches.setdefault(key, set()).add(watch)

@@ -155,12 +155,14 @@ class Subscriber:
     def __init__(self) -> None:
         self.subscribed = False
         self._layer_subscribed = asyncio.Event()
-        self._unanswered = 0
+        self._is_ping_unanswered = False
 
     async def listen(self) -> None:
         """Receive notifications until either connection fails."""
-        watches = channel_layer.listen(origin=_layer_publisher.origin, subscribed=self._layer_subscribed)
-        tasks = [asyncio.create_task(watches), asyncio.create_task(self._listen_directly())]
+        listen_to_layer = channel_layer.listen(
+            origin=_layer_publisher.origin, subscribed=self._layer_subscribed
+        )
+        tasks = [asyncio.create_task(listen_to_layer), asyncio.create_task(self._listen_directly())]
 
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -186,14 +188,14 @@ class Subscriber:
 
     async def _probe(self, subscriber: Any) -> None:
         # Only a ping distinguishes a dead connection from an idle one.
-        if self._unanswered:
+        if self._is_ping_unanswered:
             raise redis.ConnectionError("Redis did not respond to a ping")
 
-        self._unanswered += 1
+        self._is_ping_unanswered = True
         await subscriber.ping()
 
     def _handle(self, message: dict[str, Any]) -> None:
-        self._unanswered = 0
+        self._is_ping_unanswered = False
         if message["type"] == "subscribe":
             self.subscribed = True
             status.error = None
@@ -274,7 +276,8 @@ class DirectPublisher(Publisher):
 
     def _publish(self, keys: Sequence[str]) -> None:
         message = msgspec.json.encode(Message(self.origin, list(keys)))
-        if self._connected().publish(channel(), message) == 1 and status.error is None:
+        receiver_count = self._connected().publish(channel(), message)
+        if receiver_count == 1 and status.error is None:
             # This node was the only receiver. Merge the next keys instead of sending a message per commit.
             time.sleep(ONLY_NODE_PAUSE_SECONDS)
 

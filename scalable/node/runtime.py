@@ -1,4 +1,14 @@
-"""The lifecycle of a web node: identity, service executor, heartbeat and background tasks."""
+"""The lifecycle of a web node: identity, service executor, heartbeat and background tasks.
+
+A *node* is one server process. The singleton `node` holds what its connections share. Code on the event loop
+uses `node.call` to run a service, and with it any query, on a thread.
+
+The node writes a *heartbeat* to the database. While that is recent, the node keeps the topics that it leads.
+
+All state in memory belongs to one *timeline* of the database. A restart, restore or failover of the database
+starts a new timeline, which may lack recent commits. The node then closes its sockets, discards its state and
+restarts its tasks. See docs/design/timelines.md.
+"""
 
 import asyncio
 import logging
@@ -63,6 +73,9 @@ class Node:
 
     def __init__(self) -> None:
         self.id = uuid.uuid4()
+        self._heartbeat_at = 0.0
+        self._not_ready_reason: str | None = "the node has not started"
+
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
         self.coalesced = CoalescedServices(self.call)
         self.presence = PresenceTracker(self.id, self.call)
@@ -71,18 +84,20 @@ class Node:
         self.cursors = CursorWriter(self.call)
         self.paused = PausedSubscriptions(self.call)
         self.usage = UsageMeter()
+        self._sample_publisher: SamplePublisher | None = None
+
         self._loop: asyncio.AbstractEventLoop | None = None
         self._executor: ServiceExecutor | None = None
         self._reserved: dict[TenantAllocation, ServiceExecutor] = {}
-        self._sample_publisher: SamplePublisher | None = None
+        """An executor for each of the VITAL_ALLOCATIONS."""
+        self._tasks: list[asyncio.Task[None]] = []
         self._reconciled_up_to = 0
+
         self.timeline = 0
         """The database timeline to which all sockets and cached state belong, or 0 while stopped."""
         self.changing_timeline = False
         self._timeline_task: asyncio.Task[None] | None = None
-        self._tasks: list[asyncio.Task[None]] = []
-        self._heartbeat_at = 0.0
-        self._not_ready_reason: str | None = "the node has not started"
+        """It is not among `_tasks`, because it restarts those."""
 
     @property
     def url(self) -> str:
@@ -134,15 +149,16 @@ class Node:
         pauses = await self._executor.call(retry_during_outage, partial(pause_metadata.read_state, self.id))
         self.paused.apply(pauses.subscription_ids)  # This must precede the first consumer.
 
-        self._heartbeat_at, self._not_ready_reason = time.monotonic(), None
+        self._heartbeat_at = time.monotonic()
+        self._not_ready_reason = None
         if settings.SCALABLE_TOPICS_ENABLED:
             self._sample_publisher = SamplePublisher(node_id=str(self.id))
 
         self._loop = asyncio.get_running_loop()
         self._start_tasks()
-        follow = partial(self._follow_timeline, self._reserved[HEARTBEAT])
+        follow_timeline = partial(self._follow_timeline, self._reserved[HEARTBEAT])
         self._timeline_task = asyncio.create_task(
-            _forever("timeline", follow, TIMELINE_SECONDS), name="timeline"
+            _forever("timeline", follow_timeline, TIMELINE_SECONDS), name="timeline"
         )
 
     def _register(self) -> int:
@@ -229,13 +245,17 @@ class Node:
             await self._deregister(self._executor)
 
         self._loop = self._executor = self._sample_publisher = self._timeline_task = None
-        self.timeline, self.changing_timeline = 0, False
+        self.timeline = 0
+        self.changing_timeline = False
 
     async def _stop_tasks(self) -> None:
         # A library can mistake a cancellation for its own timeout. The node serves nobody until this ends.
-        while running := [task for task in self._tasks if task.cancel()]:
-            _, pending = await asyncio.wait(running, timeout=CANCEL_SECONDS)
-            for task in pending:
+        while running_tasks := [task for task in self._tasks if not task.done()]:
+            for task in running_tasks:
+                task.cancel()
+
+            _, stubborn_tasks = await asyncio.wait(running_tasks, timeout=CANCEL_SECONDS)
+            for task in stubborn_tasks:
                 logger.warning("The task %s has not stopped. Cancelling it again", task.get_name())
 
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -263,7 +283,8 @@ class Node:
         sampler.reset()
         tail_cache.shrink(0)
 
-        self.timeline, self.changing_timeline = timeline, False
+        self.timeline = timeline
+        self.changing_timeline = False
         self._start_tasks()
 
     async def _deregister(self, executor: ServiceExecutor) -> None:
@@ -277,9 +298,9 @@ class Node:
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
 
-        reserved, self._reserved = self._reserved, {}
-        for each in (executor, *reserved.values()):
-            await asyncio.to_thread(each.close)
+        reserved_executors, self._reserved = self._reserved, {}
+        for open_executor in (executor, *reserved_executors.values()):
+            await asyncio.to_thread(open_executor.close)
         await asyncio.to_thread(close_transfers)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -314,7 +335,8 @@ class Node:
             self._not_ready_reason = "the heartbeat cannot be written"
             raise
 
-        self._heartbeat_at, self._not_ready_reason = started_at, None
+        self._heartbeat_at = started_at
+        self._not_ready_reason = None
 
     async def _sweep_sessions(self) -> None:
         alive_until = self._heartbeat_at + settings.SCALABLE_NODE_TIMEOUT_SECONDS
@@ -324,14 +346,21 @@ class Node:
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
             await self.call(reconcile.balance_groups)
 
-    async def _balance_key_ranges(self, ranges: balancer.Balancer) -> None:
-        if connected := self.leader.list_connected():
-            saturated = self.leader.list_saturated()
-            await self.call(ranges.run, connected, now_seconds=time.monotonic(), saturated=saturated)
+    async def _balance_key_ranges(self, range_balancer: balancer.Balancer) -> None:
+        if connected_consumers := self.leader.list_connected():
+            saturated_consumers = self.leader.list_saturated()
+            await self.call(
+                range_balancer.run,
+                connected_consumers,
+                now_seconds=time.monotonic(),
+                saturated=saturated_consumers,
+            )
 
-        while ranges.rejoining:
+        while range_balancer.rejoining:
             await asyncio.sleep(balancer.REJOIN_POLL_SECONDS)
-            await self.call(ranges.run, connected, now_seconds=time.monotonic(), only_rejoining=True)
+            await self.call(
+                range_balancer.run, connected_consumers, now_seconds=time.monotonic(), only_rejoining=True
+            )
 
     async def _reconcile_next_page(self) -> None:
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)
@@ -345,9 +374,8 @@ class Node:
         allocation: TenantAllocation = fairness.NODE.allocation,
     ) -> None:
         context = fairness.shared_context(allocation)
-        self._tasks.append(
-            asyncio.create_task(_forever(name, step, every_seconds), name=name, context=context)
-        )
+        task = asyncio.create_task(_forever(name, step, every_seconds), name=name, context=context)
+        self._tasks.append(task)
 
 
 async def _forever(name: str, step: Callable[[], Awaitable[None]], every_seconds: float | None) -> None:

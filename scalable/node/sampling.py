@@ -1,4 +1,16 @@
-"""Sample this node's traffic for the load pipeline and the stats history."""
+"""Sample this node's traffic for the load pipeline and the stats history.
+
+The sessions report every stored and delivered batch to the `sampler`, which only adds up counts in memory.
+Those leave the node in two ways:
+
+* Once per interval of a topic, each of its segments with traffic gets a *sample*. The samples are published to
+  a system topic, from which Spark computes the rates for the autoscaler. A sample also says where in the
+  segment's hash range the messages fell, and which keys were *hot*, so that a split can be placed well.
+* `TrafficReporter` adds each topic's totals to the stats history in the database.
+
+If samples are lost or very late, the node records a *gap*, so that the missing traffic is not taken for
+idleness. See docs/design/load-pipeline.md.
+"""
 
 import asyncio
 import logging
@@ -84,7 +96,8 @@ class HotKeySampler:
 
     def _has_budget(self) -> bool:
         now = self._clock()
-        self._budget = min(MAX_KEY_RECORDS, self._budget + (now - self._refilled_at) * KEY_RECORDS_PER_SECOND)
+        earned_records = (now - self._refilled_at) * KEY_RECORDS_PER_SECOND
+        self._budget = min(MAX_KEY_RECORDS, self._budget + earned_records)
         self._refilled_at = now
         return self._budget > 0
 
@@ -141,8 +154,10 @@ class SamplePublisher:
         self.unpublished_since_ms: int | None = None
         """The start of the traffic in the queued messages, if they have any."""
         self._queued_at = 0.0
+
         self._sequence = 0
         self._backlog: deque[tuple[int, bytes]] = deque()
+        """The sequence number and the encoding of each unpublished message."""
         self._publishing = asyncio.Lock()
         self._failing = False
 
@@ -150,7 +165,7 @@ class SamplePublisher:
         """Queue the samples of an interval. An empty interval also produces a message."""
         if self.unpublished_since_ms is None:
             self._queued_at = time.monotonic()
-        starts_ms = (at_ms - each.interval_ms for each in samples if each.msg_in or each.msg_out)
+        starts_ms = (at_ms - sample.interval_ms for sample in samples if sample.msg_in or sample.msg_out)
         self.unpublished_since_ms = _earliest(self.unpublished_since_ms, *starts_ms)
 
         for start in range(0, max(1, len(samples)), MAX_SAMPLES):
@@ -164,19 +179,20 @@ class SamplePublisher:
             )
             self._backlog.append((self._sequence, encode_sample_message(message)))
             self._sequence += 1
+
         while len(self._backlog) > MAX_UNPUBLISHED_MESSAGES:
-            # Readers detect the gap in the sequence.
-            logger.error(
-                "Dropping load sample message %d because the backlog is full", self._backlog.popleft()[0]
-            )
+            sequence, _ = self._backlog.popleft()  # Readers detect the gap in the sequence.
+            logger.error("Dropping load sample message %d because the backlog is full", sequence)
 
     async def publish(self, call: Call) -> None:
         """Store the queued messages in order. After a failure, the rest wait for the next call."""
         async with self._publishing:
             while self._backlog:
-                if not await self._store(call, self._backlog[0][1]):
+                _, batch = self._backlog[0]
+                if not await self._store(call, batch):
                     return
                 self._backlog.popleft()
+
             is_late = time.monotonic() - self._queued_at > MAX_LATENESS_SECONDS
             if is_late and self.unpublished_since_ms is not None:
                 await call(record_gap, from_ms=self.unpublished_since_ms, to_ms=time.time_ns() // 1_000_000)
@@ -225,6 +241,7 @@ MAX_HOT_KEYS = 8
 Span = tuple[int, int]
 """The minimum and maximum segment hash in a batch."""
 SegmentRef = tuple[int, int]
+"""A topic's incarnation and a segment id."""
 
 
 @dataclass(slots=True)
@@ -272,27 +289,32 @@ class SegmentCounts:
 
     def placed(self, hash_range: HashRange) -> list[int]:
         """Return the incoming messages for each 1/32 of the range. They add up to `messages_in`."""
-        total = list(self.parts)
+        messages_by_part = list(self.parts)
         for span, messages in self.spans.items():
             for part, count in spread(span, messages, hash_range).items():
-                total[part] += count
-        return total
+                messages_by_part[part] += count
+        return messages_by_part
 
     def _add_span(self, span: Span, messages: int) -> None:
         if span not in self.spans and len(self.spans) >= MAX_SPANS:
-            start, end = min(key[0] for key in self.spans), max(key[1] for key in self.spans)
-            self.spans = {(start, end): sum(self.spans.values())}
+            # Bound the memory by merging all spans into one.
+            min_hash = min(first for first, _ in self.spans)
+            max_hash = max(last for _, last in self.spans)
+            self.spans = {(min_hash, max_hash): sum(self.spans.values())}
+
         self.spans[span] = self.spans.get(span, 0) + messages
 
 
 def spread(span: Span, messages: int, hash_range: HashRange) -> Mapping[int, int]:
     """Spread messages evenly over the parts of a range that a span of hashes touches."""
-    first, last = (
-        hash_range.part_index(min(max(bound, hash_range.start), hash_range.end), PARTS) for bound in span
-    )
-    width = last - first + 1
+    clamped_span = [min(max(bound, hash_range.start), hash_range.end) for bound in span]
+    first_part, last_part = (hash_range.part_index(bound, PARTS) for bound in clamped_span)
+    width = last_part - first_part + 1
+
+    # Rounding the running total instead of each share makes the shares add up to `messages`.
     return {
-        first + index: messages * (index + 1) // width - messages * index // width for index in range(width)
+        first_part + index: messages * (index + 1) // width - messages * index // width
+        for index in range(width)
     }
 
 
@@ -301,17 +323,19 @@ NO_COUNTS = SegmentCounts()
 
 @dataclass(slots=True)
 class SampledTopic:
-    """A topic's sampling schedule.
-
-    `busy` holds the segments with traffic in the sample at `taken_ms`, and `work` the node's work until then.
-    """
+    """A topic's sampling schedule."""
 
     sampling: TopicSampling
     due_ms: int
+    """When the next sample is due."""
     used_ms: int
+    """When a sample last had traffic. The sampler forgets a topic that stays unused."""
     taken_ms: int
+    """When the last sample was taken."""
     work: Reading
+    """The node's work until the last sample."""
     busy: set[int] = field(default_factory=set)
+    """The segments with traffic in the last sample."""
 
     def covered_ms(self, segment_id: int, counts: SegmentCounts, now_ms: int) -> int:
         """Return the length of the period that a sample taken now would cover.
@@ -332,31 +356,45 @@ class Sampler:
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         cpu_clock: Callable[[], float] = time.process_time,
     ) -> None:
+        self._clock_ms = clock_ms
+        self._key_sampler = HotKeySampler()
+
         self.totals = Traffic()
         """Traffic since the process started."""
+        self.traffic = TrafficReporter(clock_ms)
         self.work = WorkLedger(cpu_clock)
         self._last_work = self.work.read()
-        self._clock_ms = clock_ms
-        self.traffic = TrafficReporter(clock_ms)
-        self._key_sampler = HotKeySampler()
+
         self._lost_since_ms: int | None = None
+        """The start of a gap that is not recorded yet."""
         self.reset()
 
     def reset(self) -> None:
         """Discard everything known about topics and segments."""
         self.traffic.counts.clear()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
+        """The traffic since the last sample, by incarnation and segment id."""
         self._waiting: list[tuple[SegmentCounts, Publish, BatchHeader, LoadSource]] = []
+        """The stored batches that are not yet added to their counts."""
         self._waiting_bytes = 0
+
         self._topics: dict[int, SampledTopic] = {}
         self._topics_by_policy: dict[str, set[int]] = {}
+        """The incarnations by the notifier key of their namespace's policy."""
         self._changed: set[int] = set()
+        """The topics whose layout or settings must be read again."""
+
+        # The poll for new segments
         self._new: dict[SegmentRef, TopicSampling] = {}
+        """The segments that still need their first sample."""
         self._seen_rows: set[int] = set()
         self._above_row = 0
         self._new_due_ms = 0
+
         self._idle_due_ms = 0
+        """When the next message is due, even if it has no samples."""
         self._checked_ms = 0
+        """The time of the last `take`, which shows whether the clock was set back."""
 
     def note_loss(self, publisher: SamplePublisher) -> None:
         """Count all unpublished traffic as lost. Queued messages may arrive too late, or never."""
@@ -389,7 +427,9 @@ class Sampler:
                 self._count_waiting()
 
     def _count_waiting(self) -> None:
-        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        waiting, self._waiting = self._waiting, []
+        self._waiting_bytes = 0
+
         for counts, publish, header, source in waiting:
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
@@ -428,15 +468,18 @@ class Sampler:
     async def run(self, publisher: SamplePublisher, call: Call) -> None:
         """Sample until cancelled. Restarting after an error loses no counts."""
         await self._record_loss(call)
-        topics = (topic_key(incarnation) for incarnation in self._topics)
-        with notifier.watch(*topics, *self._topics_by_policy) as watch:
+
+        topic_keys = (topic_key(incarnation) for incarnation in self._topics)
+        with notifier.watch(*topic_keys, *self._topics_by_policy) as watch:
             self._changed.update(self._topics)  # Changes may have been missed before a restart.
             while True:
                 await self._sync_topics(call, watch)
                 await self._poll_new_segments(call)
                 if self.take(publisher):
                     await publisher.publish(call)
-                self._mark_changed(await watch.wait(self._seconds_to_wait()))
+
+                fired_keys = await watch.wait(self._seconds_to_wait())
+                self._mark_changed(fired_keys)
                 await self._refresh_changed(call, watch)
 
     async def finish(self, publisher: SamplePublisher, call: Call) -> None:
@@ -461,14 +504,19 @@ class Sampler:
             self._follow_clock_back(now_ms, step_ms=self._checked_ms - now_ms)
         self._checked_ms = now_ms
 
-        due = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
-        if not due and not self._new and now_ms < self._idle_due_ms:
+        due_topics = [tracked for tracked in self._topics.values() if tracked.due_ms <= now_ms]
+        if not due_topics and not self._new and now_ms < self._idle_due_ms:
             return False
 
-        self._last_work, limit_cores = self.work.read(), read_cpu_limit_cores()
-        samples = [sample for tracked in due for sample in self._take_topic(tracked, now_ms, limit_cores)]
+        self._last_work = self.work.read()
+        limit_cores = read_cpu_limit_cores()
+        samples: list[Sample] = []
+        for tracked in due_topics:
+            samples += self._take_topic(tracked, now_ms, limit_cores)
+        samples += self._first_samples()
+
         every_ms = self._idle_interval_ms
-        publisher.add([*samples, *self._first_samples()], at_ms=now_ms, every_ms=every_ms)
+        publisher.add(samples, at_ms=now_ms, every_ms=every_ms)
         self._idle_due_ms = _next_multiple(now_ms, every_ms)
         return True
 
@@ -488,10 +536,10 @@ class Sampler:
 
     def _get_counts(self, incarnation: int, segment_id: int) -> SegmentCounts:
         segments = self._counts.setdefault(incarnation, {})
-        found = segments.get(segment_id)
-        if found is None:
-            found = segments[segment_id] = SegmentCounts(since_ms=self._clock_ms())
-        return found
+        counts = segments.get(segment_id)
+        if counts is None:
+            counts = segments[segment_id] = SegmentCounts(since_ms=self._clock_ms())
+        return counts
 
     def _take_topic(self, tracked: SampledTopic, now_ms: int, limit_cores: float) -> Iterator[Sample]:
         counts = self._counts.pop(tracked.sampling.incarnation, {})
@@ -501,24 +549,31 @@ class Sampler:
 
         scale = self._last_work.scale_since(tracked.work) / limit_cores
         for segment_id in sorted(counts.keys() | tracked.busy):
-            counted = counts.get(segment_id, NO_COUNTS)
-            covered_ms = tracked.covered_ms(segment_id, counted, now_ms)
-            yield _sample(tracked.sampling, segment_id, counted, covered_ms=covered_ms, work_scale=scale)
+            segment_counts = counts.get(segment_id, NO_COUNTS)
+            covered_ms = tracked.covered_ms(segment_id, segment_counts, now_ms)
+            yield _sample(
+                tracked.sampling, segment_id, segment_counts, covered_ms=covered_ms, work_scale=scale
+            )
 
-        tracked.busy, tracked.taken_ms, tracked.work = set(counts), now_ms, self._last_work
+        tracked.busy = set(counts)
+        tracked.taken_ms = now_ms
+        tracked.work = self._last_work
 
     def _first_samples(self) -> Iterator[Sample]:
-        new, self._new = self._new, {}
-        for (_, segment_id), topic in new.items():
+        new_segments, self._new = self._new, {}
+        for (_, segment_id), topic in new_segments.items():
             yield _sample(topic, segment_id, NO_COUNTS, covered_ms=MIN_SAMPLE_MS, work_scale=0)
 
     async def _sync_topics(self, call: Call, watch: Watch) -> None:
-        untracked = [key for key in self._counts if key not in self._topics]
+        """Start to track the topics that have got traffic, and stop for those that have long had none."""
+        untracked = [incarnation for incarnation in self._counts if incarnation not in self._topics]
         for start in range(0, len(untracked), REFRESH_BATCH_SIZE):
             await self._refresh_topics(call, watch, untracked[start : start + REFRESH_BATCH_SIZE])
+
         cutoff_ms = self._clock_ms() - EVICT_AFTER_MS
-        for incarnation in [key for key in self._topics if self._is_unused(key, cutoff_ms)]:
-            self._untrack(watch, incarnation)
+        for incarnation in list(self._topics):
+            if self._is_unused(incarnation, cutoff_ms):
+                self._untrack(watch, incarnation)
 
     def _is_unused(self, incarnation: int, before_ms: int) -> bool:
         """Return whether a topic has been idle since `before_ms` and has nothing left to report."""
@@ -527,9 +582,10 @@ class Sampler:
 
     def _mark_changed(self, keys: frozenset[str]) -> None:
         for key in keys:
-            self._changed |= (
-                self._topics_by_policy[key] if key in self._topics_by_policy else {_incarnation(key)}
-            )
+            if key in self._topics_by_policy:
+                self._changed |= self._topics_by_policy[key]
+            else:
+                self._changed.add(_incarnation(key))
 
     async def _refresh_changed(self, call: Call, watch: Watch) -> None:
         if incarnations := list(islice(self._changed, REFRESH_BATCH_SIZE)):
@@ -539,18 +595,18 @@ class Sampler:
     async def _refresh_topics(self, call: Call, watch: Watch, incarnations: Sequence[int]) -> None:
         for incarnation in incarnations:
             watch.add(topic_key(incarnation))  # Subscribe before reading so that no change is missed.
-        found = await call(load_samples.topic_sampling, incarnations=incarnations)
+        topics = await call(load_samples.topic_sampling, incarnations=incarnations)
 
         has_new_policy = False
         for incarnation in incarnations:
-            if topic := found.get(incarnation):
+            if topic := topics.get(incarnation):
                 has_new_policy |= self._watch_policy(watch, topic)
                 self._track(topic)
             else:
                 self._untrack(watch, incarnation)
 
         if has_new_policy:  # It may have changed before it was watched.
-            await self._refresh_topics(call, watch, list(found))
+            await self._refresh_topics(call, watch, list(topics))
 
     def _watch_policy(self, watch: Watch, topic: TopicSampling) -> bool:
         """Watch the policy of a topic's namespace. Return True if it was not already watched."""
@@ -561,18 +617,21 @@ class Sampler:
         return is_new
 
     def _track(self, topic: TopicSampling) -> None:
-        tracked, now_ms = self._topics.get(topic.incarnation), self._clock_ms()
-        if tracked is None:
-            # Earlier counts may belong to an interval that has already ended.
-            waiting = self._counts.get(topic.incarnation, {}).values()
-            since_ms = min((counts.since_ms for counts in waiting), default=now_ms)
-            due_ms = _next_multiple(since_ms, topic.interval_ms)
-            self._topics[topic.incarnation] = SampledTopic(
-                topic, due_ms, used_ms=now_ms, taken_ms=now_ms, work=self._last_work
-            )
-        else:
-            due_ms = _next_multiple(now_ms, topic.interval_ms)
-            tracked.sampling, tracked.due_ms = topic, min(tracked.due_ms, due_ms)
+        now_ms = self._clock_ms()
+        tracked = self._topics.get(topic.incarnation)
+        if tracked is not None:
+            tracked.sampling = topic
+            tracked.due_ms = min(tracked.due_ms, _next_multiple(now_ms, topic.interval_ms))
+            return
+
+        # Earlier counts may belong to an interval that has already ended.
+        earlier_counts = self._counts.get(topic.incarnation, {}).values()
+        since_ms = min((counts.since_ms for counts in earlier_counts), default=now_ms)
+        due_ms = _next_multiple(since_ms, topic.interval_ms)
+
+        self._topics[topic.incarnation] = SampledTopic(
+            topic, due_ms, used_ms=now_ms, taken_ms=now_ms, work=self._last_work
+        )
 
     def _untrack(self, watch: Watch, incarnation: int) -> None:
         watch.discard(topic_key(incarnation))
@@ -594,30 +653,28 @@ class Sampler:
     async def _poll_new_segments(self, call: Call) -> None:
         if self._clock_ms() < self._new_due_ms:
             return
-        above = max(0, self._above_row - NEW_SEGMENTS_OVERLAP)
-        found = [
-            new
-            for new in await call(load_samples.new_segments, above=above)
-            if new.row_id not in self._seen_rows
-        ]
-        for new in found:
-            self._add_segment(new)
-        self._seen_rows = {
-            row_id for row_id in self._seen_rows if row_id > self._above_row - NEW_SEGMENTS_OVERLAP
-        }
+
+        reread_above = max(0, self._above_row - NEW_SEGMENTS_OVERLAP)
+        segments = await call(load_samples.new_segments, above=reread_above)
+        unseen_segments = [segment for segment in segments if segment.row_id not in self._seen_rows]
+        for segment in unseen_segments:
+            self._add_segment(segment)
+
+        next_reread_above = self._above_row - NEW_SEGMENTS_OVERLAP
+        self._seen_rows = {row_id for row_id in self._seen_rows if row_id > next_reread_above}
         # If there may be more rows, read them in the next iteration.
-        self._new_due_ms = 0 if found else self._clock_ms() + NEW_SEGMENTS_MS
+        self._new_due_ms = 0 if unseen_segments else self._clock_ms() + NEW_SEGMENTS_MS
 
-    def _add_segment(self, new: NewSegment) -> None:
-        self._seen_rows.add(new.row_id)
-        self._above_row = max(self._above_row, new.row_id)
+    def _add_segment(self, segment: NewSegment) -> None:
+        self._seen_rows.add(segment.row_id)
+        self._above_row = max(self._above_row, segment.row_id)
 
-        incarnation = new.topic.incarnation
-        if new.segment_id not in self._counts.get(incarnation, {}):
-            self._new[incarnation, new.segment_id] = new.topic
+        incarnation = segment.topic.incarnation
+        if segment.segment_id not in self._counts.get(incarnation, {}):
+            self._new[incarnation, segment.segment_id] = segment.topic
 
         tracked = self._topics.get(incarnation)
-        if tracked is not None and new.segment_id not in tracked.sampling.ranges:
+        if tracked is not None and segment.segment_id not in tracked.sampling.ranges:
             self._changed.add(incarnation)  # The notification of the layout change may have been lost.
 
     @property
@@ -660,12 +717,12 @@ def _sample(
 
 def _key_counts(counts: SegmentCounts) -> KeyCounts | None:
     """Return the hot keys, with counts that are shares of all incoming messages, with or without a key."""
-    readable = counts.messages_in - counts.keyless - counts.unread
-    if not counts.messages_in or (readable and counts.keys is None):
+    readable_count = counts.messages_in - counts.keyless - counts.unread
+    if not counts.messages_in or (readable_count and counts.keys is None):
         return None
 
     top = (counts.keys or HotKeys()).top(MAX_HOT_KEYS)
-    sampled_share = top.seen / readable if readable else 1
+    sampled_share = top.seen / readable_count if readable_count else 1
     return KeyCounts(
         seen=round(counts.messages_in * sampled_share),
         error=top.error + ceil(counts.unread * sampled_share),  # The unread messages can have any key.
@@ -674,7 +731,7 @@ def _key_counts(counts: SegmentCounts) -> KeyCounts | None:
 
 
 def _earliest(*times_ms: int | None) -> int | None:
-    return min((each for each in times_ms if each is not None), default=None)
+    return min((time_ms for time_ms in times_ms if time_ms is not None), default=None)
 
 
 def _incarnation(key: str) -> int:

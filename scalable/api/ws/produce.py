@@ -1,6 +1,8 @@
 """The produce endpoints: a socket for one producer, and a socket that many producers share.
 
-Both pass the batches to a `ProducerSession` and send its responses as frames.
+Both pass the batches to a `ProducerSession` and send its responses as frames. They differ in what they do when
+a producer is too fast. A socket of its own just stops reading. A shared socket must go on reading for the
+others, so it tells each producer its limits, and closes a producer that exceeds them.
 """
 
 import asyncio
@@ -120,7 +122,9 @@ class ProduceSocket(PublishSocket):
         batches = decode_publish(data)
         if self._session is None or any(publish.producer_id for publish in batches):
             raise FrameInvalid(problem="this endpoint does not accept a producer ID")
+
         self._session.publish(await validate_all(batches))
+
         while self._session.queued_bytes > MAX_QUEUED_BYTES and self.send_queue.close_request is None:
             self._responded.clear()
             await self._responded.wait()
@@ -161,6 +165,7 @@ class ProducersSocket(PublishSocket):
         super().__init__()
         self._producers: dict[int, SharedProducer] = {}
         self._lifetimes: set[asyncio.Task[None]] = set()
+        """The task of each producer, which ends when its session is released."""
         self.call_slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
 
     def make_send_queue(self) -> SendQueue:
@@ -176,10 +181,11 @@ class ProducersSocket(PublishSocket):
 
     async def frame_received(self, frame: Frame) -> None:
         await self.send_queue.wait_until_ready()
+
         if isinstance(frame, OpenProducer):
             self._open(frame)
-        elif isinstance(frame, CloseProducer) and (producer := self._producers.get(frame.producer_id)):
-            producer.close(final=frame.final)
+        elif isinstance(frame, CloseProducer) and frame.producer_id in self._producers:
+            self._producers[frame.producer_id].close(final=frame.final)
 
     def _open(self, request: OpenProducer) -> None:
         if request.producer_id in self._producers:
@@ -205,12 +211,12 @@ class ProducersSocket(PublishSocket):
     async def data_received(self, data: bytes) -> None:
         """Pass each batch to its producer. Ignore those of a producer that has just been closed."""
         await self.send_queue.wait_until_ready()
-        received = decode_publish(data)
-        if not all(publish.producer_id for publish in received):
+        publishes = decode_publish(data)
+        if not all(publish.producer_id for publish in publishes):
             raise FrameInvalid(problem="each batch needs a producer ID")
 
         by_producer: defaultdict[int, list[Accepted | Invalid]] = defaultdict(list)
-        for validated in await validate_all(received):
+        for validated in await validate_all(publishes):
             by_producer[validated.publish.producer_id].append(validated)
 
         for producer_id, batches in by_producer.items():
@@ -228,11 +234,17 @@ class SharedProducer:
     """One producer on a shared socket. It responds for its session and watches the topic's layout."""
 
     def __init__(self, socket: ProducersSocket, request: OpenProducer) -> None:
-        self._socket, self._request = socket, request
+        self._socket = socket
+        self._request = request
         self._session = ProducerSession(self, socket.subject, TopicName.parse(request.topic))
         self._feed: TopicFeed | None = None
-        self._is_open = self._is_final = self._is_reported = False
+
+        self._is_open = False
         self._ended = asyncio.Event()
+        self._is_final = False
+        """Whether the client has closed the producer for good, so that its deduplication state may go."""
+        self._is_reported = False
+        """Whether the client has been sent `producer_closed`."""
 
     async def run(self) -> None:
         """Open the session, and release it once the producer has ended."""
@@ -290,7 +302,10 @@ class SharedProducer:
             if not self._is_open:
                 raise FrameInvalid(problem="a batch arrived before producer_opened was sent")
             self._session.publish(batches)
-            if self._session.queued_bytes - len(batches[-1].publish.batch) >= MAX_QUEUED_BYTES:
+
+            # The batch that crosses the limit is allowed, so that no batch is too large to be sent.
+            last_batch_bytes = len(batches[-1].publish.batch)
+            if self._session.queued_bytes - last_batch_bytes >= MAX_QUEUED_BYTES:
                 raise PermitsExceeded(limit=MAX_QUEUED_BYTES)
         except ScalableError as error:
             self.end_producer(error)

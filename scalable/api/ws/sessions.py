@@ -79,7 +79,8 @@ class SessionSocket(DataSocket):
     def deliver_claims(
         self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
     ) -> None:
-        self.send_queue.put(ExpiringFrame(encode_queue_delivery(*deliveries), deadline, on_late), force=True)
+        frame = ExpiringFrame(encode_queue_delivery(*deliveries), deadline, on_late)
+        self.send_queue.put(frame, force=True)
 
 
 class TransactionSocket(SessionSocket):
@@ -103,9 +104,9 @@ class SubscriptionSocket(SessionSocket):
     session_class: ClassVar[type[SubscriptionSession]]
 
     def make_session(self) -> Session:
-        session = self.session_class(
-            self, self.subject, self.topic, self.scope["url_route"]["kwargs"]["subscription"]
-        )
+        subscription_name = self.scope["url_route"]["kwargs"]["subscription"]
+        session = self.session_class(self, self.subject, self.topic, subscription_name)
+
         # Behind a proxy, the address comes from a header.
         host, _ = self.scope.get("client") or ("", 0)
         session.address = host[:MAX_ADDRESS_LENGTH]

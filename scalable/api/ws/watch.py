@@ -86,8 +86,13 @@ class NamespaceWatchConsumer(Socket):
     async def frame_received(self, frame: Frame) -> None:
         if not isinstance(frame, WatchTopics) or self._feed is not None:
             raise FrameInvalid(problem="a watch is already active on this socket")
-        if (size := filter_size_bytes(frame.filters)) > MAX_FILTER_BYTES:
-            raise FrameInvalid(problem=f"the filters take {size} bytes but the limit is {MAX_FILTER_BYTES}")
+
+        size_bytes = filter_size_bytes(frame.filters)
+        if size_bytes > MAX_FILTER_BYTES:
+            raise FrameInvalid(
+                problem=f"the filters take {size_bytes} bytes but the limit is {MAX_FILTER_BYTES}"
+            )
+
         try:
             self._feed = namespace_feeds.join(
                 self, name=self._namespace, filters=frame.filters, known_hash=frame.hash

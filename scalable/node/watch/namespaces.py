@@ -1,5 +1,12 @@
 """Share one database read and one encoded frame among a node's watchers of a namespace.
 
+A *watcher* is a client that follows the list of a namespace's topics, optionally filtered by their properties.
+All of a node's watchers of one namespace join one *feed*, in which those with equal filters form a *group*.
+
+A namespace can be large, so a group loads its list only once. The feed then reads the database's log of changed
+topics from its *position*, and each group sends a diff. A new watcher first gets a snapshot, unless the hash
+that it presents shows that it has the list already.
+
 A feed subscribes before its first read, so it misses no change. Changes within 50 ms of a notification are
 sent together.
 """
@@ -75,10 +82,15 @@ class FilterGroup:
     def __init__(self, name: NamespaceName, filters: Mapping[str, str]) -> None:
         self.filters = filters
         self._prefix = f"topic://{name}/"
+
         self._watchers: set[ListWatcher] = set()
         self._new_watchers: dict[ListWatcher, str | None] = {}
+
         self._topics: dict[str, int] | None = None
+        """The incarnation of each matching topic, by name. None until the list is loaded."""
         self._is_stale = False
+
+        # Computed from the list on demand, and dropped when it changes
         self._snapshot: Sequence[NumberedFrame] | None = None
         self._hash: str | None = None
 
@@ -106,10 +118,12 @@ class FilterGroup:
         self._watchers.discard(watcher)
         self._new_watchers.pop(watcher, None)
 
-    def replace(self, found: TopicList) -> None:
+    def replace(self, topic_list: TopicList) -> None:
         """Replace the list and send the difference to existing watchers."""
-        before, self._is_stale = self._topics, False
-        self._topics = {self._prefix + name: incarnation for name, incarnation in found.topics.items()}
+        before = self._topics
+        self._topics = {self._prefix + name: incarnation for name, incarnation in topic_list.topics.items()}
+        self._is_stale = False
+
         if before is not None:
             self._broadcast(diff_topic_lists(before, self._topics))
 
@@ -122,14 +136,16 @@ class FilterGroup:
         topics = self._topics
         if topics is None:
             return
+
+        # These have only the changed topics, so the diff does not depend on the size of the list.
         before, after = {}, {}
         for change in changes:
             name = self._prefix + change.name
-            held = topics.pop(name, None)
-            if held is not None:
-                before[name] = held
+            if name in topics:
+                before[name] = topics.pop(name)
             if change.incarnation is not None and matches_filters(change.properties, self.filters):
                 topics[name] = after[name] = change.incarnation
+
         self._broadcast(diff_topic_lists(before, after))
 
     async def activate(self, new_watchers: NewWatchers) -> None:
@@ -137,16 +153,23 @@ class FilterGroup:
         topics = self._topics
         if topics is None or not new_watchers:
             return
+
         if any(new_watchers.values()) and self._hash is None:
             self._hash = await _offload(topics, hash_topic_list)
-        outdated = [each for each, known in new_watchers.items() if known is None or known != self._hash]
-        if outdated and self._snapshot is None:
+        outdated_watchers = [
+            watcher
+            for watcher, known_hash in new_watchers.items()
+            if known_hash is None or known_hash != self._hash
+        ]
+        if outdated_watchers and self._snapshot is None:
             self._snapshot = await _offload(topics, partial(_encode_snapshot, limit_bytes=_part_bytes()))
+
         for watcher in new_watchers:
             if watcher in self._new_watchers:  # It may have disconnected meanwhile.
                 del self._new_watchers[watcher]
                 self._watchers.add(watcher)
-        for watcher in outdated:
+
+        for watcher in outdated_watchers:
             if watcher in self._watchers and self._snapshot is not None:
                 watcher.push_update(self._snapshot)
 
@@ -184,12 +207,13 @@ class NamespaceFeed:
 
     def join(self, watcher: ListWatcher, *, filters: Mapping[str, str], known_hash: str | None) -> None:
         """Add a watcher. Raises TooManyRequests if the namespace's filters would exceed their size limit."""
-        size = filter_size_bytes(filters)
-        if self._filter_bytes + size > FILTER_BYTES_MAX:
+        size_bytes = filter_size_bytes(filters)
+        if self._filter_bytes + size_bytes > FILTER_BYTES_MAX:
             raise TooManyRequests(limit=FILTER_BYTES_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
 
-        self._filter_bytes += size
-        key = self._members[watcher] = frozenset(filters.items())
+        self._filter_bytes += size_bytes
+        key = frozenset(filters.items())
+        self._members[watcher] = key
         self._groups.setdefault(key, FilterGroup(self.name, filters)).join(watcher, known_hash)
 
         if self._watch is not None:
@@ -226,9 +250,9 @@ class NamespaceFeed:
     async def _refresh(self, watch: Watch) -> bool:
         """Read and send changes. Return False if the read failed."""
         watch.clear()
-        waiting = [(group, group.new_watchers) for group in self._groups.values()]
+        new_watchers_by_group = {group: group.new_watchers for group in self._groups.values()}
         try:
-            await self._broadcast(watch, waiting)
+            await self._broadcast(watch, new_watchers_by_group)
         except NamespaceNotFound as error:
             self._end(error)
         except Exception:
@@ -237,42 +261,54 @@ class NamespaceFeed:
             return False
         return True
 
-    async def _broadcast(self, watch: Watch, waiting: Iterable[tuple[FilterGroup, NewWatchers]]) -> None:
+    async def _broadcast(
+        self, watch: Watch, new_watchers_by_group: Mapping[FilterGroup, NewWatchers]
+    ) -> None:
         """Send changes, then initialize new watchers, starting with those whose list is already loaded."""
         await self._catch_up()
-        reads = 0
-        for group, new_watchers in sorted(waiting, key=lambda each: not each[0].is_loaded):
+
+        load_count = 0
+        for group in sorted(new_watchers_by_group, key=lambda group: not group.is_loaded):
             if not group.is_loaded:
-                if reads == MAX_LOADS_PER_REFRESH:
-                    watch.notify(_NEW_WATCHER)
+                if load_count == MAX_LOADS_PER_REFRESH:
+                    watch.notify(_NEW_WATCHER)  # The next refresh continues here.
                     return
-                reads += 1
+                load_count += 1
                 await self._load_list(group)
-            await group.activate(new_watchers)
+
+            await group.activate(new_watchers_by_group[group])
 
     async def _catch_up(self) -> None:
         """Apply the change log. If it was pruned past our position, invalidate all lists."""
         if self._position is None:
             return
-        found = await node.call(watch_service.changes_since, position=self._position)
-        self._position = None if found is None else found.position
-        for group in self._groups.values():
-            group.invalidate() if found is None else group.apply(found.changes)
+
+        log = await node.call(watch_service.changes_since, position=self._position)
+        if log is None:
+            self._position = None
+            for group in self._groups.values():
+                group.invalidate()
+        else:
+            self._position = log.position
+            for group in self._groups.values():
+                group.apply(log.changes)
 
     async def _load_list(self, group: FilterGroup) -> None:
-        found = await node.call(
+        topic_list = await node.call(
             watch_service.topic_list,
             tenant=self.name.tenant,
             namespace=self.name.namespace,
             filters=group.filters,
         )
-        others = sum(each.size for each in self._groups.values() if each is not group)
-        if others + len(found.topics) > MAX_CACHED_NAMES:
+
+        other_names_count = sum(other.size for other in self._groups.values() if other is not group)
+        if other_names_count + len(topic_list.topics) > MAX_CACHED_NAMES:
             group.fail(TooManyRequests(limit=MAX_CACHED_NAMES, retry_after_seconds=RETRY_AFTER_SECONDS))
             return
+
         # Keep the earliest position. Applying a change twice is harmless.
-        self._position = self._position or found.position
-        group.replace(found)
+        self._position = self._position or topic_list.position
+        group.replace(topic_list)
 
     def _end(self, error: NamespaceNotFound) -> None:
         self.ended = True
@@ -326,34 +362,37 @@ def _encode_snapshot(names: Iterable[str], *, limit_bytes: int) -> tuple[Numbere
 
 
 def _encode_diff(diff: TopicListDiff, *, limit_bytes: int) -> tuple[NumberedFrame, ...]:
-    count = len(diff.removed)
-    frames, done = [], 0
-    for part in _chunk((*diff.removed, *diff.added), limit_bytes):
-        removed = part[: max(0, count - done)]
-        frames.append(
-            NumberedFrame(TopicsDiff(generation=0, removed=removed, added=part[len(removed) :])),
-        )
-        done += len(part)
+    """Encode a diff as frames of limited size. The removals come first, and can end within a frame."""
+    frames = []
+    removals_left = len(diff.removed)
+    for names in _chunk((*diff.removed, *diff.added), limit_bytes):
+        removed, added = names[:removals_left], names[removals_left:]
+        removals_left -= len(removed)
+        frames.append(NumberedFrame(TopicsDiff(generation=0, removed=removed, added=added)))
     return tuple(frames)
 
 
 def _chunk(names: Iterable[str], limit_bytes: int) -> Iterator[list[str]]:
     """Split names into non-empty chunks of limited size."""
-    part: list[str] = []
-    size = 0
+    chunk: list[str] = []
+    chunk_bytes = 0
     for name in names:
-        size += len(name.encode())
-        if part and size > limit_bytes:
-            yield part
-            part, size = [], len(name.encode())
-        part.append(name)
-    if part:
-        yield part
+        name_bytes = len(name.encode())
+        if chunk and chunk_bytes + name_bytes > limit_bytes:
+            yield chunk
+            chunk = []
+            chunk_bytes = 0
+
+        chunk.append(name)
+        chunk_bytes += name_bytes
+
+    if chunk:
+        yield chunk
 
 
 def filter_size_bytes(filters: Mapping[str, str]) -> int:
     """Return the size of the filters in UTF-8 bytes."""
-    return sum(len(text.encode()) for pair in filters.items() for text in pair)
+    return sum(len(key.encode()) + len(value.encode()) for key, value in filters.items())
 
 
 def _part_bytes() -> int:

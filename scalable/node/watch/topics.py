@@ -1,5 +1,8 @@
 """Share one database read and one encoded frame among a node's watchers of a topic.
 
+A *watcher* is a client that follows a topic's layout, such as a producer or the console. All of a node's
+watchers of one topic join one *feed*. Each gets a snapshot first, and then a delta for each change.
+
 A feed subscribes before its first read, so it misses no change. It rereads the topic on each notification.
 """
 
@@ -33,7 +36,8 @@ class TopicUpdate:
     """A topic's new `state`. Its frame is a snapshot, or the delta from `before`, and is encoded once."""
 
     def __init__(self, state: Topology, before: Topology | None = None) -> None:
-        self.state, self._before = state, before
+        self.state = state
+        self._before = before
 
     def text(self, session_id: str) -> str:
         """Return one watcher's copy of the frame."""
@@ -42,6 +46,7 @@ class TopicUpdate:
 
     @cached_property
     def _parts(self) -> list[str]:
+        """The encoded frame before and after its session id, which is all that differs between watchers."""
         state, before = self.state, self._before
         frame = watch_service.snapshot(state) if before is None else watch_service.delta(before, state)
         return encode(frame).split(_SESSION_FIELD, 1)
@@ -94,14 +99,19 @@ class TopicFeed:
             self._task.cancel()
 
     async def _follow(self) -> None:
-        keys = [topology_key(self.incarnation), *([activity_key(self.incarnation)] if self.detail else [])]
-        with notifier.watch(*keys, nodes_key()) as watch:
+        keys = [topology_key(self.incarnation), nodes_key()]
+        if self.detail:
+            keys.append(activity_key(self.incarnation))
+
+        with notifier.watch(*keys) as watch:
             while True:
-                # The details have no version, because the load expires with time.
-                is_current = await self._refresh() and not self.detail
+                is_refreshed = await self._refresh()
                 if self._ended:
                     return
-                await watch.wait(None if is_current else settings.SCALABLE_WATCH_RESYNC_SECONDS)
+
+                # The poll cannot tell when the details change, because the load expires with time.
+                needs_timer = self.detail or not is_refreshed
+                await watch.wait(settings.SCALABLE_WATCH_RESYNC_SECONDS if needs_timer else None)
 
     async def _refresh(self) -> bool:
         """Read the topic and send any change. Return False if the read failed."""
@@ -125,9 +135,11 @@ class TopicFeed:
         if before is not None and before.is_equivalent(state):
             return
 
-        # A node may have seemed dead only between two polls.
+        # A node may have seemed dead only between two polls, and then the poll would not see it return.
         node.poller.forget(topology_key(self.incarnation))
-        self._state, self._snapshot = state, TopicUpdate(state)
+        self._state = state
+        self._snapshot = TopicUpdate(state)
+
         update = self._snapshot if before is None else TopicUpdate(state, before)
 
         for watcher in tuple(self._watchers):

@@ -1,7 +1,18 @@
 """Base consumers for the WebSocket endpoints: authentication, frame decoding, sending and shutdown.
 
+The handshake authenticates the client. Its first frame must be a `hello`, which the endpoint answers with a
+`welcome`.
+
 Frame handlers must return quickly, because no other frame or disconnect is processed while one runs. Run
 long work with `spawn`. Send frames with `push` or `push_when_ready`.
+
+The node can close a socket in three ways:
+
+* `end` sends the queued frames first. `fail` adds an error frame to them.
+* `drop` discards the queued frames, because the client does not read them.
+* `evict` replaces them with an error frame, because the client may no longer get them.
+
+After the last two, the node resets the connection if it does not close in time.
 """
 
 import asyncio
@@ -107,7 +118,9 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         super().__init__()
         self.send_queue = self.make_send_queue()
         self._main: asyncio.Task[Any] | None = None
+        """The task in which the ASGI server runs this consumer."""
         self._sending_since: float | None = None
+        """When the running send started or last made progress. None between sends."""
         self._dropped = self._evicted = self._is_restarting = False
 
     def make_send_queue(self) -> SendQueue:
@@ -159,13 +172,14 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
 
     def fail(self, error: BaseException) -> None:
         """Send an error frame and close with the error's code."""
-        known = known_error(error)
-        self.push(error_frame(known))
-        self.end(known)
+        client_error = known_error(error)
+        self.push(error_frame(client_error))
+        self.end(client_error)
 
     def end(self, error: ScalableError | None = None) -> None:
         """Send the queued frames, then close with the error's code."""
-        self.send_queue.end(CloseRequest(error.close_code, error.code) if error else CloseRequest(NORMAL, ""))
+        close_request = CloseRequest(error.close_code, error.code) if error else CloseRequest(NORMAL, "")
+        self.send_queue.end(close_request)
 
     def drop(self, error: ScalableError) -> None:
         """Discard the queued frames and close. Abort the connection if the close times out."""
@@ -190,12 +204,13 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         try:
             await self._serve(scope, receive, send)
         except asyncio.CancelledError:
-            if not self._dropped:
+            if not self._dropped:  # Otherwise `_abort` has cancelled the task, which is a normal end.
                 raise
         finally:
             self.send_queue.end(CloseRequest(NORMAL, ""), drop=True)
             if self._is_restarting:  # Thousands of clean-ups take longer than uvicorn waits for requests.
-                _releases.add(task := self.spawn_detached(self.release()))
+                task = self.spawn_detached(self.release())
+                _releases.add(task)
                 task.add_done_callback(_releases.discard)
             else:
                 await self.release()
@@ -241,9 +256,9 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             self.fail(error)
 
     async def _handle_frame(self, text: str | None, data: bytes | None) -> None:
-        size = _size_bytes(text, data)
-        if size > settings.SCALABLE_MAX_FRAME_BYTES:
-            raise FrameTooLarge(size_bytes=size, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
+        size_bytes = _size_bytes(text, data)
+        if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES:
+            raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
 
         if text is None:
             if self.hello is None:
@@ -309,7 +324,11 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             del entry, frame  # An idle socket would keep its last delivery.
 
     def _check_send_timeout(self, has_sent: Callable[[], bool] | None = None) -> None:
-        """Drop the client if a send makes no progress. Sends share one timer to keep fan-out cheap."""
+        """Drop the client if a send makes no progress. Sends share one timer to keep fan-out cheap.
+
+        A large frame can take long on a slow link. The first check of a send therefore asks the server for
+        `has_sent`, which tells the later checks whether any bytes have left in between.
+        """
         if self._sending_since is None:
             del self._timers["send"]
             return
@@ -369,9 +388,12 @@ class DataSocket(Socket):
         # Channels' loop costs a task and a thread switch per incoming frame, too much for the data path.
         self.scope, self.base_send = scope, send
         with suppress(StopConsumer):
-            while (message := await receive())["type"] != "websocket.disconnect":
+            while True:
+                message = await receive()
                 if message["type"] == "websocket.connect":
                     await self.connect()
+                elif message["type"] == "websocket.disconnect":
+                    await self.disconnect(message["code"])
+                    return
                 else:
                     await self.receive(message.get("text"), message.get("bytes"))
-            await self.disconnect(message["code"])

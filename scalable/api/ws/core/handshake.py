@@ -60,9 +60,9 @@ async def deny(scope: Scope, send: Send, error: ScalableError) -> None:
 
 def check_host(scope: Scope) -> None:
     """Raise InvalidParameter unless there is exactly one Host header and it is in ALLOWED_HOSTS."""
-    host = ",".join(
-        value.decode("latin-1") for key, value in scope.get("headers", ()) if key.lower() == b"host"
-    )
+    host_headers = [value for key, value in scope.get("headers", ()) if key.lower() == b"host"]
+    host = b",".join(host_headers).decode("latin-1")  # Several headers make it invalid.
+
     domain, _ = split_domain_port(host)
     if not domain or not validate_host(domain, settings.ALLOWED_HOSTS):
         raise InvalidParameter(parameter="Host", value=host[:255], problem="this host name is not allowed")
@@ -88,9 +88,9 @@ def get_token(scope: Scope) -> str | None:
             raise Unauthenticated(problem="the header is not 'Bearer <token>'")
         return token.strip()
 
-    for offered in scope.get("subprotocols", ()):
-        if offered.startswith(TOKEN_SUBPROTOCOL_PREFIX):
-            return str(offered.removeprefix(TOKEN_SUBPROTOCOL_PREFIX))
+    for subprotocol in scope.get("subprotocols", ()):
+        if subprotocol.startswith(TOKEN_SUBPROTOCOL_PREFIX):
+            return str(subprotocol.removeprefix(TOKEN_SUBPROTOCOL_PREFIX))
     return None
 
 
@@ -124,8 +124,8 @@ def is_own_origin(scope: Scope) -> bool:
     except ValueError:
         return False
 
-    is_own = (url.scheme, url.netloc) == (_page_scheme(scope), get_header(scope, b"host"))
-    return is_own or origin in settings.CSRF_TRUSTED_ORIGINS
+    is_same_site = (url.scheme, url.netloc) == (_page_scheme(scope), get_header(scope, b"host"))
+    return is_same_site or origin in settings.CSRF_TRUSTED_ORIGINS
 
 
 def _page_scheme(scope: Scope) -> str:
@@ -137,11 +137,11 @@ async def _authenticate_session(
     scope: Scope, permission: Permission, access_scope: AccessScope
 ) -> Credentials:
     key = get_session_key(scope)
-    found = await node.call(read_login, session_key=key) if key else None
-    if found is None:
+    subject_and_login = await node.call(read_login, session_key=key) if key else None
+    if subject_and_login is None:
         raise Unauthenticated(problem="no credentials were provided")
 
-    subject, session = found
+    subject, login = subject_and_login
     if not is_own_origin(scope):  # Browsers always send Origin. Other clients must use a token.
         raise Forbidden(role=subject.role, permission=ORIGIN_PERMISSION)
-    return Credentials(subject, permission, access_scope, session)
+    return Credentials(subject, permission, access_scope, login)

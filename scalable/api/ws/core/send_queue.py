@@ -1,4 +1,8 @@
-"""The bounded queue of outgoing frames of a WebSocket."""
+"""The bounded queue of outgoing frames of a WebSocket.
+
+The queue has two limits. Beyond its *capacity*, senders that can wait do so, as deliveries do. Control frames
+cannot wait, so they may use some *headroom* beyond that. If the headroom is full too, the client is too slow.
+"""
 
 import asyncio
 from collections import deque
@@ -55,13 +59,17 @@ class SendQueue:
         self._max_frames = max_frames
         self._max_bytes = max_bytes
         self._hard_frames = max_frames + headroom
+
         self._frames: deque[Entry] = deque()
         self._bytes = 0
         self.reservation: Reservation | None = None
         """Counts the queued bytes against the limits of the client, once that is known."""
         self._close_request: CloseRequest | None = None
+
         self._taker: asyncio.Future[None] | None = None
+        """The writer task waits on this for a frame."""
         self._waiters: deque[asyncio.Future[None]] = deque()
+        """The senders that wait for capacity, in the order of their arrival."""
 
     def __len__(self) -> int:
         return len(self._frames)
