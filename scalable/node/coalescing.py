@@ -290,7 +290,7 @@ class CoalescedServices:
             sessions=sessions,
         )
 
-        # Returning consumers usually only read, so their call can share statements with those of other topics.
+        # Returning consumers usually only read, so their call can share statements with other calls.
         if all(session.reconnecting for session in sessions):
             return await self.grouped.call(leader.incarnation, register)
         return await self._call(register)

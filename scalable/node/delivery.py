@@ -67,7 +67,7 @@ class Read(Protocol[B, T_co]):
         """Query the database. Return each batch with its segment id."""
 
     def assemble(self, prepared: Iterator[Prepared[B]]) -> T_co:
-        """Build the result. It may use the database only for covered offsets.
+        """Build the result, which must not be None. It may use the database only for covered offsets.
 
         `prepared` follows the order of `fetch`. It ends early if filtering has used up its budget.
         """

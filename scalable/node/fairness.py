@@ -366,8 +366,8 @@ class FairPool:
     Args:
         total: The size of the pool. Its last quarter is kept for tenants that have less than `floor`.
         per_tenant: The limit of a tenant.
-        per_busy_tenant: The limit of a busy tenant next to a quiet one. It bounds the work that is not charged
-            yet.
+        per_busy_tenant: The limit of a busy tenant next to a quiet one. It bounds the work that is not
+            charged yet.
         per_role: Once a tenant's roles have this much together, only those below `floor` get more.
         floor: A tenant or role with less than this may use what is kept back from the others.
         waiting_per_role: How many reservations a role may have waiting. It needs no limit if each connection

@@ -1,7 +1,7 @@
 """Consumer sessions of the topics that this node leads (PIP-468, Consumer Session Lifecycle).
 
-One node per topic, its *leader*, knows which consumers are connected. A consumer's *registration* is stored in
-the database, and its `Session` is here in memory. A session is in one of these states:
+One node per topic, its *leader*, knows which consumers are connected. A consumer's *registration* is stored
+in the database, and its `Session` is here in memory. A session is in one of these states:
 
 * *Connected*: it has a connection. A newer connection with the same consumer name replaces that one.
 * *Disconnected*: the consumer keeps its segments for the grace period. A *sweep*, once a second, reports such
@@ -319,9 +319,9 @@ class SessionTracker:
         grace_periods = await self._read_grace_periods()
         for led in list(self._led.values()):
             grace_seconds = grace_periods.get(led.leader.incarnation)
-            is_everyone_connected = grace_seconds is None and not led.reported
-            if not (led.sessions and is_everyone_connected):
-                await self._sweep_topic(led, grace_seconds)
+            if grace_seconds is None and led.sessions and not led.reported:  # Nobody is absent.
+                continue
+            await self._sweep_topic(led, grace_seconds)
 
     async def _sweep_topic(self, led: LedTopic, grace_seconds: float | None) -> None:
         # Report first, or disconnected consumers could get the ranges of those that expire.

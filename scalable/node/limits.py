@@ -2,8 +2,8 @@
 
 A limit belongs to a *path*, which names a tenant or a namespace. A client is subject to those of both.
 
-Each rate has a *meter*, which is a leaky bucket. A client that finds room may take a whole batch, even if that
-overfills the meter, so no batch is too large to pass. The other clients wait in one line per namespace.
+Each rate has a *meter*, which is a leaky bucket. A client that finds room may take a whole batch, even if
+that overfills the meter, so no batch is too large to pass. The other clients wait in one line per namespace.
 Sharing the meters between nodes would need a round trip for each batch. See docs/design/isolation.md.
 """
 
@@ -268,7 +268,7 @@ class ConnectionCounts:
         """Return whether adding a connection would raise the counts of its role and paths.
 
         A group counts as many connections as its most popular segment has readers. If two consumers of one
-        client read 16 segments each, only the first reader of each consumer counts.
+        client read 16 segments each, their 32 readers count as two connections.
         """
         if reader is None:
             return True
@@ -329,7 +329,7 @@ class LimitSync:
             self._reported = use
 
     def _measure(self) -> Use:
-        """Return the use since the last call. Also give the meters their current limits, and drop idle ones."""
+        """Return the use since the last call. Also update the meters' limits, and drop idle meters."""
         now = monotonic()
         elapsed_seconds = max(now - self._measured_at, SYNC_SECONDS)
         self._measured_at = now

@@ -72,6 +72,6 @@ class Poller:
                 self._versions[key] = version
                 notifier.fire(key, skip=tail_cache)
 
-            # The tail cache's readers compare the bounds with their own, and read only if they have missed something.
+            # Stream readers compare the bounds with their own, and read only if they missed something.
             if isinstance(version, LogBounds):
                 tail_cache.on_polled(key, version)

@@ -3,8 +3,8 @@
 The sessions report every stored and delivered batch to the `sampler`, which only adds up counts in memory.
 Those leave the node in two ways:
 
-* Once per interval of a topic, each of its segments with traffic gets a *sample*. The samples are published to
-  a system topic, from which Spark computes the rates for the autoscaler. A sample also says where in the
+* Once per interval of a topic, each of its segments with traffic gets a *sample*. The samples are published
+  to a system topic, from which Spark computes the rates for the autoscaler. A sample also says where in the
   segment's hash range the messages fell, and which keys were *hot*, so that a split can be placed well.
 * `TrafficReporter` adds each topic's totals to the stats history in the database.
 

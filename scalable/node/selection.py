@@ -115,7 +115,7 @@ def _decode_without_hashes(batch: ClaimedBatch) -> DecodedBatch:
 
 
 class _Index(HashIndex):
-    """A decoded batch with its hashes. `hidden` has the positions of the records that are encrypted batches."""
+    """A decoded batch with its hashes. The records at the `hidden` positions are encrypted batches."""
 
     def __init__(self, batch: StoredBatch) -> None:
         super().__init__(batch.payload, base_offset=batch.base_offset)

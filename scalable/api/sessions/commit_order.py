@@ -7,8 +7,9 @@ A parent's batches are older than its children's, so each key stays in order wit
 A topic can have thousands of sealed segments. The reader's position is therefore a `LogWindow`, which has the
 next offset of every unfinished log, but makes a read examine only the few logs that can have the next batch.
 
-Example: segment 0 has batches with the timestamps 10 and 20, and has split. Its child 1 has a batch at 40, and
-its child 2 has one at 30. The reader delivers 10, 20, 30 and 40, and then drops segment 0 from its window.
+Example: segment 0 has batches with the timestamps 10 and 20, and has split. Its child 1 has a batch at 40,
+and its child 2 has one at 30. The reader delivers 10, 20, 30 and 40, and then drops segment 0 from its
+window.
 
 See docs/design/commit-timestamps.md.
 """

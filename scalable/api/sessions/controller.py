@@ -15,7 +15,7 @@ The client's frames take three paths, so that slow work cannot delay what is urg
 Invariants:
 
 * The first lease follows the first assignment, so a consumer drops what it has lost before it continues.
-* A disconnect only starts the grace period. The consumer keeps its ranges until that ends, or until it leaves.
+* A disconnect only starts the grace period. The consumer keeps its ranges until that period ends.
 
 See docs/design/controller.md.
 """

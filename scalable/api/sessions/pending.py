@@ -49,7 +49,7 @@ READ_BATCHES = 1_024
 MAX_PAGES = 16
 
 _locks: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-"""By subscription id. Requests wait here, because waiting for the subscription's row would occupy a thread."""
+"""By subscription id. Requests wait here, because waiting for a row lock would occupy a service thread."""
 
 
 class PendingSession:

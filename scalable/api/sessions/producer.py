@@ -461,7 +461,7 @@ class ProducerSession(BaseProducerSession):
 
         if not result.duplicate:
             if not self._uncounted:
-                # Counting waits for two iterations of the loop, in which the adapter builds and sends receipts.
+                # The adapter gets two iterations of the loop to build and send its receipts first.
                 loop = asyncio.get_running_loop()
                 loop.call_soon(loop.call_soon, self._count_stored)
             self._uncounted.append(accepted)

@@ -1,8 +1,8 @@
 """The produce endpoints: a socket for one producer, and a socket that many producers share.
 
-Both pass the batches to a `ProducerSession` and send its responses as frames. They differ in what they do when
-a producer is too fast. A socket of its own just stops reading. A shared socket must go on reading for the
-others, so it tells each producer its limits, and closes a producer that exceeds them.
+Both pass the batches to a `ProducerSession` and send its responses as frames. They differ in what they do
+when a producer is too fast. A socket of its own just stops reading. A shared socket must go on reading for
+the others, so it tells each producer its limits, and closes a producer that exceeds them.
 """
 
 import asyncio

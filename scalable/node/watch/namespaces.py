@@ -1,11 +1,12 @@
 """Share one database read and one encoded frame among a node's watchers of a namespace.
 
-A *watcher* is a client that follows the list of a namespace's topics, optionally filtered by their properties.
-All of a node's watchers of one namespace join one *feed*, in which those with equal filters form a *group*.
+A *watcher* is a client that follows the list of a namespace's topics, optionally filtered by their
+properties. All of a node's watchers of one namespace join one *feed*, in which those with equal filters form
+a *group*.
 
-A namespace can be large, so a group loads its list only once. The feed then reads the database's log of changed
-topics from its *position*, and each group sends a diff. A new watcher first gets a snapshot, unless the hash
-that it presents shows that it has the list already.
+A namespace can be large, so a group loads its list only once. The feed then reads the database's log of
+changed topics from its *position*, and each group sends a diff. A new watcher first gets a snapshot, unless
+the hash that it presents shows that it has the list already.
 
 A feed subscribes before its first read, so it misses no change. Changes within 50 ms of a notification are
 sent together.

@@ -21,6 +21,7 @@ from scalable import events
 from scalable.api.sessions import base, controller, lifetime
 from scalable.api.sessions import pending as pending_session
 from scalable.api.sessions.stream import dispatcher
+from scalable.api.sessions.stream.reader import SegmentReader
 from scalable.api.ws.sessions import ConsumeSocket, ControllerSocket
 from scalable.client import connection
 from scalable.client.worker import handler, worker
@@ -128,7 +129,7 @@ class Cluster:
         patch.setattr(pending, "read_member", read_member_now)
         patch.setattr(connection, "random", self._random)
         patch.setattr(Budget, "is_spent", False)
-        for kind in (Watch, dispatcher.SegmentReader):
+        for kind in (Watch, SegmentReader):
             patch.setattr(kind, "__hash__", lambda it: it.__dict__.setdefault("number", next(numbers)))
 
     async def _call(self, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

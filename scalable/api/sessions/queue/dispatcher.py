@@ -9,8 +9,8 @@ An attached segment is in one of three states, which its last claim has decided:
 * *Due* at some time: a delay or a lease ends then, which makes the segment ready.
 * Neither: only a notification makes it ready, for example of an append or a negative acknowledgement.
 
-A sealed segment is *drained* when a claim finds all its messages acknowledged. The dispatcher then detaches it
-from all consumers. A seek can *reopen* it, and the consumers are told to attach it again.
+A sealed segment is *drained* when a claim finds all its messages acknowledged. The dispatcher then detaches
+it from all consumers. A seek can *reopen* it, and the consumers are told to attach it again.
 
 Only one claim runs at a time, and never during the check for seeks. Dispatchers on other nodes need no
 coordination, because the cursor's lock orders their claims. See docs/design/queues.md.
@@ -292,7 +292,7 @@ class QueueDispatcher:
         return sorted(readers, key=_priority) if self.has_priorities else readers
 
     def _choose_turns_within(self, page: Sequence[int]) -> list[Turn]:
-        """Give the first reader that can claim a turn. The next ones share its claim while that stays small."""
+        """Give the first reader that can claim a turn. Others share the claim while it stays small."""
         turns: list[Turn] = []
         total_messages = 0
         for reader in self._list_readers(page):
@@ -320,7 +320,7 @@ class QueueDispatcher:
         try:
             results = await claim(turns, self._recent, is_small=self._claims_are_small)
         except Exception as error:
-            # The first turn has chosen the segments, so only that consumer is sure to have a missing one.
+            # SegmentNotFound is always about the claim's first segment, which the first turn has chosen.
             failed_turns = turns[:1] if isinstance(error, SegmentNotFound) else turns
             for turn in failed_turns:
                 turn.reader.owner.claim_failed(error)

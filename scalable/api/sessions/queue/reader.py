@@ -1,21 +1,22 @@
 """Claim messages for queue consumers and send them.
 
 A *claim* marks messages in the database as being with one consumer, for the length of a *lease*. Others can
-claim them after that, or once the claim is *returned*. The dispatcher decides whose `Turn` it is. `claim` then
-runs one statement for those consumers, *cuts* each stored batch down to each consumer's part, and passes the
-parts to their `QueueReader`s.
+claim them after that, or once the claim is *returned*. The dispatcher decides whose `Turn` it is. `claim`
+then runs one statement for those consumers, *cuts* each stored batch down to each consumer's part, and passes
+the parts to their `QueueReader`s.
 
 Invariants:
 
-* `claim` never waits for a consumer. A reader whose sink is full just gets no turn until it has capacity.
+* `claim` never waits for a consumer. A reader whose sink is full gets no turn until it has capacity.
 * A claimed message that cannot be sent is returned, which does not count as a delivery. If that fails, the
   lease ends anyway.
 * A reader does not claim while it is returning messages, because the return could undo the new claim.
 * A message is sent only in the first half of its lease, so that the consumer has time to renew it.
 
-Example: a batch has the offsets 0 to 9, and the consumers A and B have four permits each. One statement claims
-0 to 3 for A and 4 to 7 for B. The batch is decoded once, and each consumer gets a new batch of four records.
-`RecentBatches` remembers the decoded batch, so the claim of 8 and 9 needs no payload from the database.
+Example: a batch has the offsets 0 to 9, and the consumers A and B have four permits each. One statement can
+claim 0 to 3 for A and 4 to 7 for B. The batch is decoded once, and each consumer gets a new batch of four
+records. `RecentBatches` remembers the decoded batch, so the claim of 8 and 9 needs no payload from the
+database.
 
 See docs/design/queues.md.
 """
@@ -112,7 +113,7 @@ class _Claim(NamedTuple):
         return self.delivery.ranges
 
 
-class _Batch(NamedTuple):
+class _ClaimedPart(NamedTuple):
     """A consumer's part of one stored batch, as the database has returned it. The payload is still whole."""
 
     attachment: Attachment
@@ -191,11 +192,11 @@ class _ClaimRead:
 
         self._cached: dict[tuple[int, int], DecodedBatch] = {}
         """Keeps the batches that the request names from being freed while the statement runs."""
-        self._parts: list[_Batch] = []
+        self._parts: list[_ClaimedPart] = []
 
         self.claimed_at = 0.0
         self.results: Mapping[int, ClaimResult] = {}
-        self.unprepared: list[tuple[_Batch, ScalableError | None]] = []
+        self.unprepared: list[tuple[_ClaimedPart, ScalableError | None]] = []
         """The batches that are unreadable, or beyond the filter's budget."""
 
     async def run(self, *, is_small: bool) -> list[_Claim]:
@@ -265,17 +266,17 @@ class _ClaimRead:
                     batch = replace(batch, payload=cached.payload)
 
                 attachment = self._turns[batch.claimant].attachments[segment_id]
-                self._parts.append(_Batch(attachment, result.incarnation, batch, cached))
+                self._parts.append(_ClaimedPart(attachment, result.incarnation, batch, cached))
 
         self._cached = {}
         return [(part.attachment.segment_id, part.batch) for part in self._parts]
 
-    def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_Batch]]:
+    def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_ClaimedPart]]:
         """Return the claims that are ready to send, and the parts that a decode thread must cut first.
 
         One of the two lists is empty.
         """
-        parts: list[_Batch] = []
+        parts: list[_ClaimedPart] = []
         covered_by_cursor: dict[tuple[int, int], list[tuple[int, int]]] = {}
         for part in self._parts:
             prepared_batch = next(prepared, None)
@@ -294,7 +295,7 @@ class _ClaimRead:
                     cursor = part.attachment.segment_id, part.incarnation
                     covered_by_cursor.setdefault(cursor, []).extend(dropped_ranges)
             if batch.ranges:
-                parts.append(_Batch(part.attachment, part.incarnation, batch, part.cached))
+                parts.append(_ClaimedPart(part.attachment, part.incarnation, batch, part.cached))
 
         if covered_by_cursor:
             acks = [
@@ -392,9 +393,9 @@ class QueueReader:
     def is_attached(self, attachment: Attachment) -> bool:
         return self.attachments.get(attachment.segment_id) is attachment
 
-    def return_unprepared(self, unprepared: Sequence[tuple[_Batch, ScalableError | None]]) -> None:
+    def return_unprepared(self, unprepared: Sequence[tuple[_ClaimedPart, ScalableError | None]]) -> None:
         """Return the claims that could not be read or filtered, and report one error of each kind."""
-        parts_by_cause: dict[type, list[_Batch]] = {}
+        parts_by_cause: dict[type, list[_ClaimedPart]] = {}
         for part, error in unprepared:
             part.attachment.may_have_claims = True
             if error and type(error) not in parts_by_cause:
@@ -457,7 +458,9 @@ class QueueReader:
         unexpired = [claim for claim in claims if monotonic() < claimed_at + claim.attachment.lease_seconds]
         self._pause_for(self._return_unsent(unexpired), self._returning)
 
-    async def _return_unsent(self, claims: Sequence[_Claim | _Batch], *, delay_seconds: float = 0) -> None:
+    async def _return_unsent(
+        self, claims: Sequence[_Claim | _ClaimedPart], *, delay_seconds: float = 0
+    ) -> None:
         ranges_by_attachment: dict[Attachment, list[tuple[int, int]]] = {}
         for claim in claims:
             ranges = ranges_by_attachment.setdefault(claim.attachment, [])
@@ -499,13 +502,13 @@ def _count_claimed(batch: ClaimedBatch) -> int:
     return sum(claimed.end - claimed.first for claimed in batch.ranges)
 
 
-def _by_stored_batch(parts: Sequence[_Batch]) -> list[list[_Batch]]:
+def _by_stored_batch(parts: Sequence[_ClaimedPart]) -> list[list[_ClaimedPart]]:
     """Group the consumers' parts of each stored batch. They are adjacent."""
     groups = groupby(parts, lambda part: (part.attachment.segment_id, part.batch.base_offset))
     return [list(group) for _, group in groups]
 
 
-def _bytes_to_cut(all_parts: Sequence[_Batch]) -> int:
+def _bytes_to_cut(all_parts: Sequence[_ClaimedPart]) -> int:
     """Estimate how many uncompressed bytes `_cut_all` must process."""
     size_bytes = 0
     for parts in _by_stored_batch(all_parts):
@@ -522,7 +525,7 @@ def _bytes_to_cut(all_parts: Sequence[_Batch]) -> int:
     return size_bytes
 
 
-def _cut_all(all_parts: Sequence[_Batch], recent: RecentBatches) -> list[_Claim]:
+def _cut_all(all_parts: Sequence[_ClaimedPart], recent: RecentBatches) -> list[_Claim]:
     """Turn each part into a delivery, which has only the part's messages if the budget allows that."""
     budget = Budget()
     claims = []
@@ -537,7 +540,7 @@ def _cut_all(all_parts: Sequence[_Batch], recent: RecentBatches) -> list[_Claim]
     return claims
 
 
-def _cut_payloads(parts: Sequence[_Batch], recent: RecentBatches, budget: Budget) -> list[bytes]:
+def _cut_payloads(parts: Sequence[_ClaimedPart], recent: RecentBatches, budget: Budget) -> list[bytes]:
     """Return a payload for each consumer's part of one stored batch.
 
     If the budget is spent, all consumers get the whole payload, and pick their messages themselves.

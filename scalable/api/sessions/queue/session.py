@@ -320,7 +320,7 @@ class QueueSession(SubscriptionSession):
                 await self.sink.wait_until_ready()
 
     def _unwritten_batch(self, segment_id: int, ranges: list[Range]) -> AckBatch:
-        """Schedule a write for the ranges of a frame. Return the batch to which the caller must add the frame."""
+        """Schedule a write for a frame's ranges. Return the batch to which the caller must add the frame."""
         if any(first >= end for first, end in ranges):
             raise FrameInvalid(problem="the end of a range must be greater than its start")
 
@@ -387,8 +387,8 @@ class QueueSession(SubscriptionSession):
     async def _update_claims(self, changes: Sequence[_ClaimChange]) -> list[_ClaimChange]:
         """Write the changes of all segments together. Return the renewals that must be repeated in halves.
 
-        The database reports only how many claims a change has found. If a renewal for several frames has found
-        just some, halving it again and again shows which frames have lost their claims.
+        The database reports only how many claims a change has found. If a renewal for several frames has
+        found just some, halving it again and again shows which frames have lost their claims.
         """
         updates = [change.update for change in changes]
         try:

@@ -6,7 +6,7 @@ the current generation too. A session therefore *verifies* once per range and ge
 
 Invariants:
 
-* One write runs at a time. The acknowledgements that arrive meanwhile are merged per range, and form the next.
+* One write runs at a time. Acknowledgements that arrive meanwhile are merged per range, and form the next.
 * The consumer gets a confirmation only after the commit.
 * Storing an acknowledgement twice does no harm, so a write that was cancelled is repeated.
 
@@ -178,7 +178,8 @@ class Acknowledgements:
         """Return each acknowledgement's new position, or its error.
 
         The acknowledgements first join the write that the node's sessions share. That write leaves out some,
-        for example if their cursor is locked. Those get a call of their own, which can wait and explain errors.
+        for example if their cursor is locked. Those get a call of their own, which can wait and explain
+        errors.
         """
         subscription = self._subscription
         request = streams.to_cursor_acks(subscription, acks)

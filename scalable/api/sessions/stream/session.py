@@ -2,7 +2,8 @@
 
 A consumer learns its assignment from the topic's leader, through a `ControllerSession`. It then opens a
 `StreamSession` on each node from which it reads, *attaches* its ranges there and grants permits for them.
-This module routes those frames: the `Dispatcher` reads and delivers, and `Acknowledgements` moves the cursors.
+This module routes those frames: the `Dispatcher` reads and delivers, and `Acknowledgements` moves the
+cursors.
 
 The leader does not tell this node when a range moves. The session therefore rereads the owners whenever the
 subscription changes. If its consumer has lost a range, it sends an error for that range and then `detached`.
@@ -16,7 +17,8 @@ from django.conf import settings
 
 from scalable.api.sessions.base import StreamSink, SubscriptionSession, error_frame
 from scalable.api.sessions.stream.acks import Acknowledgements, OwnershipVerifier
-from scalable.api.sessions.stream.dispatcher import Dispatcher, SegmentReader
+from scalable.api.sessions.stream.dispatcher import Dispatcher
+from scalable.api.sessions.stream.reader import SegmentReader
 from scalable.domain.errors import (
     GenerationSuperseded,
     PermitsExceeded,

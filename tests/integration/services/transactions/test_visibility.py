@@ -6,7 +6,7 @@ from uuid import UUID
 
 import pytest
 
-from scalable.api.sessions.stream.dispatcher import SegmentReader
+from scalable.api.sessions.stream.reader import SegmentReader
 from scalable.domain.errors import (
     PositionInvalid,
     QuotaExceeded,
