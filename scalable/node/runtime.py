@@ -184,7 +184,6 @@ class Node:
             every_seconds=settings.SCALABLE_NODE_HEARTBEAT_SECONDS,
             allocation=HEARTBEAT,
         )
-
         self._start_task(
             "clock", partial(self.call, clock_steps.check_clock), every_seconds=clock_steps.CHECK_SECONDS
         )
@@ -204,7 +203,6 @@ class Node:
 
     def _start_topic_tasks(self, publisher: SamplePublisher) -> None:
         self.poller = poll.Poller(self.call)  # Versions can repeat on a new timeline.
-
         self._start_task(
             "poll", self.poller.step, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS / poll.STEPS
         )

@@ -97,7 +97,7 @@ LEAVE_SECONDS = 30.0
 
 
 class _SeenVersion(NamedTuple):
-    """While none of these changes, neither does a consumer's assignment."""
+    """The state from which an assignment was built. The assignment can change only if one of these does."""
 
     generation: int
     epoch: int
@@ -246,6 +246,7 @@ class ControllerSession(SubscriptionSession):
         self._renew_deadline()
 
     def _renew_deadline(self) -> None:
+        """Restart the progress deadline. There is none before the registration and the first heartbeat."""
         if self._led is not None and self._heartbeat is not None and not self.is_released:
             self.call_later("progress", self._heartbeat.timeout_ms / 1_000, self._on_stall)
 
@@ -271,7 +272,7 @@ class ControllerSession(SubscriptionSession):
         self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms))
 
     def _on_stall(self) -> None:
-        if not self._is_stalled:  # A late heartbeat starts the timer again.
+        if not self._is_stalled:  # This can run twice, because a late heartbeat starts the timer again.
             self._is_stalled = True
             self.spawn(self._remove_stalled(*self._registered))
 
@@ -468,7 +469,8 @@ class ControllerSession(SubscriptionSession):
         self.sink.end()
 
     async def _leave_former(self, led: LedTopic, subscription_id: int) -> None:
-        # The client chose the id, which may be that of another role's subscription.
+        """End the session that the consumer had on an earlier connection."""
+        # This call checks the access. The client chose the id, which may belong to another role.
         await node.call(
             find_assigned,
             name=self.topic,

@@ -2,6 +2,8 @@
 
 A join takes several service calls. If thousands started together, each call would wait behind one of every
 other join. None would finish before the end, and the connected clients would wait as long for every read.
+
+A client therefore takes a *turn* for its whole join. Only a few turns exist, and tenants get them fairly.
 """
 
 from collections.abc import AsyncIterator, Callable, Hashable

@@ -341,9 +341,11 @@ class ProducerSession(BaseProducerSession):
 
         for validated in batches:
             publish = validated.publish
-            stream = self._changed[publish.segment_id] = self._stream(publish.segment_id)
+            stream = self._stream(publish.segment_id)
             stream.pending.append(validated)
+            self._changed[publish.segment_id] = stream
             self.queued_bytes += len(publish.batch)
+
         self._advance()
 
     def _count_queued(self) -> None:
@@ -434,11 +436,12 @@ class ProducerSession(BaseProducerSession):
             stream.pending.popleft()
 
     def _on_outcome(self, stream: SegmentStream, outcome: Outcome) -> None:
+        """Respond to the batches of a request that the appender has finished, and schedule the next."""
         batches, stream.storing = stream.storing, []
         if isinstance(outcome, list):
             for accepted, result in zip(batches, outcome, strict=True):
                 self._confirm(accepted, result)
-        elif _may_spare_some(outcome, batches):
+        elif _may_affect_only_some(outcome, batches):
             stream.pending.extendleft(reversed(batches))
             stream.retry_singly = len(batches)
         else:
@@ -455,7 +458,7 @@ class ProducerSession(BaseProducerSession):
             del self._streams[stream.segment_id]
 
     def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
-        self._release(accepted.publish)
+        self._free_permit(accepted.publish)
         if not self._is_stopped:
             self._responder.confirm(accepted.publish, result)
 
@@ -480,16 +483,16 @@ class ProducerSession(BaseProducerSession):
             self.fail(error)
 
     def _reject(self, publish: Publish, error: ScalableError) -> None:
-        self._release(publish)
+        self._free_permit(publish)
         if not self._is_stopped:
             self._responder.reject(publish, error)
 
-    def _release(self, publish: Publish) -> None:
+    def _free_permit(self, publish: Publish) -> None:
         self._in_flight -= 1
         self.queued_bytes -= len(publish.batch)
 
 
-def _may_spare_some(error: Exception, batches: Sequence[Accepted]) -> bool:
+def _may_affect_only_some(error: Exception, batches: Sequence[Accepted]) -> bool:
     """Return whether some batches of a failed request might be stored without the others."""
     if isinstance(error, TRANSACTION_ERRORS):
         return len({accepted.publish.transaction_id for accepted in batches}) > 1

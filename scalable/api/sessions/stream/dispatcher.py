@@ -3,7 +3,8 @@
 A consumer attaches each range that it reads from this node, and gets a `SegmentReader` for it. There can be
 many, most of them idle, so one task serves all readers in rounds. A round visits only the readers that are
 ready. It reads the batches that the tail cache lacks in one database statement, and sends one delivery frame.
-The readers of a divided segment share their queries and hashes across sessions.
+The statement returns a *page* of batches for each offset at which readers stand. The readers of a divided
+segment share their queries and hashes across sessions.
 
 The dispatcher knows nothing of blocked keys: the consumer applies the rule of ordered delivery. A reader just
 leaves out what was acknowledged or pending when it started, and treats both as acknowledged.
@@ -216,7 +217,7 @@ class Dispatcher:
             self._has_ready.clear()
 
     async def _run_round(self) -> None:
-        """Read and send one round. As a function of its own, it frees the batches before `deliver` waits."""
+        """Read and send one round. Returning from this method frees the batches before `deliver` waits."""
         with self._round_memory:  # The sink counts the deliveries afterwards.
             await self._round_memory.acquire(ROUND_BYTES)
             readers, cache_misses = self._choose_readers()
@@ -402,9 +403,11 @@ class Dispatcher:
             return [error] * len(requests)
 
     def _measure_room(self, keys: Sequence[KeyRange]) -> tuple[int, int]:
-        """Return the bytes and batches to read. A part of a segment delivers less than it reads."""
+        """Return how many bytes and batches to read for these key ranges."""
         if all(key.is_whole for key in keys):
             return min(ROUND_BYTES, self.window.room_bytes), ROUND_BATCHES
+
+        # A range of a divided segment delivers only some of what it reads, so the window is no limit.
         return ROUND_BYTES, SHARED_OFFSETS
 
     async def _filter(
@@ -548,13 +551,18 @@ class Dispatcher:
             reader.move_to(stretch_end)
 
     def _next_batches(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[StoredBatch]:
-        """Yield a reader's next batches. A part of a segment tries the cache first, for its index by hash."""
+        """Yield a reader's next batches, from the tail cache and then from the page that was read for it.
+
+        The reader of a whole segment needs only the page. Any other reader starts with the cache even if it
+        has a page, because the cache's stretches let it pass the batches of other key ranges unexamined.
+        """
         if page is None or not reader.is_whole:
             yield from self._cached_batches(reader)
 
-        for batch in page.batches if page else ():
-            if batch.base_offset + batch.count > reader.offset:
-                yield batch
+        if page is not None:
+            for batch in page.batches:
+                if batch.base_offset + batch.count > reader.offset:
+                    yield batch
 
     def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], this_round: _Round) -> int:
         """Add batches to the round while it has room and the reader has permits. Return their number."""

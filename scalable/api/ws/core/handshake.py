@@ -33,7 +33,8 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
     check_host(scope)
     access_scope = AccessScope.from_path(scope["url_route"]["kwargs"])
 
-    token, certificate = get_token(scope), get_certificate(scope)
+    token = get_token(scope)
+    certificate = get_certificate(scope)
     if token is not None or certificate is not None:
         subject = await identify(call=node.call, token=token, certificate=certificate)
         credentials = Credentials(subject, permission, access_scope)
