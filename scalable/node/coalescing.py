@@ -166,14 +166,16 @@ class GroupedCalls:
         self, topic: Hashable, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Like `Node.call`. `topic` is any value that tells the call's topic from the others."""
-        outcome: Returned[T] | Exception | None
-        outcome = await self._batcher.write(None, (topic, partial(function, *args, **kwargs)))
+        grouped_call = topic, partial(function, *args, **kwargs)
+        outcome: Returned[T] | Exception | None = await self._batcher.write(None, grouped_call)
 
         if isinstance(outcome, Exception):
             raise outcome
         if outcome is None:  # The group could not run this call, so it runs alone.
             return await self._call(function, *args, **kwargs)
-        return outcome.value
+
+        result: T = outcome.value
+        return result
 
     async def _run(
         self, _: None, group: Sequence[_GroupedCall]
