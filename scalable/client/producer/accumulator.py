@@ -60,6 +60,7 @@ class KeylessRouter:
         """Count a message and return its routing hash."""
         if self._run_messages >= limits.max_records or self._run_bytes + size_bytes > limits.max_bytes:
             self.end_run()
+
         self._run_messages += 1
         self._run_bytes += size_bytes
         return self._heap[0][1]
@@ -158,12 +159,15 @@ class SegmentStream:
         self.runs: deque[Run] = deque()
         self.keyless: list[Entry] = []
         self.retries: list[Batch] = []
+
         self.in_flight: dict[int, Batch] = {}
         self.node = HOME  # Where the in-flight batches are.
+
         self.broken = False
         self.restart = False
         self.terminated = False
         self.paused_until = 0.0
+
         self._idle_at = -inf
         self._failures = 0
 
@@ -196,6 +200,7 @@ class SegmentStream:
         self.expand_runs()
         entries = _all_entries(self)
         self.retries, self.keyed, self.keyless = [], [], []
+
         for batch in self.in_flight.values():
             batch.clear()
         return entries
@@ -250,14 +255,18 @@ class MessageAccumulator:
     def __init__(self, limits: BatchLimits, *, producer: str = "") -> None:
         self._limits = limits
         self._producer = producer
+
         self._streams: dict[int, SegmentStream] = {}
         self._sealed: list[SegmentStream] = []
         self._topology: Topology | None = None
+
         self._next_sequence = 0
         self._request_ids = count(1)
+
         self._starts: list[int] = []
         self._active_ids: list[int] = []
         self._keyless = KeylessRouter([])
+
         self._flush_before = float("-inf")
         self.nodes: Mapping[int, str] = {}
         self.in_flight_count = 0
@@ -288,9 +297,11 @@ class MessageAccumulator:
         """Switch to a newer layout and reroute the entries of sealed segments."""
         self._topology = topology
         self._active_ids = [segment.segmentId for segment in topology.active]
+
         starts = [segment.start for segment in topology.active]
         if starts != self._starts:
             self._starts, self._keyless = starts, KeylessRouter(starts)
+
         self._reroute_sealed()
 
     # Sending
@@ -302,10 +313,13 @@ class MessageAccumulator:
         ids. So do all entries of a topic with one segment, which keeps them in one order.
         """
         starts = self._starts
+        # Saves routing each entry. The key is the entry's position in `starts`.
         keyed_queues: dict[int, list[Entry]] = {}
+
         for entry in entries:
             if isinstance(entry, Run):
                 self._add_run(entry)
+                # The next entry must first expand this run, so that it cannot overtake the run's messages.
                 keyed_queues.clear()
             elif entry.key is None and not entry.explicit_sequence and len(starts) > 1:
                 entry.hash16 = self._keyless.choose_hash(entry.size, self._limits)
@@ -376,23 +390,28 @@ class MessageAccumulator:
     def _next_batch(self, stream: SegmentStream, now: float) -> Batch | None:
         if stream.retries:
             return stream.retries.pop(0)
+
         queue = stream.ready_queue(now, self._flush_before, self._limits)
         if queue is None:
             return None
+
         if isinstance(queue, deque):
             runs = take_runs(queue, self._limits)
             for run in runs:
                 run.sequence = self._next_sequence
                 self._next_sequence += len(run.keys)
             return Batch(stream.segment_id, [], runs)
+
         entries = queue[: batch_length(queue, self._limits)]
         del queue[: len(entries)]
         if not entries[0].explicit_sequence:
             for sequence, entry in enumerate(entries, start=self._next_sequence):
                 entry.sequence = sequence
             self._next_sequence += len(entries)
+
         if queue is stream.keyless:
             self._keyless.end_run()
+        # A keyless batch has one routing hash. A retry then reaches a single descendant of this segment.
         if entries[0].keyless and not entries[0].explicit_sequence:
             for entry in entries:
                 entry.hash16 = stream.start
@@ -404,6 +423,7 @@ class MessageAccumulator:
         batch.restart, stream.restart = stream.restart, False
         stream.in_flight[batch.request_id] = batch
         self.in_flight_count += 1
+
         # Move the segment to the back so that a busy one cannot take all the permits.
         self._streams[stream.segment_id] = self._streams.pop(stream.segment_id)
 
@@ -419,10 +439,13 @@ class MessageAccumulator:
         stream, batch = self._pop_in_flight(segment_id, request_id)
         if stream is None or batch is None:
             return []
+
         if duplicate and any(entry.is_new for entry in batch.entries):
             raise self._name_conflict(stream, batch)
+
         stream.reset_backoff()
         self._after_response(stream)
+
         if batch.runs:
             indexes = accumulate([len(run.keys) for run in batch.runs], initial=0)
             return [
@@ -445,6 +468,7 @@ class MessageAccumulator:
         stream, batch = self._pop_in_flight(segment_id, request_id)
         if stream is None or batch is None:
             return []
+
         stream.broken = True
         results = self._handle_rejection(stream, batch, code, body, now)
         self._after_response(stream)
@@ -458,12 +482,14 @@ class MessageAccumulator:
         if code == "batch_too_large" and len(batch.entries) > 1:
             stream.requeue(batch.halves())
             return []
+
         if code in BLOCKED_CODES:
             # This can end at any time, so later messages must fail too or they would overtake these.
             affected = [other for other in self._streams.values() if other.overlaps(stream)]
             later = [entry for other in affected for entry in other.abandon()]
             error = error_from_json(body)
             return [SendResult(entry, error) for entry in (*batch.entries, *later)]
+
         batch.record_error(code, body)
         if code in _STALE_LAYOUT_CODES:
             stream.terminated = True
@@ -472,6 +498,7 @@ class MessageAccumulator:
         elif code not in _RESEND_CODES:
             error = error_from_json(body)
             return [SendResult(entry, error) for entry in batch.entries]
+
         stream.requeue([batch])
         return []
 
@@ -482,8 +509,10 @@ class MessageAccumulator:
         stored = [entry for entry in batch.entries if is_duplicate(entry, last_sequences)]
         if any(entry.is_new for entry in stored):
             raise self._name_conflict(stream, batch)
+
         remaining = [entry for entry in batch.entries if not is_duplicate(entry, last_sequences)]
         stream.requeue(list(make_batches(remaining, stream.segment_id, self._limits, last_sequences)))
+
         return [SendResult(entry, MessageId(stream.segment_id, -1, 0, True)) for entry in stored]
 
     def _name_conflict(self, stream: SegmentStream, batch: Batch) -> StreamBroken:
@@ -500,6 +529,7 @@ class MessageAccumulator:
             stream.requeue(list(stream.in_flight.values()))
             stream.in_flight.clear()
             stream.broken = stream.restart = False
+
         self.in_flight_count, self.nodes = 0, {}
         self._reroute_sealed()
 
@@ -514,8 +544,10 @@ class MessageAccumulator:
         """Once nothing is in flight, restart a broken stream or reroute a sealed one."""
         if stream.in_flight:
             return
+
         if stream.broken:
             stream.broken, stream.restart = False, True
+
         if self._is_sealed(stream):
             self._reroute_sealed()
         elif not stream.has_unsent:
@@ -529,6 +561,7 @@ class MessageAccumulator:
     def _route(self, hash16: int) -> SegmentStream:
         if self._topology is None:
             raise RuntimeError("The topic layout has not been received yet.")
+
         stream = self._streams.get(self._active_ids[bisect_right(self._starts, hash16) - 1])
         if stream is None:
             segment = self._topology.find_active(hash16)
@@ -539,6 +572,7 @@ class MessageAccumulator:
     def _reroute_sealed(self) -> None:
         """Move the entries of sealed segments to the active segments that cover their hashes."""
         sealed = [stream for stream in self._streams.values() if self._is_sealed(stream)]
+
         for stream in [stream for stream in sealed if not stream.in_flight]:
             del self._streams[stream.segment_id]
             stream.expand_runs()
@@ -546,6 +580,7 @@ class MessageAccumulator:
             self._move_sent(stream)
             for keyless in (False, True):
                 self._move_unsent(stream.queue(keyless=keyless), keyless=keyless)
+
         self._sealed = [stream for stream in sealed if stream.in_flight]
 
     def _requeue_explicit(self, stream: SegmentStream) -> None:
@@ -560,6 +595,7 @@ class MessageAccumulator:
             stream.retry_entries,
             lambda entry: self._route(entry.hash16).segment_id,
         )
+
         for segment_id, entries in parts.items():
             successor = self._streams[segment_id]
             ordered = sorted([*successor.retry_entries, *entries], key=lambda entry: entry.sequence)

@@ -161,12 +161,14 @@ class Run(msgspec.Struct, eq=False):
         """Cut a long run, so that taking a batch from it does not copy all the remaining messages."""
         if len(self.keys) <= MAX_RUN_MESSAGES:
             return [self]
+
         starts = range(0, len(self.keys), MAX_RUN_MESSAGES)
         return [self.select(itemgetter(slice(start, start + MAX_RUN_MESSAGES))) for start in starts]
 
     def expand(self) -> list[Entry]:
         sequences = repeat(NO_SEQUENCE) if self.sequence == NO_SEQUENCE else count(self.sequence)
         columns = self.keys, self.values, self.hashes, self.sizes, self.result_indexes, sequences
+
         return [
             Entry(
                 key.decode(),
@@ -213,6 +215,7 @@ class Batch:
         middle = len(self.entries) // 2
         if not middle:
             raise ValueError("Cannot split a batch with a single entry.")
+
         parts = self.entries[:middle], self.entries[middle:]
         return [Batch(self.segment_id, part) for part in parts]
 
@@ -273,6 +276,7 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
     """Return how many of the leading unsent entries belong in the next batch."""
     if len(entries) == 1:
         return 1
+
     first, length, size = entries[0], 0, 0
     for entry in islice(entries, limits.max_records):
         size += entry.size
@@ -306,17 +310,21 @@ def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
     """Remove the leading messages that belong in the next batch, dividing a run if necessary."""
     taken: list[Run] = []
     free_records, free_bytes = min(limits.max_records, MAX_RECORDS), limits.max_bytes
+
     while runs and (not taken or runs[0].transaction is taken[0].transaction):
         run = runs[0]
         length = min(len(run.keys), free_records)
         if run.size > free_bytes:
+            # Count the leading messages whose total size still fits.
             length = bisect_right(list(accumulate(run.sizes[:length])), free_bytes)
         length = length if taken else max(length, 1)
+
         if length < len(run.keys):
             if length:
                 taken.append(run.select(itemgetter(slice(length))))
                 runs[0] = run.select(itemgetter(slice(length, None)))
             break
+
         taken.append(runs.popleft())
         free_records, free_bytes = free_records - length, free_bytes - run.size
     return taken
@@ -343,6 +351,7 @@ def make_batches(
     batch: list[Entry] = []
     span = HashRange(0, 0)
     size = 0
+
     for entry in entries:
         full = len(batch) >= limits.max_records or size + entry.size > limits.max_bytes
         wider = _widen(span, entry) if batch else HashRange(entry.hash16, entry.hash16)
@@ -354,6 +363,7 @@ def make_batches(
         batch.append(entry)
         size += entry.size
         span = wider
+
     if batch:
         yield Batch(segment_id, batch)
 
@@ -402,6 +412,7 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
         keys += run.keys
         values += run.values
         hashes += run.hashes
+
     data = encode_pairs(
         keys,
         values,
@@ -410,6 +421,7 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
         published_at_ms=now_ms,
         codec=codec,
     )
+
     return data, count_parts(HashRange(segment.start, segment.end), [hash32 >> 16 for hash32 in hashes])
 
 
@@ -431,6 +443,7 @@ def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: i
         deliver_at_ms=batch.deliver_at_ms,
         attributes=NO_ATTRIBUTES if version is None else BatchAttributes(schema_version=version),
     )
+
     if keyless_hash is not None:
         return data, _spread_evenly(len(entries))
     if len(entries) == 1:  # The header has the message's hash, so a histogram would add nothing.

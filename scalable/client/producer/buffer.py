@@ -31,6 +31,7 @@ class BatchResults:
         self.remaining = len(entries[0].keys) if entries and isinstance(entries[0], Run) else len(entries)
         self.remaining_bytes = sum([entry.size for entry in entries])
         self.added_at = 0.0
+
         self._ids: list[MessageId | None] = [None] * self.remaining
         self._rejection: Exception | None = None
         if not entries:
@@ -41,6 +42,7 @@ class BatchResults:
         messages = len(entry.keys) if isinstance(entry, Run) else 1
         self.remaining -= messages
         self.remaining_bytes -= entry.size
+
         if isinstance(result, BLOCKED_ERRORS):
             # Wait for the other segments, or their rejections would fail the application's next call too.
             self._rejection = result
@@ -49,6 +51,7 @@ class BatchResults:
         elif isinstance(entry, Entry):
             self._ids[entry.result_index] = result
         else:
+            # The messages of a run have consecutive offsets and indexes.
             ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
             for index, message_id in zip(entry.result_indexes, ids, strict=False):
                 self._ids[index] = message_id
@@ -90,17 +93,22 @@ class SendBuffer:
     ) -> None:
         if min(max_bytes, max_messages) < 1:
             raise ValueError("max_pending_bytes and max_pending_messages must be at least 1.")
+
         self._on_entries = on_entries
         self._max_bytes, self._max_messages = max_bytes, max_messages
+
         self.limits = MessageLimits(0, 0)
         self.failure: Exception | None = None
         self.rejection: Rejection | None = None
+
         self.added_messages = self._added_bytes = 0
         self._released_messages = self._released_bytes = 0
+
         self._sequences = SequenceValidator()
         self._inbox: deque[tuple[Submitted, Rejection | None]] = deque()
         self._is_collect_scheduled = False
         self._pending: dict[Pending, None] = {}
+
         self._progress = asyncio.Event()
         self._turn = asyncio.Lock()
         self._waiting = 0
@@ -132,10 +140,12 @@ class SendBuffer:
         """
         if self._waiting or not self._accept(entries, handle):
             return False
+
         if not self._is_collect_scheduled:
             self._is_collect_scheduled = True
             with suppress(RuntimeError):  # The loop is closed, so `failure` is set.
                 call_soon(self.collect)
+
         if self.failure is not None:  # The loop may have collected for the last time.
             raise self.failure
         return True
@@ -144,6 +154,7 @@ class SendBuffer:
         """Wait for space and accept all entries. Callers are served in order."""
         self.report_rejection()
         earlier_rejection = self.rejection
+
         self._waiting += 1
         try:
             async with self._turn:
@@ -155,21 +166,25 @@ class SendBuffer:
                     await self._progress.wait()
         finally:
             self._waiting -= 1
+
         self.collect()
 
     def _accept(self, entries: Submitted, handle: Any) -> bool:
         if self.failure is not None:
             raise self.failure
+
         if (rejection := self.rejection) is not None and not rejection.rewound:
             self.report_rejection()
             self._sequences.rewind(rejection.first_sequence)
             rejection.rewound = True
+
         now, added_bytes, messages = monotonic(), self._added_bytes, 1
         if type(handle) is BatchResults:
             handle.added_at, messages = now, handle.remaining
         for entry in entries:
             entry.handle, entry.added_at = handle, now
             added_bytes += entry.size
+
         used_messages = self.added_messages - self._released_messages
         # An empty buffer accepts anything, because an oversized call would otherwise wait forever.
         if used_messages > 0 and (
@@ -177,6 +192,7 @@ class SendBuffer:
             or added_bytes - self._released_bytes > self._max_bytes
         ):
             return False
+
         state = self._sequences.check(entries), self.added_messages + messages, added_bytes
         inbox, item = self._inbox, (entries, rejection)
         # One line without a call, so that an interrupt cannot use up ids or space for unsent messages.
@@ -187,6 +203,7 @@ class SendBuffer:
         """Take over the accepted entries on the event loop."""
         self._is_collect_scheduled = False
         collected: list[Entry | Run] = []
+
         for _ in range(len(self._inbox)):
             entries, known_rejection = self._inbox[0]
             self._pending[_pending_of(entries[0])] = None
@@ -195,6 +212,7 @@ class SendBuffer:
                 collected += entries
             else:
                 self.complete([SendResult(entry, self.rejection.error) for entry in entries])
+
         if collected and self.failure is not None:
             self.complete([SendResult(entry, self.failure) for entry in collected])
         elif collected:
@@ -205,6 +223,7 @@ class SendBuffer:
     def complete(self, outcomes: Sequence[SendResult]) -> None:
         """Free the entries' space and resolve their futures."""
         self._released_bytes += sum([outcome.entry.size for outcome in outcomes])
+
         for outcome in outcomes:
             entry, result, handle = outcome.entry, outcome.result, outcome.entry.handle
             if type(handle) is BatchResults:
@@ -221,8 +240,11 @@ class SendBuffer:
                 except _ALREADY_DONE:
                     pass
                 del self._pending[entry]
+
             # An error's traceback can refer to the entry, which would be a cycle.
             entry.handle = entry.transaction = None
+
+        # Wake the current waiters only.
         self._progress.set()
         self._progress.clear()
 
@@ -246,6 +268,7 @@ class SendBuffer:
     def expire(self, added_before: float, make_error: Callable[[], Exception]) -> None:
         """Fail overdue futures. Their messages stay queued, so that no key has a gap."""
         self.collect()
+
         for call in self._pending:
             if call.added_at > added_before:
                 break
@@ -257,11 +280,13 @@ class SendBuffer:
         """Fail all entries and waiters, now and in the future."""
         self.failure = self.failure or error
         self.collect()
+
         for call in [call for call in self._pending if isinstance(call, BatchResults)]:
             self._released_messages += call.remaining
             self._released_bytes += call.remaining_bytes
             _fail_future(call.future, error)
             del self._pending[call], call.future  # The error's traceback can refer to the call's entries.
+
         self.complete([SendResult(entry, error) for entry in self._pending if isinstance(entry, Entry)])
 
     async def wait_for_results(self) -> None:

@@ -102,11 +102,13 @@ class Channel(ABC):
             # A supplier may return the tokens of different roles, so the token itself selects the connection.
             headers = await authorization_headers(self._address.credentials)
             token = self.token = headers.get("Authorization", "").removeprefix("Bearer ")
+
             key = current_process(), asyncio.get_running_loop(), self._url, token, tls_files
             if key not in _connections:
                 node = ServiceAddress([self._url], token, tls=self._address.tls)
                 _connections[key] = SharedConnection(key, node)
             self._connection = _connections[key]
+
             self._connection.add(self, request)
             async with time_limit(JOIN_TIMEOUT_SECONDS):
                 await self._answered.wait()
@@ -114,6 +116,7 @@ class Channel(ABC):
             if self._connection is not None:
                 self._connection.retire()  # It may be dead, so the next attempt gets a new one.
             self._fail_over(error)
+
         if self.error is not None:
             raise self.error
 
@@ -139,6 +142,7 @@ class Channel(ABC):
         connection, self._connection = self._connection, None
         if connection is None:
             return
+
         try:
             if not self._closed.is_set():
                 connection.request(self, encode(CloseProducer(producer_id=self.producer_id, final=final)))
@@ -185,6 +189,7 @@ class SharedConnection:
         self._ready: dict[Channel, None] = {}
         self._has_work = asyncio.Event()
         self.is_connected = self._has_ended = False
+
         # The connection outlives its first producer, so it must not inherit that one's context.
         self._task = asyncio.create_task(
             self._run(address), name=f"producers at {address.url}", context=contextvars.Context()
@@ -194,6 +199,7 @@ class SharedConnection:
     def add(self, channel: Channel, request: OpenProducer) -> None:
         channel.producer_id = next(self._ids)
         self._channels[channel.producer_id] = channel
+
         if len(self._channels) >= MAX_PRODUCERS:
             self.retire()
         self.request(channel, encode(replace(request, producer_id=channel.producer_id)))
@@ -206,6 +212,7 @@ class SharedConnection:
     async def remove(self, channel: Channel) -> None:
         del self._channels[channel.producer_id]
         self._ready.pop(channel, None)
+
         if not self._channels:
             self.retire()
             if not self._has_ended:  # Do not interrupt the closing handshake.
@@ -258,6 +265,7 @@ class SharedConnection:
         """Let the producers take turns until a frame is full."""
         batches: list[Publish] = []
         size_bytes = 0
+
         while self._ready and size_bytes < TARGET_FRAME_BYTES:
             channel = next(iter(self._ready))
             del self._ready[channel]
@@ -321,6 +329,7 @@ def _encode_frames(batches: list[Publish], max_frame_bytes: int) -> Iterator[byt
             yield encode_publish(*batches[first:index])
             first, size_bytes = index, 0
         size_bytes += added_bytes
+
     if batches:
         yield encode_publish(*batches[first:])
 

@@ -95,19 +95,23 @@ class AsyncProducer(Generic[SentT]):
     ) -> None:
         if send_timeout_seconds is not None and not send_timeout_seconds > 0:
             raise ValueError(f"send_timeout_seconds must be positive or None, got {send_timeout_seconds}.")
+
         self.topic = resolve_topic(topic)
         self._address = ServiceAddress(url, token)
         self._serializer = validate_serializer(serializer)
+
         self._expiry: DeduplicationExpiry = deduplication_expiry or ("idle" if name else "close")
         if self._expiry not in get_args(DeduplicationExpiry):
             raise ValueError(
                 f"deduplication_expiry must be 'close', 'idle' or 'never', not {self._expiry!r}."
             )
+
         self._history = ObservedHistory()
         self._codec = parse_codec(compression)
         self._send_timeout_seconds = send_timeout_seconds
         self._batch_limits = limits or BatchLimits()
         self._max_pending_bytes, self._max_pending_messages = max_pending_bytes, max_pending_messages
+
         self._configured_name = name
         self._inherited: list[object] = []
         self._needs_start = False
@@ -120,10 +124,12 @@ class AsyncProducer(Generic[SentT]):
         self._home_loop = HomeLoop("producer")
         self._starting = asyncio.Lock()
         self._exit_flusher = exit_flusher.get()
+
         self._accumulator = MessageAccumulator(self._batch_limits, producer=self.name)
         self._buffer = SendBuffer(
             self._accumulate, max_bytes=self._max_pending_bytes, max_messages=self._max_pending_messages
         )
+
         request = frames.OpenProducer(
             producer_id=0,
             topic=str(self.topic),
@@ -139,6 +145,7 @@ class AsyncProducer(Generic[SentT]):
             history=self._history,
             on_ready=self._on_ready,
         )
+
         self._backoff = Backoff()
         self._needs_version = isinstance(self._serializer, TypedSerializer)
         self._yielder = Yielder()
@@ -202,10 +209,12 @@ class AsyncProducer(Generic[SentT]):
         """
         self._detach_from_parent()
         require_new("producer", started=self._task is not None, ended=self._closing)
+
         self._home_loop.bind()
         self._loop = asyncio.get_running_loop()
         welcomed = self._welcomed = self._loop.create_future()
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
+
         try:
             async with self._backoff.within(timeout_seconds):
                 await asyncio.wait([welcomed])  # After a timeout, `shield` would log the error too.
@@ -221,6 +230,7 @@ class AsyncProducer(Generic[SentT]):
                 self._reset(self.name)
                 self._starting = starting
             raise
+
         self._needs_start = False
         self._flush_at_exit(self._loop)
 
@@ -255,6 +265,7 @@ class AsyncProducer(Generic[SentT]):
         async with self._starting:
             if self._needs_start and not self._closing:
                 await self.start()
+
         if self._buffer.failure is not None:
             raise self._buffer.failure
         if not self._is_open():
@@ -282,9 +293,11 @@ class AsyncProducer(Generic[SentT]):
         self._detach_from_parent()
         self._home_loop.require()
         self._closing = True
+
         try:
             await self.flush(timeout_seconds)
         except ConnectionLost as error:
+            # Closing twice is not an error, unless the first close left messages unconfirmed.
             if error is not self._closed_error or self._abandoned:
                 raise
         finally:
@@ -318,6 +331,7 @@ class AsyncProducer(Generic[SentT]):
         if not self._is_open():
             await self._ensure_open()
         self._home_loop.require()
+
         entry = make_entry(
             self._buffer.limits,
             self._serializer,
@@ -330,6 +344,7 @@ class AsyncProducer(Generic[SentT]):
             deliver_after,
             schema_version,
         )
+
         delivered: asyncio.Future[MessageId] = self._loop.create_future()
         await self._add((entry,), delivered, transaction)
         try:
@@ -355,6 +370,7 @@ class AsyncProducer(Generic[SentT]):
         if not self._is_open():
             await self._ensure_open()
         self._home_loop.require()
+
         entry = make_entry(
             self._buffer.limits,
             self._serializer,
@@ -367,6 +383,7 @@ class AsyncProducer(Generic[SentT]):
             deliver_after,
             schema_version,
         )
+
         future: asyncio.Future[MessageId] = asyncio.Future(loop=self._loop)
         await self._add((entry,), future, transaction)
         await self._yielder.yield_if_due()
@@ -392,6 +409,7 @@ class AsyncProducer(Generic[SentT]):
         entries = make_submitted(self._buffer.limits, self._serializer, messages)
         future: asyncio.Future[list[MessageId]] = self._loop.create_future()
         results = BatchResults(entries, future)
+
         if entries:
             await self._add(entries, results, transaction)
         await self._yielder.yield_if_due()
@@ -404,10 +422,12 @@ class AsyncProducer(Generic[SentT]):
             with self._trace(entries, handle), self._enlist(entries, handle, transaction):
                 await self._add(entries, handle, None, bare=True)
             return
+
         if self._inherited:
             require_no_inherited_sequence(self._configured_name, entries)
         if not self._buffer.try_add(entries, handle, self._loop.call_soon):
             await self._add_when_ready(entries, handle, monotonic())
+        # The flush at exit has already run, so nothing else would wait for these entries.
         if self._exit_flusher.exiting:
             await self.flush(FLUSH_SECONDS)
 
@@ -424,9 +444,11 @@ class AsyncProducer(Generic[SentT]):
         if transaction is None:
             yield
             return
+
         work = work_of(transaction)
         future = handle.future if isinstance(handle, BatchResults) else handle
         work.track(future)
+
         try:
             work.on_flush(self._send_soon)
             if not work.is_joined:
@@ -442,6 +464,7 @@ class AsyncProducer(Generic[SentT]):
 
     async def _add_when_ready(self, entries: Submitted, handle: object, started_at: float) -> None:
         timeout_seconds = self._send_timeout_seconds
+
         try:
             async with time_limit(timeout_seconds and started_at + timeout_seconds - monotonic()):
                 await self._buffer.add(entries, handle)
@@ -457,11 +480,13 @@ class AsyncProducer(Generic[SentT]):
         self._detach_from_parent()
         self._home_loop.require()
         self._send_now()
+
         try:
             async with time_limit(self._send_timeout_seconds if timeout_seconds is None else timeout_seconds):
                 await self._buffer.wait_for_results()
         except TimeoutError:
             raise self._timeout("The flush timed out") from None
+
         if self._buffer.failure is not None:
             raise self._buffer.failure
         self._buffer.report_rejection()
@@ -536,9 +561,11 @@ class AsyncProducer(Generic[SentT]):
             self._welcomed.exception()
         elif self._buffer.failure is None and not isinstance(error, ConnectionLost):
             logger.error("Producer %s failed: %s", self.name, error)
+
         if unconfirmed := self._buffer.used_messages:
             logger.error("%s. %s", describe_unconfirmed(self._label, unconfirmed), error)
             self._abandoned = True
+
         exit_flusher.get().remove(self)
         self._accumulator.clear()
         self._buffer.fail(error)
@@ -561,6 +588,7 @@ class ThreadSubmitter:
         self, entries: Submitted, handle: object, transaction: BaseTransaction | None, *, bare: bool = False
     ) -> None:
         producer, started_at = self._producer, monotonic()
+
         if not bare and (transaction is not None or find_tracer() is not None):
             with producer._trace(entries, handle), producer._enlist(entries, handle, transaction):
                 self.add(entries, handle, None, bare=True)
@@ -569,6 +597,7 @@ class ThreadSubmitter:
             raise RuntimeError("A blocking client cannot be called from the SDK's event loop.")
         if producer._closing:
             raise ConnectionLost(1000, "the producer was closed")
+
         with self._lock:
             if not self.buffer.try_add(entries, handle, self._call_soon):
                 self._run(producer._add_when_ready, entries, handle, started_at)

@@ -66,9 +66,11 @@ class Sender:
         self._tls_files = tuple(map(os.environ.get, TLS_SETTINGS.values()))
         self.accumulator, self.buffer, self.codec, self.history = accumulator, buffer, codec, history
         self.label = f"Producer {request.producer} on {request.topic}"
+
         self.routes: Topology | None = None
         self.last_sequence = NO_SEQUENCE
         self._watched: Topology | None = None
+
         self._sessions: dict[str, NodeSession] = {}
         self._connectors: dict[str, asyncio.Task[None]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -94,9 +96,12 @@ class Sender:
             for task in self._connectors.values():
                 task.cancel()
             self._sessions, self._connectors, self._watched = {}, {}, None
+
             # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
             self._left_batches_in_flight |= self.accumulator.in_flight_count > 0
             self.accumulator.on_connection_lost()
+
+            # A final close lets the server delete this producer's deduplication state.
             is_final = is_closing() and not self.buffer.used_messages and not self._left_batches_in_flight
             await home.close(final=is_final)
             if self._tasks:
@@ -131,10 +136,12 @@ class Sender:
         self.history.record(opened)
         self.buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
         self.accumulator.limit_batch_size(welcome.max_message_bytes)
+
         if self._request.incarnation is None:
             self._request = msgspec.structs.replace(self._request, incarnation=opened.incarnation)
             self.last_sequence = opened.last_sequence
             self.accumulator.resume_after(opened.last_sequence)
+
         self.accumulator.check_name_conflict(opened.last_sequence)
 
     def on_layout(self, frame: Snapshot | Delta) -> None:
@@ -152,21 +159,25 @@ class Sender:
 
     def on_send_error(self, frame: SendError) -> None:
         self.history.record(frame)
+
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
         self.buffer.collect()
         completed = self.accumulator.on_send_error(
             frame.segment_id, frame.request_id, frame.code, body, monotonic()
         )
+
         if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
             logger.warning("%s could not store %d messages: %s", self.label, rejected, frame.reason)
         if completed and frame.code in BLOCKED_CODES:
             self.buffer.reject(error_from_json(body), completed)
+
         # Route to the successors that the error names, without waiting for the watch.
         if frame.fields.get("successors") and self.routes and self.routes.is_active(frame.segment_id):
             successors = msgspec.convert(frame.fields["successors"], list[SegmentFrame])
             epoch = msgspec.convert(frame.fields["epoch"], int)
             if updated := with_successors(self.routes, epoch, successors):
                 self._reroute(updated)
+
         self.buffer.complete(completed)
 
     # Routing
@@ -176,9 +187,11 @@ class Sender:
         if self.routes is None or topology.epoch >= self.routes.epoch:
             self.routes = topology
             self.accumulator.set_topology(topology)
+
         home_urls = {self._home.node, self._address.url}
         self._wanted = {segment.nodeUrl for segment in self.routes.active if segment.nodeUrl} - home_urls
         self._probes = {url: probes for url, probes in self._probes.items() if url in self._wanted}
+
         for url in self._wanted - self._connectors.keys():
             task = self._connectors[url] = asyncio.create_task(
                 self._stay_connected(url, self._sessions[HOME].token)
@@ -187,6 +200,7 @@ class Sender:
             task.add_done_callback(self._tasks.discard)
         for url in self._connectors.keys() - self._wanted:
             asyncio.get_running_loop().call_later(DRAIN_SECONDS, self._disconnect_if_unwanted, url)
+
         self._assign_segments()
 
     def _disconnect_if_unwanted(self, url: str) -> None:
@@ -210,12 +224,15 @@ class Sender:
         except (ValueError, OSError) as error:
             logger.info("%s does not use the node at %s: %s", self.label, url, error)
             return
+
         probes = self._probes.setdefault(
             url, Backoff(first_seconds=1.0, limit_seconds=MAX_PROBE_INTERVAL_SECONDS)
         )
+
         while True:
             if probes.last_error is not None:
                 await asyncio.sleep(probes.next_seconds())
+
             session = NodeSession(self, url, address)
             try:
                 await session.open(msgspec.structs.replace(self._request, primary=False), self._tls_files)
@@ -234,6 +251,7 @@ class Sender:
     def _drop(self, session: NodeSession) -> None:
         if self._sessions.get(session.node) is not session:
             return
+
         if self.accumulator.has_in_flight(session.node):
             # These batches may be stored. Only a new session shows whether it is still safe to retry them.
             self._sessions[HOME].fail(ConnectionLost(1006, f"no response from {session.node}"))
@@ -276,6 +294,7 @@ class NodeSession(Channel):
         is_continued, self._has_more = self._has_more, False
         if sender.routes is None or not self._has_permit() or not accumulator.has_unsent:
             return []
+
         now = monotonic()
         if not is_continued and (
             held_until := self.pacer.hold_until(
@@ -284,6 +303,7 @@ class NodeSession(Channel):
         ):
             self._wake_at(held_until)
             return []
+
         batches, size_bytes, now_ms = [], 0, time.time_ns() // 1_000_000
         for batch in accumulator.take(now, self.node):
             segment = sender.routes.segments[batch.segment_id]
@@ -292,6 +312,7 @@ class NodeSession(Channel):
             self._in_flight_bytes[batch.request_id] = len(publish.batch)
             self._free_bytes -= len(publish.batch)
             size_bytes += len(publish.batch)
+
             if not self._has_permit():
                 break
             if size_bytes >= TARGET_FRAME_BYTES:  # Continue after the other producers.
@@ -300,6 +321,7 @@ class NodeSession(Channel):
                 break
         else:
             self._wake_at(accumulator.next_due(self.node))
+
         if batches:
             self.pacer.on_sent(monotonic())
         return batches
@@ -311,6 +333,7 @@ class NodeSession(Channel):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
         if due_at != inf:
             self._timer = asyncio.get_running_loop().call_later(due_at - monotonic(), self.wake)
 
@@ -324,6 +347,7 @@ class NodeSession(Channel):
                     receipt.segment_id, receipt.request_id, receipt.base_offset, duplicate=receipt.duplicate
                 )
             )
+
         self._after_response()
 
     def on_send_error(self, frame: SendError) -> None:

@@ -55,6 +55,7 @@ class ExitFlusher:
 
     def add(self, key: object, producer: OpenProducer) -> None:
         self.producers[key] = producer
+
         if not self._hooked:
             self._hooked = True
             # The children of multiprocessing and Celery end with os._exit, which skips atexit.
@@ -62,6 +63,7 @@ class ExitFlusher:
             multiprocessing.util.register_after_fork(self, _add_finalizer)  # A child drops its finalizers.
             if celery_signals := sys.modules.get("celery.signals"):
                 celery_signals.worker_process_shutdown.connect(_flush_at_exit)
+
         # A blocking producer does this in its caller's thread.
         if threading.current_thread().name != LOOP_THREAD_NAME:
             self.handle_sigterm_or_warn()
@@ -90,6 +92,7 @@ class ExitFlusher:
         """Wait up to FLUSH_SECONDS for all producers together, and report the messages that remain."""
         self.exiting = True
         started_at, producers = time.monotonic(), list(self.producers.values())
+
         try:
             for producer in producers:
                 with suppress(RuntimeError):  # The event loop is closed.
@@ -143,6 +146,7 @@ def install_sigterm_handler() -> None:
     """
     if not _in_main_thread():
         raise RuntimeError("Call install_sigterm_handler() in the main thread.")
+
     ExitFlusher.keep_handler = True
     exit_flusher.get().update_signal_handler()
 

@@ -42,17 +42,20 @@ def trace_send(
         attributes=attributes,
         links=[link for link in links.values() if link is not None],
     )
+
     carrier: dict[str, str] = {}
     propagate.inject(carrier, trace.set_span_in_context(span))
     added_bytes = sum(_add_properties(entry, carrier, limits) for entry in untraced)
     if is_batch:
         handle.remaining_bytes += added_bytes
+
     try:
         yield
     except BaseException as error:
         tracing.record_error(span, error)
         span.end()
         raise
+
     try:
         (handle.future if is_batch else handle).add_done_callback(partial(_end, span))
     except RuntimeError:  # An exiting interpreter cannot start a blocking producer's callback thread.
@@ -65,6 +68,7 @@ def _add_properties(entry: Entry, properties: Mapping[str, str], limits: Message
         traced = make_entry(limits, None, entry.key, entry.value, {**entry.properties, **properties})
     except (BatchInvalid, MessageTooLarge, TooManyProperties):
         return 0
+
     added_bytes = traced.size - entry.size
     entry.properties, entry.size = traced.properties, traced.size
     return added_bytes

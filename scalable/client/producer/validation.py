@@ -78,6 +78,7 @@ class SequenceValidator:
         explicit, last = self.state
         if explicit is None:
             explicit = entries[0].explicit_sequence
+
         for entry in entries:
             if entry.explicit_sequence is not explicit:
                 raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
@@ -119,12 +120,14 @@ def make_submitted(
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
     if type(messages) is list and serializer is None and (run := _make_run(limits, messages)):
         return (run,)
+
     # An iterator may reuse an object, so each message is encoded before the next one is requested.
     encoded = [
         _encode_message(limits, serializer, message, position) for position, message in enumerate(messages)
     ]
     if run := _make_run(limits, encoded):
         return (run,)
+
     entries = [each if isinstance(each, Entry) else make_entry(limits, None, *each) for each in encoded]
     for position, entry in enumerate(entries):
         entry.result_index = position
@@ -151,17 +154,21 @@ def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
         return None
     if find_tracer() is not None:  # A run has no properties for the trace context.
         return None
+
     try:
         keys = [str.encode(key) for key, _ in messages]
     except (TypeError, ValueError):
         return None
+
     values = [value for _, value in messages]
     if set(map(type, values)) != {bytes}:
         return None
+
     sizes = [ENTRY_OVERHEAD_BYTES + len(key) + len(value) for key, value in zip(keys, values, strict=True)]
     largest_bytes = max(sizes) - ENTRY_OVERHEAD_BYTES
     if largest_bytes > min(MAX_TEXT_BYTES, limits.message_bytes, limits.record_bytes):
         return None
+
     return Run(keys, values, list(map(encoded_key_hash, keys)), sizes, range(len(keys)), sum(sizes))
 
 
@@ -185,10 +192,12 @@ def make_entry(
     if serializer is not None or type(value) is not bytes:
         value = _to_bytes(serialize(value, serializer))
         schema_version = _choose_version(serializer, schema_version)
+
     key_bytes = b"" if key is None else _encode_utf8(key, "key")
     if key and len(key_bytes) > MAX_TEXT_BYTES:
         raise BatchInvalid(problem=str(describe_if_oversized("the key", key)))
     entry = Entry(key, value, segment_hash(encoded_key_hash(key_bytes)))
+
     size, extra = len(value) if value else 0, len(key_bytes)
     if properties is not None:
         entry.properties = _copy_properties(properties)
@@ -199,6 +208,7 @@ def make_entry(
     if size + extra > limits.record_bytes:
         raise MessageTooLarge(size_bytes=size + extra, limit_bytes=limits.record_bytes)
     entry.size = ENTRY_OVERHEAD_BYTES + size + extra
+
     if type(event_time_ms) is not int or event_time_ms:
         entry.event_time_ms = _to_time(event_time_ms)
     if sequence is not None:
@@ -228,6 +238,7 @@ def _copy_properties(properties: object) -> dict[str, str]:
 def _measure_properties(properties: Mapping[str, str]) -> int:
     if len(properties) > MAX_PROPERTIES:
         raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
+
     size = 0
     for name, value in properties.items():
         size += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
@@ -300,10 +311,12 @@ def _deliver_at_ms(at: object, after: object) -> int:
         raise BatchInvalid(problem=f"deliver_after must be a timedelta, got {after!r}")
     if at is not None and at.utcoffset() is None:
         raise BatchInvalid(problem="deliver_at must have a time zone")
+
     try:
         due = at if after is None else datetime.fromtimestamp(time.time(), UTC) + after
     except OverflowError as error:
         raise BatchInvalid(problem=f"deliver_after is too long: {after}") from error
+
     due_ms = 0 if due is None else int(due.timestamp() * 1000)
     if due_ms <= 0:
         raise BatchInvalid(problem=f"the delivery time {due} is before 1970")
