@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from heapq import heapreplace
@@ -54,6 +54,7 @@ class KeylessRouter:
 
     def __init__(self, segment_starts: Sequence[int]) -> None:
         self._heap = [(0, start) for start in sorted(segment_starts)]
+        """The keyless bytes and the first hash of each segment. The top segment receives the current run."""
         self._run_messages = self._run_bytes = 0
 
     def choose_hash(self, size_bytes: int, limits: BatchLimits) -> int:
@@ -63,7 +64,8 @@ class KeylessRouter:
 
         self._run_messages += 1
         self._run_bytes += size_bytes
-        return self._heap[0][1]
+        _, start = self._heap[0]
+        return start
 
     def end_run(self) -> None:
         total_bytes, start = self._heap[0]
@@ -91,32 +93,42 @@ class Pacer:
     """
 
     def __init__(self) -> None:
-        self._sent_at = self._response_due_at = self._next_check_at = -inf
-        self._checked_messages = self._sent_messages = 0
-        self._is_flushing = self._is_holding_burst = False
+        self._sent_at: float | None = None
+        self._response_due_at: float | None = None
+        """When the wait for a response to the last frame ends, or None if no frame is unanswered."""
+        self._is_flushing = False
+
+        self._is_holding_burst = False
+        self._next_check_at = 0.0
+        """When to check whether the burst that is being held still lasts."""
+        self._messages_at_check = 0
+        self._messages_at_send = 0
 
     def hold_until(self, now: float, *, submitted_messages: int, segments: int) -> float | None:
         """Return when to ask again, or None to send now. `submitted_messages` is a running total."""
-        if now < self._response_due_at:
+        if self._response_due_at is not None and now < self._response_due_at:
             return self._response_due_at
-        if self._is_flushing or not self._is_holding_burst or now >= self._next_check_at:
-            max_wait_seconds = min(segments * BURST_WAIT_PER_SEGMENT_SECONDS, MAX_BURST_WAIT_SECONDS)
-            self._is_holding_burst = (
-                not self._is_flushing
-                and submitted_messages - self._checked_messages >= BURST_MESSAGES
-                and submitted_messages - self._sent_messages < segments * EFFICIENT_BATCH_MESSAGES
-                and now - self._sent_at < max_wait_seconds
-            )
-            self._checked_messages, self._is_flushing = submitted_messages, False
-            self._next_check_at = now + BURST_CHECK_SECONDS
+        if self._is_holding_burst and not self._is_flushing and now < self._next_check_at:
+            return self._next_check_at
+
+        is_burst = submitted_messages - self._messages_at_check >= BURST_MESSAGES
+        are_batches_small = submitted_messages - self._messages_at_send < segments * EFFICIENT_BATCH_MESSAGES
+        max_wait_seconds = min(segments * BURST_WAIT_PER_SEGMENT_SECONDS, MAX_BURST_WAIT_SECONDS)
+        has_time = self._sent_at is not None and now - self._sent_at < max_wait_seconds
+        self._is_holding_burst = is_burst and are_batches_small and has_time and not self._is_flushing
+
+        self._is_flushing = False
+        self._messages_at_check = submitted_messages
+        self._next_check_at = now + BURST_CHECK_SECONDS
         return self._next_check_at if self._is_holding_burst else None
 
     def on_sent(self, now: float) -> None:
-        self._sent_at, self._response_due_at = now, now + RESPONSE_WAIT_SECONDS
-        self._sent_messages = self._checked_messages
+        self._sent_at = now
+        self._response_due_at = now + RESPONSE_WAIT_SECONDS
+        self._messages_at_send = self._messages_at_check
 
     def on_response(self, now: float) -> None:
-        self._response_due_at = -inf
+        self._response_due_at = None
         # The application could not run while the response was handled, so that time is not a pause.
         self._next_check_at = now + BURST_CHECK_SECONDS
 
@@ -154,22 +166,31 @@ class SegmentStream:
     """
 
     def __init__(self, segment_id: int, start: int, end: int) -> None:
-        self.segment_id, self.start, self.end = segment_id, start, end
+        self.segment_id = segment_id
+        self.start = start
+        self.end = end
+
         self.keyed: list[Entry] = []
         self.runs: deque[Run] = deque()
         self.keyless: list[Entry] = []
         self.retries: list[Batch] = []
 
         self.in_flight: dict[int, Batch] = {}
-        self.node = HOME  # Where the in-flight batches are.
+        """The batches without a response, by request id."""
+        self.node = HOME
+        """The node that has the in-flight batches."""
 
         self.broken = False
+        """Whether a batch was rejected. The node then also rejects the later batches that are in flight."""
         self.restart = False
+        """Whether the next batch must ask the node to accept batches again."""
         self.terminated = False
-        self.paused_until = 0.0
+        """Whether the node has said that the segment takes no messages. The stream waits for a new layout."""
 
-        self._idle_at = -inf
+        self.paused_until = 0.0
         self._failures = 0
+        self._idle_at: float | None = None
+        """When `ready_queue` last found nothing in flight."""
 
     @property
     def has_unsent(self) -> bool:
@@ -199,7 +220,9 @@ class SegmentStream:
         """Remove and return all entries. In-flight batches stay, empty, until their permits return."""
         self.expand_runs()
         entries = _all_entries(self)
-        self.retries, self.keyed, self.keyless = [], [], []
+        self.retries = []
+        self.keyed = []
+        self.keyless = []
 
         for batch in self.in_flight.values():
             batch.clear()
@@ -207,22 +230,27 @@ class SegmentStream:
 
     def back_off(self, now: float) -> None:
         """Pause sending for an interval that doubles with each failure."""
-        self.paused_until = now + min(MAX_RETRY_SECONDS, MIN_RETRY_SECONDS * 2 ** min(self._failures, 16))
+        delay_seconds = MIN_RETRY_SECONDS * 2 ** min(self._failures, 16)
+        self.paused_until = now + min(MAX_RETRY_SECONDS, delay_seconds)
         self._failures += 1
 
     def reset_backoff(self) -> None:
         self._failures = 0
 
     def ready_queue(
-        self, now: float, flush_before: float, limits: BatchLimits
+        self, now: float, flushed_at: float | None, limits: BatchLimits
     ) -> list[Entry] | deque[Run] | None:
-        """Return the oldest queue, if any is full, being flushed, or was due while nothing was in flight.
+        """Return the queue from which to take the next batch, or None to wait for more messages.
 
-        Otherwise a rare keyless message would wait for as long as keyed ones fill batches.
+        A queue is ready if it fills a batch, or if its first message is due. A message is due if it was
+        flushed, or if its linger time had ended at a moment when nothing was in flight.
         """
         if not self.in_flight:
             self._idle_at = now
-        due_before = max(flush_before, self._idle_at - limits.linger_seconds)
+        due_before = -inf if self._idle_at is None else self._idle_at - limits.linger_seconds
+        if flushed_at is not None:
+            due_before = max(due_before, flushed_at)
+
         keyed = self.keyed or self.runs
         is_keyed_ready = keyed and (
             keyed[0].added_at <= due_before
@@ -233,17 +261,23 @@ class SegmentStream:
         is_keyless_ready = keyless and (keyless[0].added_at <= due_before or fills_batch(keyless, limits))
         if not (is_keyed_ready or is_keyless_ready):
             return None
+
+        # The queue with the oldest message goes first, even if only the other queue is ready. Otherwise a
+        # rare keyless message would wait for as long as keyed messages fill batches.
         if keyed and keyless:
-            return keyless if _submission_order(keyless[0]) < _submission_order(keyed[0]) else keyed
+            is_keyless_older = _submission_order(keyless[0]) < _submission_order(keyed[0])
+            return keyless if is_keyless_older else keyed
         return keyed or keyless
 
-    def due_at(self, limits: BatchLimits) -> float:
-        """Return when a batch becomes ready without a further message or response, or infinity."""
+    def due_at(self, limits: BatchLimits) -> float | None:
+        """Return when a batch becomes ready, or None if that takes a further message or a response."""
         if self.retries:
             return self.paused_until
-        queues = self.keyed, self.runs, self.keyless
-        oldest = [queue[0].added_at for queue in queues if queue and not self.in_flight]
-        return max(self.paused_until, min(oldest, default=inf) + limits.linger_seconds)
+        if self.in_flight or not self.has_unsent:
+            return None
+
+        oldest_added_at = min(queue[0].added_at for queue in (self.keyed, self.runs, self.keyless) if queue)
+        return max(self.paused_until, oldest_added_at + limits.linger_seconds)
 
 
 class MessageAccumulator:
@@ -258,17 +292,20 @@ class MessageAccumulator:
 
         self._streams: dict[int, SegmentStream] = {}
         self._sealed: list[SegmentStream] = []
-        self._topology: Topology | None = None
+        """The streams of sealed segments that still have batches in flight. Their successors wait."""
+        self._flushed_at: float | None = None
 
         self._next_sequence = 0
         self._request_ids = count(1)
 
+        self._topology: Topology | None = None
         self._starts: list[int] = []
+        """The first hash of each active segment, ascending. `_active_ids` has the same order."""
         self._active_ids: list[int] = []
         self._keyless = KeylessRouter([])
 
-        self._flush_before = float("-inf")
         self.nodes: Mapping[int, str] = {}
+        """The URL of the node to send to, by segment id. The other segments use `HOME`."""
         self.in_flight_count = 0
 
     def limit_batch_size(self, max_bytes: int) -> None:
@@ -288,6 +325,7 @@ class MessageAccumulator:
         """
         if last_sequence < self._next_sequence:
             return
+
         for stream in self._streams.values():
             if any(entry.maybe_stored and not entry.explicit_sequence for entry in stream.retry_entries):
                 problem = f"another producer with this name sent sequence {last_sequence}"
@@ -300,7 +338,8 @@ class MessageAccumulator:
 
         starts = [segment.start for segment in topology.active]
         if starts != self._starts:
-            self._starts, self._keyless = starts, KeylessRouter(starts)
+            self._starts = starts
+            self._keyless = KeylessRouter(starts)
 
         self._reroute_sealed()
 
@@ -333,37 +372,45 @@ class MessageAccumulator:
                 keyed_queues[index].append(entry)
 
     def _add_run(self, run: Run) -> None:
+        """Divide a run among the active segments."""
         if len(self._starts) == 1:
             self._route(0).runs += run.pieces()
-        elif len(run.keys) < MIN_RUN_MESSAGES * len(self._starts):
+            return
+        if len(run.keys) < MIN_RUN_MESSAGES * len(self._starts):
             self.add(run.expand())
-        else:
-            groups = group_positions(run.hashes, [start << 16 for start in self._starts])
-            for start, positions in zip(self._starts, groups, strict=True):
-                if positions:
-                    self._route(start).runs += run.select(partial(pick, positions=positions)).pieces()
+            return
+
+        # A run has the keys' full hashes, whose upper 16 bits select the segment.
+        full_hash_starts = [start << 16 for start in self._starts]
+        positions_by_segment = group_positions(run.hashes, full_hash_starts)
+        for start, positions in zip(self._starts, positions_by_segment, strict=True):
+            if positions:
+                segment_run = run.select(partial(pick, positions=positions))
+                self._route(start).runs += segment_run.pieces()
 
     def flush(self, now: float) -> None:
         """Make all entries added up to `now` ready to send."""
-        self._flush_before = now
+        self._flushed_at = now
 
     def take(self, now: float, node: str = HOME) -> Iterator[Batch]:
         """Yield the ready batches for a node, and mark each as in flight.
 
         The segments take turns. Any other call invalidates the iterator.
         """
-        turns = list(self._streams.values())
-        while turns:
-            streams, turns = turns, []
+        next_round = list(self._streams.values())
+        while next_round:
+            streams = next_round
+            next_round = []
             for stream in streams:
-                if (
-                    stream.has_unsent
-                    and self._may_send(stream, now, node)
-                    and (batch := self._next_batch(stream, now))
-                ):
-                    self._send(stream, batch, node)
-                    turns.append(stream)
-                    yield batch
+                if not stream.has_unsent or now < stream.paused_until or not self._may_send(stream, node):
+                    continue
+                batch = self._next_batch(stream, now)
+                if batch is None:
+                    continue
+
+                self._mark_in_flight(stream, batch, node)
+                next_round.append(stream)
+                yield batch
 
     @property
     def has_unsent(self) -> bool:
@@ -372,26 +419,34 @@ class MessageAccumulator:
     def has_in_flight(self, node: str) -> bool:
         return any(stream.in_flight and stream.node == node for stream in self._streams.values())
 
-    def next_due(self, node: str) -> float:
-        """Return the time at which a linger time or a backoff ends, or infinity."""
-        due_at = inf
+    def next_due(self, node: str) -> float | None:
+        """Return when the next linger time or backoff of a node's segments ends, or None if none runs."""
+        due_times = []
         for stream in self._streams.values():
-            if stream.has_unsent and self._may_send(stream, inf, node):
-                due_at = min(due_at, stream.due_at(self._limits))
-        return due_at
+            if stream.has_unsent and self._may_send(stream, node):
+                due_at = stream.due_at(self._limits)
+                if due_at is not None:
+                    due_times.append(due_at)
+        return min(due_times, default=None)
 
-    def _may_send(self, stream: SegmentStream, now: float, node: str) -> bool:
-        if self.nodes.get(stream.segment_id, HOME) != node or (stream.in_flight and stream.node != node):
+    def _may_send(self, stream: SegmentStream, node: str) -> bool:
+        """Return whether the stream belongs to the node, and can send without overtaking another batch."""
+        if self.nodes.get(stream.segment_id, HOME) != node:
             return False
-        if stream.broken or stream.terminated or now < stream.paused_until:
+        if stream.in_flight and stream.node != node:  # The segment is moving here from another node.
             return False
-        return not (self._sealed and any(map(stream.overlaps, self._sealed)))
+        if stream.broken or stream.terminated:
+            return False
+
+        waits_for_ancestor = self._sealed and any(map(stream.overlaps, self._sealed))
+        return not waits_for_ancestor
 
     def _next_batch(self, stream: SegmentStream, now: float) -> Batch | None:
+        """Remove the stream's next ready batch. New messages get their sequence ids here."""
         if stream.retries:
             return stream.retries.pop(0)
 
-        queue = stream.ready_queue(now, self._flush_before, self._limits)
+        queue = stream.ready_queue(now, self._flushed_at, self._limits)
         if queue is None:
             return None
 
@@ -417,10 +472,12 @@ class MessageAccumulator:
                 entry.hash16 = stream.start
         return Batch(stream.segment_id, entries)
 
-    def _send(self, stream: SegmentStream, batch: Batch, node: str) -> None:
-        stream.node = node
+    def _mark_in_flight(self, stream: SegmentStream, batch: Batch, node: str) -> None:
         batch.request_id = next(self._request_ids) & 0xFFFFFFFF
-        batch.restart, stream.restart = stream.restart, False
+        batch.restart = stream.restart
+        stream.restart = False
+
+        stream.node = node
         stream.in_flight[batch.request_id] = batch
         self.in_flight_count += 1
 
@@ -447,14 +504,17 @@ class MessageAccumulator:
         self._after_response(stream)
 
         if batch.runs:
-            indexes = accumulate([len(run.keys) for run in batch.runs], initial=0)
+            first_indexes = accumulate([len(run.keys) for run in batch.runs], initial=0)
             return [
                 SendResult(run, MessageId(segment_id, base_offset + index, index))
-                for run, index in zip(batch.runs, indexes, strict=False)
+                for run, index in zip(batch.runs, first_indexes, strict=False)
             ]
-        known = base_offset >= 0
+
+        has_offset = base_offset >= 0  # The server may no longer know where it stored a duplicate.
         return [
-            SendResult(entry, MessageId(segment_id, base_offset + index if known else -1, index, duplicate))
+            SendResult(
+                entry, MessageId(segment_id, base_offset + index if has_offset else -1, index, duplicate)
+            )
             for index, entry in enumerate(batch.entries)
         ]
 
@@ -477,6 +537,7 @@ class MessageAccumulator:
     def _handle_rejection(
         self, stream: SegmentStream, batch: Batch, code: str, body: Mapping[str, Any], now: float
     ) -> list[SendResult]:
+        """Requeue the messages that can be retried, and return the results of the others."""
         if code == "batch_partly_duplicate":
             return self._drop_duplicates(stream, batch, body)
         if code == "batch_too_large" and len(batch.entries) > 1:
@@ -484,11 +545,13 @@ class MessageAccumulator:
             return []
 
         if code in BLOCKED_CODES:
-            # This can end at any time, so later messages must fail too or they would overtake these.
-            affected = [other for other in self._streams.values() if other.overlaps(stream)]
-            later = [entry for other in affected for entry in other.abandon()]
+            # The block can end at any time, so later messages must fail too or they would overtake the batch.
+            later_entries: list[Entry] = []
+            for other_stream in self._streams.values():
+                if other_stream.overlaps(stream):
+                    later_entries += other_stream.abandon()
             error = error_from_json(body)
-            return [SendResult(entry, error) for entry in (*batch.entries, *later)]
+            return [SendResult(entry, error) for entry in (*batch.entries, *later_entries)]
 
         batch.record_error(code, body)
         if code in _STALE_LAYOUT_CODES:
@@ -505,6 +568,7 @@ class MessageAccumulator:
     def _drop_duplicates(
         self, stream: SegmentStream, batch: Batch, body: Mapping[str, Any]
     ) -> list[SendResult]:
+        """Confirm the entries that the server already has, and requeue the rest of the batch."""
         last_sequences = [SequenceRange(*fields) for fields in body["fields"]["sequence_ranges"]]
         stored = [entry for entry in batch.entries if is_duplicate(entry, last_sequences)]
         if any(entry.is_new for entry in stored):
@@ -513,7 +577,8 @@ class MessageAccumulator:
         remaining = [entry for entry in batch.entries if not is_duplicate(entry, last_sequences)]
         stream.requeue(list(make_batches(remaining, stream.segment_id, self._limits, last_sequences)))
 
-        return [SendResult(entry, MessageId(stream.segment_id, -1, 0, True)) for entry in stored]
+        duplicate_id = MessageId(stream.segment_id, offset=-1, index=0, duplicate=True)
+        return [SendResult(entry, duplicate_id) for entry in stored]
 
     def _name_conflict(self, stream: SegmentStream, batch: Batch) -> StreamBroken:
         """Build the error for a first send reported as a duplicate. Continuing would lose messages."""
@@ -530,7 +595,8 @@ class MessageAccumulator:
             stream.in_flight.clear()
             stream.broken = stream.restart = False
 
-        self.in_flight_count, self.nodes = 0, {}
+        self.in_flight_count = 0
+        self.nodes = {}
         self._reroute_sealed()
 
     def _pop_in_flight(self, segment_id: int, request_id: int) -> tuple[SegmentStream | None, Batch | None]:
@@ -546,7 +612,8 @@ class MessageAccumulator:
             return
 
         if stream.broken:
-            stream.broken, stream.restart = False, True
+            stream.broken = False
+            stream.restart = True
 
         if self._is_sealed(stream):
             self._reroute_sealed()
@@ -559,10 +626,12 @@ class MessageAccumulator:
         return self._topology is not None and not self._topology.is_active(stream.segment_id)
 
     def _route(self, hash16: int) -> SegmentStream:
+        """Return the stream of the active segment that covers a hash, creating the stream if necessary."""
         if self._topology is None:
             raise RuntimeError("The topic layout has not been received yet.")
 
-        stream = self._streams.get(self._active_ids[bisect_right(self._starts, hash16) - 1])
+        position = bisect_right(self._starts, hash16) - 1
+        stream = self._streams.get(self._active_ids[position])
         if stream is None:
             segment = self._topology.find_active(hash16)
             stream = SegmentStream(segment.segmentId, segment.start, segment.end)
@@ -573,7 +642,8 @@ class MessageAccumulator:
         """Move the entries of sealed segments to the active segments that cover their hashes."""
         sealed = [stream for stream in self._streams.values() if self._is_sealed(stream)]
 
-        for stream in [stream for stream in sealed if not stream.in_flight]:
+        answered_streams = [stream for stream in sealed if not stream.in_flight]
+        for stream in answered_streams:
             del self._streams[stream.segment_id]
             stream.expand_runs()
             self._requeue_explicit(stream)
@@ -591,21 +661,26 @@ class MessageAccumulator:
 
     def _move_sent(self, stream: SegmentStream) -> None:
         """Rebatch retries by their new segments, in sequence order."""
-        parts = _group_by(
-            stream.retry_entries,
-            lambda entry: self._route(entry.hash16).segment_id,
-        )
+        entries_by_segment = self._group_by_segment(stream.retry_entries)
 
-        for segment_id, entries in parts.items():
+        for segment_id, entries in entries_by_segment.items():
             successor = self._streams[segment_id]
             ordered = sorted([*successor.retry_entries, *entries], key=lambda entry: entry.sequence)
             successor.retries = list(make_batches(ordered, segment_id, self._limits))
 
     def _move_unsent(self, entries: list[Entry], *, keyless: bool) -> None:
         """Insert unsent entries ahead of the newer ones that were routed directly to the successors."""
-        parts = _group_by(entries, lambda entry: self._route(entry.hash16).segment_id)
-        for segment_id, part in parts.items():
-            self._streams[segment_id].queue(keyless=keyless)[:0] = part
+        for segment_id, moved_entries in self._group_by_segment(entries).items():
+            successor_queue = self._streams[segment_id].queue(keyless=keyless)
+            successor_queue[:0] = moved_entries
+
+    def _group_by_segment(self, entries: Iterable[Entry]) -> dict[int, list[Entry]]:
+        """Group entries by the id of the active segment that covers their hash."""
+        groups: dict[int, list[Entry]] = {}
+        for entry in entries:
+            segment_id = self._route(entry.hash16).segment_id
+            groups.setdefault(segment_id, []).append(entry)
+        return groups
 
     def _discard_if_idle(self, stream: SegmentStream) -> None:
         # Keep a terminated stream until the new layout arrives, or the next entry would be rejected too.
@@ -619,18 +694,14 @@ class MessageAccumulator:
         self.in_flight_count = 0
 
 
-def _submission_order(first: Entry | Run) -> tuple[float, int]:
-    return first.added_at, first.result_indexes[0] if isinstance(first, Run) else first.result_index
+def _submission_order(entry: Entry | Run) -> tuple[float, int]:
+    """Return a sort key. The messages of one call have the same time, so their position decides."""
+    position = entry.result_indexes[0] if isinstance(entry, Run) else entry.result_index
+    return entry.added_at, position
 
 
 def _all_entries(stream: SegmentStream) -> list[Entry]:
-    batches = [*stream.in_flight.values(), *stream.retries]
-    sent = [entry for batch in batches for entry in batch.entries]
-    return [*sent, *stream.keyed, *stream.keyless]
-
-
-def _group_by(entries: Any, key: Callable[[Entry], int]) -> dict[int, list[Entry]]:
-    parts: dict[int, list[Entry]] = {}
-    for entry in entries:
-        parts.setdefault(key(entry), []).append(entry)
-    return parts
+    sent_entries: list[Entry] = []
+    for batch in (*stream.in_flight.values(), *stream.retries):
+        sent_entries += batch.entries
+    return [*sent_entries, *stream.keyed, *stream.keyless]

@@ -150,9 +150,8 @@ class Run(msgspec.Struct, eq=False):
 
     def select(self, choose: Callable[[Sequence[Any]], Sequence[Any]]) -> Run:
         """Return a run with the items that `choose` takes from each column."""
-        keys, values, hashes, sizes, indexes = map(
-            choose, (self.keys, self.values, self.hashes, self.sizes, self.result_indexes)
-        )
+        columns = self.keys, self.values, self.hashes, self.sizes, self.result_indexes
+        keys, values, hashes, sizes, indexes = map(choose, columns)
         return Run(
             keys, values, hashes, sizes, indexes, sum(sizes), self.handle, self.added_at, self.transaction
         )
@@ -163,9 +162,11 @@ class Run(msgspec.Struct, eq=False):
             return [self]
 
         starts = range(0, len(self.keys), MAX_RUN_MESSAGES)
-        return [self.select(itemgetter(slice(start, start + MAX_RUN_MESSAGES))) for start in starts]
+        slices = [slice(start, start + MAX_RUN_MESSAGES) for start in starts]
+        return [self.select(itemgetter(piece)) for piece in slices]
 
     def expand(self) -> list[Entry]:
+        """Return an entry for each message."""
         sequences = repeat(NO_SEQUENCE) if self.sequence == NO_SEQUENCE else count(self.sequence)
         columns = self.keys, self.values, self.hashes, self.sizes, self.result_indexes, sequences
 
@@ -198,17 +199,24 @@ class Batch:
     __slots__ = ("_entries", "request_id", "restart", "runs", "segment_id")
 
     def __init__(self, segment_id: int, entries: list[Entry], runs: Sequence[Run] = ()) -> None:
-        self.segment_id, self._entries, self.runs = segment_id, entries, runs
-        self.request_id, self.restart = 0, False
+        self.segment_id = segment_id
+        self._entries = entries
+        self.runs = runs
+        self.request_id = 0
+        self.restart = False
 
     @property
     def entries(self) -> list[Entry]:
         if self.runs:
-            self._entries, self.runs = [entry for run in self.runs for entry in run.expand()], ()
+            self._entries = []
+            for run in self.runs:
+                self._entries += run.expand()
+            self.runs = ()
         return self._entries
 
     def clear(self) -> None:
-        self._entries, self.runs = [], ()
+        self._entries = []
+        self.runs = ()
 
     def halves(self) -> list[Batch]:
         """Split the batch in two."""
@@ -229,8 +237,11 @@ class Batch:
         The server commits batches in groups. It reports the cause for the first batch and `stream_broken`
         for the rest.
         """
-        broken_by = error.get("fields", {}).get("problem") if code == StreamBroken.code else code
-        if broken_by in TRANSIENT_ERROR_CODES:
+        cause = code
+        if code == StreamBroken.code:
+            cause = error.get("fields", {}).get("problem")
+
+        if cause in TRANSIENT_ERROR_CODES:
             self.mark_maybe_stored()
 
     @property
@@ -277,17 +288,19 @@ def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
     if len(entries) == 1:
         return 1
 
-    first, length, size = entries[0], 0, 0
+    first = entries[0]
+    length = size_bytes = 0
     for entry in islice(entries, limits.max_records):
-        size += entry.size
-        if length and (
-            size > limits.max_bytes
-            or (entry.key is None) is not (first.key is None)
+        size_bytes += entry.size
+        needs_own_batch = (
+            (entry.key is None) is not (first.key is None)
             or entry.deliver_at_ms != first.deliver_at_ms
             or entry.transaction is not first.transaction
             or entry.schema_version != first.schema_version
             or (entry.explicit_sequence and not _can_share_batch(first, entry))
-        ):
+        )
+        # The first entry always goes, even if it exceeds the size limit alone.
+        if length and (needs_own_batch or size_bytes > limits.max_bytes):
             break
         length += 1
     return length
@@ -298,10 +311,11 @@ def fills_batch(entries: Sequence[Entry], limits: BatchLimits) -> bool:
 
 
 def runs_fill_batch(runs: Iterable[Run], limits: BatchLimits) -> bool:
-    messages = size = 0
+    messages = size_bytes = 0
     for run in runs:
-        messages, size = messages + len(run.keys), size + run.size
-        if messages >= limits.max_records or size >= limits.max_bytes:
+        messages = messages + len(run.keys)
+        size_bytes = size_bytes + run.size
+        if messages >= limits.max_records or size_bytes >= limits.max_bytes:
             return True
     return False
 
@@ -309,7 +323,8 @@ def runs_fill_batch(runs: Iterable[Run], limits: BatchLimits) -> bool:
 def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
     """Remove the leading messages that belong in the next batch, dividing a run if necessary."""
     taken: list[Run] = []
-    free_records, free_bytes = min(limits.max_records, MAX_RECORDS), limits.max_bytes
+    free_records = min(limits.max_records, MAX_RECORDS)
+    free_bytes = limits.max_bytes
 
     while runs and (not taken or runs[0].transaction is taken[0].transaction):
         run = runs[0]
@@ -317,7 +332,8 @@ def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
         if run.size > free_bytes:
             # Count the leading messages whose total size still fits.
             length = bisect_right(list(accumulate(run.sizes[:length])), free_bytes)
-        length = length if taken else max(length, 1)
+        if not taken:  # The first message always goes, even if it exceeds the size limit alone.
+            length = max(length, 1)
 
         if length < len(run.keys):
             if length:
@@ -326,14 +342,16 @@ def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
             break
 
         taken.append(runs.popleft())
-        free_records, free_bytes = free_records - length, free_bytes - run.size
+        free_records = free_records - length
+        free_bytes = free_bytes - run.size
     return taken
 
 
 def is_duplicate(entry: Entry, last_sequences: Sequence[SequenceRange]) -> bool:
     """Return whether the segment's deduplication state shows that the entry is stored."""
     point = HashRange(entry.hash16, entry.hash16)
-    return entry.sequence <= bounds(last_sequences, point)[1]
+    _, highest_sequence = bounds(last_sequences, point)
+    return entry.sequence <= highest_sequence
 
 
 def make_batches(
@@ -350,19 +368,22 @@ def make_batches(
     """
     batch: list[Entry] = []
     span = HashRange(0, 0)
-    size = 0
+    size_bytes = 0
 
     for entry in entries:
-        full = len(batch) >= limits.max_records or size + entry.size > limits.max_bytes
-        wider = _widen(span, entry) if batch else HashRange(entry.hash16, entry.hash16)
-        if batch and (
-            full or not _can_share_batch(batch[0], entry) or _overlaps_stored(batch[0], wider, last_sequences)
-        ):
-            yield Batch(segment_id, batch)
-            batch, size, wider = [], 0, HashRange(entry.hash16, entry.hash16)
+        if batch:
+            span = _widen(span, entry)
+            is_full = len(batch) >= limits.max_records or size_bytes + entry.size > limits.max_bytes
+            first = batch[0]
+            if is_full or not _can_share_batch(first, entry) or _overlaps_stored(first, span, last_sequences):
+                yield Batch(segment_id, batch)
+                batch = []
+
+        if not batch:
+            span = HashRange(entry.hash16, entry.hash16)
+            size_bytes = 0
         batch.append(entry)
-        size += entry.size
-        span = wider
+        size_bytes += entry.size
 
     if batch:
         yield Batch(segment_id, batch)
@@ -383,7 +404,11 @@ def _can_share_batch(first: Entry, entry: Entry) -> bool:
 
 
 def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[SequenceRange]) -> bool:
-    return bool(last_sequences) and bounds(last_sequences, span)[1] >= first.sequence
+    """Return whether a batch that starts with `first` and covers `span` would be a partial duplicate."""
+    if not last_sequences:
+        return False
+    _, highest_sequence = bounds(last_sequences, span)
+    return highest_sequence >= first.sequence
 
 
 # Encoding
@@ -391,9 +416,12 @@ def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[Seq
 
 def make_publish(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int, producer_id: int) -> Publish:
     if batch.runs:
-        work, (data, parts) = batch.runs[0].transaction, _encode_runs(batch.runs, segment, codec, now_ms)
+        work = batch.runs[0].transaction
+        data, parts = _encode_runs(batch.runs, segment, codec, now_ms)
     else:
-        work, (data, parts) = batch.entries[0].transaction, _encode_entries(batch, segment, codec, now_ms)
+        work = batch.entries[0].transaction
+        data, parts = _encode_entries(batch, segment, codec, now_ms)
+
     transaction_id = work.id_bytes if work else None
     return Publish(
         batch.request_id, batch.segment_id, batch.restart, data, parts, transaction_id, producer_id
@@ -401,7 +429,7 @@ def make_publish(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int,
 
 
 Encoded = tuple[bytes, tuple[int, ...] | None]
-"""A batch and its `Publish.parts`."""
+"""An encoded batch, and its `Publish.parts`: a histogram of its messages over the segment's hash range."""
 
 
 def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
@@ -422,18 +450,22 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
         codec=codec,
     )
 
-    return data, count_parts(HashRange(segment.start, segment.end), [hash32 >> 16 for hash32 in hashes])
+    segment_hashes = [hash32 >> 16 for hash32 in hashes]
+    return data, count_parts(HashRange(segment.start, segment.end), segment_hashes)
 
 
 def _spread_evenly(count: int) -> tuple[int, ...]:
     """Return a flat histogram. Small batches that always filled one part would look like a hot key."""
     per_part, remainder = divmod(count, PARTS)
-    parts, shift = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder), random.randrange(PARTS)
+    parts = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
+
+    shift = random.randrange(PARTS)
     return parts[shift:] + parts[:shift]
 
 
 def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
-    entries, keyless_hash = batch.entries, batch.keyless_hash
+    entries = batch.entries
+    keyless_hash = batch.keyless_hash
     version = entries[0].schema_version
     data = encode_batch(
         entries,

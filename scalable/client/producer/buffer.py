@@ -28,7 +28,10 @@ class BatchResults:
 
     def __init__(self, entries: Submitted, future: asyncio.Future[Any] | Future[Any]) -> None:
         self.future = future
-        self.remaining = len(entries[0].keys) if entries and isinstance(entries[0], Run) else len(entries)
+        if entries and isinstance(entries[0], Run):
+            self.remaining = len(entries[0].keys)
+        else:
+            self.remaining = len(entries)
         self.remaining_bytes = sum([entry.size for entry in entries])
         self.added_at = 0.0
 
@@ -55,15 +58,21 @@ class BatchResults:
             ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
             for index, message_id in zip(entry.result_indexes, ids, strict=False):
                 self._ids[index] = message_id
-        if not self.remaining and self._rejection is not None:
+
+        if not self.remaining:
+            self._resolve_future()
+        return messages
+
+    def _resolve_future(self) -> None:
+        if self._rejection is not None:
             _fail_future(self.future, self._rejection)
-        elif not self.remaining:
+        else:
             with suppress(*_ALREADY_DONE):
                 self.future.set_result(self._ids)
-        return messages
 
 
 Pending = Entry | BatchResults
+"""One unconfirmed call: a single message, or all messages of a `submit_batch`."""
 
 
 @dataclass(slots=True)
@@ -76,8 +85,10 @@ class Rejection:
 
     error: Exception
     first_sequence: int
+    """The lowest sequence id among the rejected messages."""
     reported: bool = False
     rewound: bool = False
+    """Whether the buffer accepts the rejected sequence ids again."""
 
 
 class SendBuffer:
@@ -95,7 +106,8 @@ class SendBuffer:
             raise ValueError("max_pending_bytes and max_pending_messages must be at least 1.")
 
         self._on_entries = on_entries
-        self._max_bytes, self._max_messages = max_bytes, max_messages
+        self._max_bytes = max_bytes
+        self._max_messages = max_messages
 
         self.limits = MessageLimits(0, 0)
         self.failure: Exception | None = None
@@ -106,12 +118,14 @@ class SendBuffer:
 
         self._sequences = SequenceValidator()
         self._inbox: deque[tuple[Submitted, Rejection | None]] = deque()
+        """The accepted calls that the event loop has yet to collect, each with the rejection it knew of."""
         self._is_collect_scheduled = False
         self._pending: dict[Pending, None] = {}
+        """The collected calls without a complete result, oldest first."""
 
         self._progress = asyncio.Event()
         self._turn = asyncio.Lock()
-        self._waiting = 0
+        self._waiting_callers = 0
 
     @property
     def used_messages(self) -> int:
@@ -123,12 +137,15 @@ class SendBuffer:
 
     def count_pending(self, until: float) -> int:
         """Count the entries that were added up to a monotonic time. Any thread may call this."""
-        calls = {_pending_of(entries[0]) for entries, _ in list(self._inbox)}.union(list(self._pending))
-        return sum(
-            call.remaining if isinstance(call, BatchResults) else 1
-            for call in calls
-            if call.added_at <= until
-        )
+        # Read the inbox first, because `collect` moves calls from there to `_pending`.
+        calls = {_pending_of(entries[0]) for entries, _ in list(self._inbox)}
+        calls.update(list(self._pending))
+
+        messages = 0
+        for call in calls:
+            if call.added_at <= until:
+                messages += call.remaining if isinstance(call, BatchResults) else 1
+        return messages
 
     # Adding
 
@@ -138,7 +155,7 @@ class SendBuffer:
         `call_soon` schedules a function on the event loop. Raises BatchInvalid for a wrong sequence id, an
         unreported rejection, or the producer's failure.
         """
-        if self._waiting or not self._accept(entries, handle):
+        if self._waiting_callers or not self._accept(entries, handle):
             return False
 
         if not self._is_collect_scheduled:
@@ -155,7 +172,7 @@ class SendBuffer:
         self.report_rejection()
         earlier_rejection = self.rejection
 
-        self._waiting += 1
+        self._waiting_callers += 1
         try:
             async with self._turn:
                 while True:
@@ -165,38 +182,47 @@ class SendBuffer:
                         break
                     await self._progress.wait()
         finally:
-            self._waiting -= 1
+            self._waiting_callers -= 1
 
         self.collect()
 
     def _accept(self, entries: Submitted, handle: Any) -> bool:
+        """Put a call's entries in the inbox, or return False if the buffer has no space for them."""
         if self.failure is not None:
             raise self.failure
 
-        if (rejection := self.rejection) is not None and not rejection.rewound:
+        rejection = self.rejection
+        if rejection is not None and not rejection.rewound:
             self.report_rejection()
             self._sequences.rewind(rejection.first_sequence)
             rejection.rewound = True
 
-        now, added_bytes, messages = monotonic(), self._added_bytes, 1
+        now = monotonic()
+        added_bytes = self._added_bytes
+        messages = 1
         if type(handle) is BatchResults:
-            handle.added_at, messages = now, handle.remaining
+            handle.added_at = now
+            messages = handle.remaining
         for entry in entries:
-            entry.handle, entry.added_at = handle, now
+            entry.handle = handle
+            entry.added_at = now
             added_bytes += entry.size
 
         used_messages = self.added_messages - self._released_messages
-        # An empty buffer accepts anything, because an oversized call would otherwise wait forever.
-        if used_messages > 0 and (
+        exceeds_limit = (
             used_messages + messages > self._max_messages
             or added_bytes - self._released_bytes > self._max_bytes
-        ):
+        )
+        # An empty buffer accepts anything, because an oversized call would otherwise wait forever.
+        if exceeds_limit and used_messages > 0:
             return False
 
-        state = self._sequences.check(entries), self.added_messages + messages, added_bytes
-        inbox, item = self._inbox, (entries, rejection)
+        sequence_state = self._sequences.check(entries)
+        state = sequence_state, self.added_messages + messages, added_bytes
+        inbox = self._inbox
+        call = entries, rejection
         # One line without a call, so that an interrupt cannot use up ids or space for unsent messages.
-        self._sequences.state, self.added_messages, self._added_bytes = state; inbox += [item]  # noqa: E702 # fmt: skip
+        self._sequences.state, self.added_messages, self._added_bytes = state; inbox += [call]  # noqa: E702 # fmt: skip
         return True
 
     def collect(self) -> None:
@@ -210,7 +236,7 @@ class SendBuffer:
             self._inbox.popleft()  # Only now, so that `count_pending` cannot miss the entries.
             if self.rejection is None or self.rejection is known_rejection:
                 collected += entries
-            else:
+            else:  # The call came before this rejection, so its messages must not overtake the rejected ones.
                 self.complete([SendResult(entry, self.rejection.error) for entry in entries])
 
         if collected and self.failure is not None:
@@ -225,7 +251,9 @@ class SendBuffer:
         self._released_bytes += sum([outcome.entry.size for outcome in outcomes])
 
         for outcome in outcomes:
-            entry, result, handle = outcome.entry, outcome.result, outcome.entry.handle
+            entry = outcome.entry
+            result = outcome.result
+            handle = outcome.entry.handle
             if type(handle) is BatchResults:
                 self._released_messages += handle.record(entry, result)
                 if not handle.remaining:
@@ -257,7 +285,8 @@ class SendBuffer:
 
     def report_rejection(self, *, again: bool = False) -> None:
         """Raise the latest rejection, unless the application already knows it."""
-        if (rejection := self.rejection) is not None and (again or not rejection.reported):
+        rejection = self.rejection
+        if rejection is not None and (again or not rejection.reported):
             rejection.reported = True
             raise rejection.error
 
@@ -281,7 +310,8 @@ class SendBuffer:
         self.failure = self.failure or error
         self.collect()
 
-        for call in [call for call in self._pending if isinstance(call, BatchResults)]:
+        batch_calls = [call for call in self._pending if isinstance(call, BatchResults)]
+        for call in batch_calls:
             self._released_messages += call.remaining
             self._released_bytes += call.remaining_bytes
             _fail_future(call.future, error)
@@ -291,8 +321,14 @@ class SendBuffer:
 
     async def wait_for_results(self) -> None:
         """Wait until the entries that have been collected so far are complete."""
-        last = next(reversed(self._pending), None)
-        while last is not None and self._pending and next(iter(self._pending)).added_at <= last.added_at:
+        newest_call = next(reversed(self._pending), None)
+        if newest_call is None:
+            return
+
+        while self._pending:
+            oldest_call = next(iter(self._pending))
+            if oldest_call.added_at > newest_call.added_at:
+                return
             await self._progress.wait()
 
 

@@ -73,12 +73,16 @@ class Channel(ABC):
     _send_monitor: SendMonitor
 
     def __init__(self, address: ServiceAddress) -> None:
-        self._address, self._url = address, address.url
-        self.producer_id, self.token = 0, ""
+        self._address = address
+        self._url = address.url
+        self.producer_id = 0
+        self.token = ""
         self.is_open = False
         self.error: Exception | None = None
         self._connection: SharedConnection | None = None
-        self._answered, self._failed, self._closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._answered = asyncio.Event()
+        self._failed = asyncio.Event()
+        self._closed = asyncio.Event()
 
     @abstractmethod
     def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None: ...
@@ -105,8 +109,8 @@ class Channel(ABC):
 
             key = current_process(), asyncio.get_running_loop(), self._url, token, tls_files
             if key not in _connections:
-                node = ServiceAddress([self._url], token, tls=self._address.tls)
-                _connections[key] = SharedConnection(key, node)
+                node_address = ServiceAddress([self._url], token, tls=self._address.tls)
+                _connections[key] = SharedConnection(key, node_address)
             self._connection = _connections[key]
 
             self._connection.add(self, request)
@@ -132,22 +136,25 @@ class Channel(ABC):
 
     def fail(self, error: Exception) -> None:
         """Stop sending and receiving at once."""
-        self.is_open, self.error = False, self.error or error
+        self.is_open = False
+        self.error = self.error or error
         self._answered.set()
         self._failed.set()
 
     async def close(self, *, final: bool = False) -> None:
         """End the session within a few seconds. The last one also closes the connection."""
         self.fail(ConnectionLost(1000, "the producer was closed"))
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is None:
             return
 
         try:
             if not self._closed.is_set():
                 connection.request(self, encode(CloseProducer(producer_id=self.producer_id, final=final)))
+                wait_seconds = CLOSE_TIMEOUT_SECONDS if connection.is_connected else 0
                 with suppress(TimeoutError):
-                    async with time_limit(CLOSE_TIMEOUT_SECONDS if connection.is_connected else 0):
+                    async with time_limit(wait_seconds):
                         await self._closed.wait()
         finally:
             await connection.remove(self)
@@ -169,11 +176,14 @@ class Channel(ABC):
         """Fail, and let the next attempt use another node or token if that can help."""
         if self.error is not None:
             return
+
         if isinstance(error, FAILOVER_ERRORS):
             self._address.mark_failed(self._url)
         elif isinstance(error, Unauthenticated):
             credentials = self._address.credentials
-            if credentials.renewable if self.is_open else credentials.record_rejection():
+            # The token of an open session has expired, whereas that of a new session was rejected.
+            may_retry = credentials.renewable if self.is_open else credentials.record_rejection()
+            if may_retry:
                 error = ConnectionLost(CLOSE_UNAUTHENTICATED, error.reason)
         self.fail(error)
 
@@ -186,7 +196,9 @@ class SharedConnection:
         self._channels: dict[int, Channel] = {}
         self._ids = count(1)
         self._requests: deque[tuple[Channel, str]] = deque()
+        """The encoded frames that open and close producers. They go before any batch."""
         self._ready: dict[Channel, None] = {}
+        """The channels that may have batches to send, in the order of their turns."""
         self._has_work = asyncio.Event()
         self.is_connected = self._has_ended = False
 
@@ -255,7 +267,8 @@ class SharedConnection:
                 if _fits(channel, len(request.encode()), max_frame_bytes):
                     await connection.send_data(request)
             elif self._ready:
-                for frame in _encode_frames(self._take_batches(max_frame_bytes), max_frame_bytes):
+                batches = self._take_batches(max_frame_bytes)
+                for frame in _encode_frames(batches, max_frame_bytes):
                     await connection.send_data(frame)
             else:
                 self._has_work.clear()
@@ -269,7 +282,11 @@ class SharedConnection:
         while self._ready and size_bytes < TARGET_FRAME_BYTES:
             channel = next(iter(self._ready))
             del self._ready[channel]
-            for publish in (channel.is_open and _call(channel, channel.take_batches)) or ():
+            if not channel.is_open:
+                continue
+
+            channel_batches = _call(channel, channel.take_batches) or []
+            for publish in channel_batches:
                 if not _fits(channel, len(publish.batch) + PUBLISH_OVERHEAD_BYTES, max_frame_bytes):
                     break
                 batches.append(publish)
@@ -289,14 +306,21 @@ class SharedConnection:
                 self._dispatch(frame, connection)
 
     def _dispatch(self, frame: object, connection: Connection) -> None:
-        if isinstance(frame, Snapshot | Delta) and (channel := self._find_live(int(frame.session_id))):
-            _call(channel, channel.on_layout, frame)
-        elif isinstance(frame, SendError) and (channel := self._find_live(frame.producer_id)):
-            _call(channel, channel.on_send_error, frame)
-        elif isinstance(frame, ProducerOpened) and (channel := self._find_live(frame.producer_id)):
-            _call(channel, channel.accept, connection, frame)
-        elif isinstance(frame, ProducerClosed) and (channel := self._channels.get(frame.producer_id)):
-            channel.on_closed(_close_reason(frame))
+        """Pass a frame to the channel that it is for, unless that channel has ended."""
+        if isinstance(frame, Snapshot | Delta):
+            if channel := self._find_live(int(frame.session_id)):
+                _call(channel, channel.on_layout, frame)
+        elif isinstance(frame, SendError):
+            if channel := self._find_live(frame.producer_id):
+                _call(channel, channel.on_send_error, frame)
+        elif isinstance(frame, ProducerOpened):
+            if channel := self._find_live(frame.producer_id):
+                _call(channel, channel.accept, connection, frame)
+        elif isinstance(frame, ProducerClosed):
+            # A channel that has failed still waits for this frame in `close`.
+            channel = self._channels.get(frame.producer_id)
+            if channel is not None:
+                channel.on_closed(_close_reason(frame))
 
     def _find_live(self, producer_id: int) -> Channel | None:
         channel = self._channels.get(producer_id)
@@ -307,6 +331,7 @@ _producer_id = attrgetter("producer_id")
 
 
 def _call(channel: Channel, method: Callable[..., Any], *args: object) -> Any:
+    """Call a channel's method. An error fails only that channel, and the result is then None."""
     try:
         return method(*args)
     except Exception as error:
@@ -315,23 +340,28 @@ def _call(channel: Channel, method: Callable[..., Any], *args: object) -> Any:
 
 
 def _fits(channel: Channel, size_bytes: int, max_frame_bytes: int) -> bool:
-    """Fail the channel of an oversized frame, for which the node would close the whole connection."""
+    """Return whether a frame is small enough, and fail its channel if not.
+
+    The node would close the whole connection for an oversized frame.
+    """
     if size_bytes > max_frame_bytes:
         channel.fail(FrameTooLarge(size_bytes=size_bytes, limit_bytes=max_frame_bytes))
     return size_bytes <= max_frame_bytes
 
 
 def _encode_frames(batches: list[Publish], max_frame_bytes: int) -> Iterator[bytes]:
-    first = size_bytes = 0
+    """Pack the batches, in order, into as few frames as the limits allow."""
+    first_index = size_bytes = 0
     for index, publish in enumerate(batches):
         added_bytes = len(publish.batch) + PUBLISH_OVERHEAD_BYTES
-        if size_bytes + added_bytes > max_frame_bytes or index - first == MAX_PUBLISH_BATCHES:
-            yield encode_publish(*batches[first:index])
-            first, size_bytes = index, 0
+        if size_bytes + added_bytes > max_frame_bytes or index - first_index == MAX_PUBLISH_BATCHES:
+            yield encode_publish(*batches[first_index:index])
+            first_index = index
+            size_bytes = 0
         size_bytes += added_bytes
 
     if batches:
-        yield encode_publish(*batches[first:])
+        yield encode_publish(*batches[first_index:])
 
 
 def _close_reason(frame: ProducerClosed) -> Exception:

@@ -110,11 +110,14 @@ class AsyncProducer(Generic[SentT]):
         self._codec = parse_codec(compression)
         self._send_timeout_seconds = send_timeout_seconds
         self._batch_limits = limits or BatchLimits()
-        self._max_pending_bytes, self._max_pending_messages = max_pending_bytes, max_pending_messages
+        self._max_pending_bytes = max_pending_bytes
+        self._max_pending_messages = max_pending_messages
 
         self._configured_name = name
         self._inherited: list[object] = []
+        """In a forked child, the parent's state. It is never used, only kept from being finalized."""
         self._needs_start = False
+        """Whether a forked child has yet to connect, which it does on first use."""
         self._reset(name)
 
     def _reset(self, name: str | None) -> None:
@@ -148,10 +151,18 @@ class AsyncProducer(Generic[SentT]):
 
         self._backoff = Backoff()
         self._needs_version = isinstance(self._serializer, TypedSerializer)
+        """Whether the serializer's schema has yet to be registered."""
         self._yielder = Yielder()
         self._task: asyncio.Task[None] | None = None
         self._welcomed: asyncio.Future[None] | None = None
-        self._closing = self._stopping = self._abandoned = False
+        """Resolved when the first layout arrives."""
+
+        self._closing = False
+        """Whether the producer refuses new messages. It may still be flushing."""
+        self._stopping = False
+        """Whether the producer has cancelled its own task, which then does not flush."""
+        self._abandoned = False
+        """Whether the producer has ended with unconfirmed messages."""
         self._closed_error = ConnectionLost(1000, "the producer was closed")
 
     @property
@@ -220,24 +231,27 @@ class AsyncProducer(Generic[SentT]):
                 await asyncio.wait([welcomed])  # After a timeout, `shield` would log the error too.
                 welcomed.result()
             if self._needs_version:  # Only now, because connecting can create the topic.
-                async with (backoff := Backoff()).within(timeout_seconds):
+                backoff = Backoff()
+                async with backoff.within(timeout_seconds):
                     await run_with_retries(self._register_schema, backoff=backoff, label=self._label)
         except BaseException:
             was_closed = self._closing
             await self._stop()
             if not was_closed:  # Nothing has been sent, so the application may call `start` again.
-                starting = self._starting
+                start_lock = self._starting  # Other calls may be waiting for it in `_ensure_open`.
                 self._reset(self.name)
-                self._starting = starting
+                self._starting = start_lock
             raise
 
         self._needs_start = False
         self._flush_at_exit(self._loop)
 
     async def _register_schema(self) -> None:
-        if isinstance(typed := self._serializer, TypedSerializer):
-            version = await asyncio.to_thread(self._request_version, typed.schema)
-            self._serializer, self._needs_version = replace(typed, version=version), False
+        serializer = self._serializer
+        if isinstance(serializer, TypedSerializer):
+            version = await asyncio.to_thread(self._request_version, serializer.schema)
+            self._serializer = replace(serializer, version=version)
+            self._needs_version = False
 
     def _request_version(self, schema: Schema) -> int:
         from scalable.client.schemas import register_schema  # Only a typed producer needs the REST client.
@@ -251,12 +265,17 @@ class AsyncProducer(Generic[SentT]):
 
     def _detach_from_parent(self) -> None:
         """In a forked child, become a new, unnamed producer without the parent's pending messages."""
-        if self._process != current_process():
-            started, closing = self._needs_start or self._task is not None, self._closing
-            self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
-            self._expiry = "close"
-            self._reset(None)
-            self._needs_start, self._closing = started and not closing, closing
+        if self._process == current_process():
+            return
+
+        was_started = self._needs_start or self._task is not None
+        was_closed = self._closing
+        self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
+
+        self._expiry = "close"
+        self._reset(None)
+        self._needs_start = was_started and not was_closed
+        self._closing = was_closed
 
     async def _ensure_open(self) -> None:
         """Connect in a forked child, or raise if the producer cannot send."""
@@ -416,11 +435,18 @@ class AsyncProducer(Generic[SentT]):
         return future
 
     async def _add(
-        self, entries: Submitted, handle: object, transaction: BaseTransaction | None, *, bare: bool = False
+        self,
+        entries: Submitted,
+        handle: object,
+        transaction: BaseTransaction | None,
+        *,
+        is_wrapped: bool = False,
     ) -> None:
-        if not bare and (transaction is not None or find_tracer() is not None):
+        """Put entries in the buffer, waiting for space if necessary. `handle` receives their results."""
+        # Only a traced or transactional call pays for the context managers. It calls this method again.
+        if not is_wrapped and (transaction is not None or find_tracer() is not None):
             with self._trace(entries, handle), self._enlist(entries, handle, transaction):
-                await self._add(entries, handle, None, bare=True)
+                await self._add(entries, handle, None, is_wrapped=True)
             return
 
         if self._inherited:
@@ -463,10 +489,12 @@ class AsyncProducer(Generic[SentT]):
             raise
 
     async def _add_when_ready(self, entries: Submitted, handle: object, started_at: float) -> None:
-        timeout_seconds = self._send_timeout_seconds
+        remaining_seconds = None
+        if self._send_timeout_seconds is not None:
+            remaining_seconds = started_at + self._send_timeout_seconds - monotonic()
 
         try:
-            async with time_limit(timeout_seconds and started_at + timeout_seconds - monotonic()):
+            async with time_limit(remaining_seconds):
                 await self._buffer.add(entries, handle)
         except TimeoutError:
             raise self._timeout("The buffer stayed full, so this message was not sent") from None
@@ -481,8 +509,10 @@ class AsyncProducer(Generic[SentT]):
         self._home_loop.require()
         self._send_now()
 
+        if timeout_seconds is None:
+            timeout_seconds = self._send_timeout_seconds
         try:
-            async with time_limit(self._send_timeout_seconds if timeout_seconds is None else timeout_seconds):
+            async with time_limit(timeout_seconds):
                 await self._buffer.wait_for_results()
         except TimeoutError:
             raise self._timeout("The flush timed out") from None
@@ -541,8 +571,8 @@ class AsyncProducer(Generic[SentT]):
         try:
             await run_with_retries(self._session, backoff=self._backoff, label=f"producer {self.name}")
         except TopicNotFound as error:
-            known = self._welcomed is not None and self._welcomed.done()
-            self._fail(TopicDeleted(topic=str(self.topic)) if known else error)
+            has_existed = self._welcomed is not None and self._welcomed.done()
+            self._fail(TopicDeleted(topic=str(self.topic)) if has_existed else error)
         except Exception as error:
             self._fail(error)
 
@@ -558,12 +588,12 @@ class AsyncProducer(Generic[SentT]):
         """Stop permanently and fail all pending messages with `error`."""
         if self._welcomed is not None and not self._welcomed.done():  # `start` raises the error.
             self._welcomed.set_exception(error)
-            self._welcomed.exception()
+            self._welcomed.exception()  # Marks the error as retrieved, so that asyncio does not log it.
         elif self._buffer.failure is None and not isinstance(error, ConnectionLost):
             logger.error("Producer %s failed: %s", self.name, error)
 
-        if unconfirmed := self._buffer.used_messages:
-            logger.error("%s. %s", describe_unconfirmed(self._label, unconfirmed), error)
+        if unconfirmed_count := self._buffer.used_messages:
+            logger.error("%s. %s", describe_unconfirmed(self._label, unconfirmed_count), error)
             self._abandoned = True
 
         exit_flusher.get().remove(self)
@@ -578,21 +608,31 @@ class ThreadSubmitter:
     """
 
     def __init__(self, producer: AsyncProducer[Any], run: Callable[..., object]) -> None:
-        self.buffer, self.serializer = producer._buffer, producer._serializer
-        self._producer, self._run = producer, run
+        self.buffer = producer._buffer
+        self.serializer = producer._serializer
+        self._producer = producer
+        self._run = run
         self._call_soon = producer._loop.call_soon_threadsafe
         self._loop_thread = threading.get_ident()
         self._lock = threading.RLock()
 
     def add(
-        self, entries: Submitted, handle: object, transaction: BaseTransaction | None, *, bare: bool = False
+        self,
+        entries: Submitted,
+        handle: object,
+        transaction: BaseTransaction | None,
+        *,
+        is_wrapped: bool = False,
     ) -> None:
-        producer, started_at = self._producer, monotonic()
+        """Put entries in the buffer, as `AsyncProducer._add` does, but from the calling thread."""
+        producer = self._producer
+        started_at = monotonic()
 
-        if not bare and (transaction is not None or find_tracer() is not None):
+        if not is_wrapped and (transaction is not None or find_tracer() is not None):
             with producer._trace(entries, handle), producer._enlist(entries, handle, transaction):
-                self.add(entries, handle, None, bare=True)
+                self.add(entries, handle, None, is_wrapped=True)
             return
+
         if threading.get_ident() == self._loop_thread:
             raise RuntimeError("A blocking client cannot be called from the SDK's event loop.")
         if producer._closing:

@@ -10,7 +10,6 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterable
-from math import inf
 from time import monotonic
 
 import msgspec
@@ -62,20 +61,30 @@ class Sender:
         history: ObservedHistory,
         on_ready: Callable[[], None],
     ) -> None:
-        self._address, self._request, self._on_ready = address, request, on_ready
+        self._address = address
+        self._request = request
+        self._on_ready = on_ready
         self._tls_files = tuple(map(os.environ.get, TLS_SETTINGS.values()))
-        self.accumulator, self.buffer, self.codec, self.history = accumulator, buffer, codec, history
+        self.accumulator = accumulator
+        self.buffer = buffer
+        self.codec = codec
+        self.history = history
         self.label = f"Producer {request.producer} on {request.topic}"
 
         self.routes: Topology | None = None
-        self.last_sequence = NO_SEQUENCE
+        """The layout by which messages are routed. A send error can put it ahead of `_watched`."""
         self._watched: Topology | None = None
+        """The layout that the home session has sent, to which its next delta applies."""
+        self.last_sequence = NO_SEQUENCE
 
         self._sessions: dict[str, NodeSession] = {}
+        self._remote_urls: set[str] = set()
+        """The nodes that serve an active segment, other than the home node."""
         self._connectors: dict[str, asyncio.Task[None]] = {}
+        """The `_stay_connected` task of each such node."""
         self._tasks: set[asyncio.Task[None]] = set()
-        self._probes: dict[str, Backoff] = {}
-        self._wanted: set[str] = set()
+        """All unfinished connectors, including those that were cancelled."""
+        self._backoffs: dict[str, Backoff] = {}
         self._left_batches_in_flight = False
 
     async def run(self, is_closing: Callable[[], bool]) -> None:
@@ -95,7 +104,9 @@ class Sender:
                 session.fail(ConnectionLost(1000, "the producer is reconnecting"))
             for task in self._connectors.values():
                 task.cancel()
-            self._sessions, self._connectors, self._watched = {}, {}, None
+            self._sessions = {}
+            self._connectors = {}
+            self._watched = None
 
             # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
             self._left_batches_in_flight |= self.accumulator.in_flight_count > 0
@@ -121,23 +132,30 @@ class Sender:
     # Frames
 
     def on_opened(self, node: str, welcome: Welcome, opened: ProducerOpened) -> None:
-        if node != HOME:
-            home = self._home
-            if welcome.timeline != self.history.timeline:
-                raise ConnectionLost(1006, "the database was restarted")
-            if (
-                welcome.max_frame_bytes < home.max_frame_bytes
-                or welcome.max_message_bytes < home.max_message_bytes
-            ):
-                raise ConnectionLost(1000, "the node has lower size limits")
-            return
+        if node == HOME:
+            self._on_home_opened(welcome, opened)
+        else:
+            self._require_same_as_home(welcome)
+
+    def _require_same_as_home(self, welcome: Welcome) -> None:
+        """Raise ConnectionLost unless another node can take the batches that the home node takes."""
+        if welcome.timeline != self.history.timeline:
+            raise ConnectionLost(1006, "the database was restarted")
+        if (
+            welcome.max_frame_bytes < self._home.max_frame_bytes
+            or welcome.max_message_bytes < self._home.max_message_bytes
+        ):
+            raise ConnectionLost(1000, "the node has lower size limits")
+
+    def _on_home_opened(self, welcome: Welcome, opened: ProducerOpened) -> None:
         self._home = welcome
         self.history.adopt(welcome.timeline, self.history.snapshot())
         self.history.record(opened)
         self.buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
         self.accumulator.limit_batch_size(welcome.max_message_bytes)
 
-        if self._request.incarnation is None:
+        is_first_session = self._request.incarnation is None
+        if is_first_session:
             self._request = msgspec.structs.replace(self._request, incarnation=opened.incarnation)
             self.last_sequence = opened.last_sequence
             self.accumulator.resume_after(opened.last_sequence)
@@ -162,23 +180,24 @@ class Sender:
 
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
         self.buffer.collect()
-        completed = self.accumulator.on_send_error(
+        outcomes = self.accumulator.on_send_error(
             frame.segment_id, frame.request_id, frame.code, body, monotonic()
         )
 
-        if rejected := sum(isinstance(outcome.result, Exception) for outcome in completed):
-            logger.warning("%s could not store %d messages: %s", self.label, rejected, frame.reason)
-        if completed and frame.code in BLOCKED_CODES:
-            self.buffer.reject(error_from_json(body), completed)
+        failures = [outcome for outcome in outcomes if isinstance(outcome.result, Exception)]
+        if failures:
+            logger.warning("%s could not store %d messages: %s", self.label, len(failures), frame.reason)
+        if outcomes and frame.code in BLOCKED_CODES:
+            self.buffer.reject(error_from_json(body), outcomes)
 
         # Route to the successors that the error names, without waiting for the watch.
         if frame.fields.get("successors") and self.routes and self.routes.is_active(frame.segment_id):
             successors = msgspec.convert(frame.fields["successors"], list[SegmentFrame])
             epoch = msgspec.convert(frame.fields["epoch"], int)
-            if updated := with_successors(self.routes, epoch, successors):
-                self._reroute(updated)
+            if newer_layout := with_successors(self.routes, epoch, successors):
+                self._reroute(newer_layout)
 
-        self.buffer.complete(completed)
+        self.buffer.complete(outcomes)
 
     # Routing
 
@@ -189,28 +208,31 @@ class Sender:
             self.accumulator.set_topology(topology)
 
         home_urls = {self._home.node, self._address.url}
-        self._wanted = {segment.nodeUrl for segment in self.routes.active if segment.nodeUrl} - home_urls
-        self._probes = {url: probes for url, probes in self._probes.items() if url in self._wanted}
+        node_urls = {segment.nodeUrl for segment in self.routes.active if segment.nodeUrl}
+        self._remote_urls = node_urls - home_urls
+        self._backoffs = {url: backoff for url, backoff in self._backoffs.items() if url in self._remote_urls}
 
-        for url in self._wanted - self._connectors.keys():
-            task = self._connectors[url] = asyncio.create_task(
-                self._stay_connected(url, self._sessions[HOME].token)
-            )
+        for url in self._remote_urls - self._connectors.keys():
+            task = asyncio.create_task(self._stay_connected(url, self._sessions[HOME].token))
+            self._connectors[url] = task
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        for url in self._connectors.keys() - self._wanted:
-            asyncio.get_running_loop().call_later(DRAIN_SECONDS, self._disconnect_if_unwanted, url)
+        for url in self._connectors.keys() - self._remote_urls:
+            asyncio.get_running_loop().call_later(DRAIN_SECONDS, self._disconnect_if_unused, url)
 
         self._assign_segments()
 
-    def _disconnect_if_unwanted(self, url: str) -> None:
-        if url not in self._wanted and url in self._connectors:
+    def _disconnect_if_unused(self, url: str) -> None:
+        if url not in self._remote_urls and url in self._connectors:
             self._connectors.pop(url).cancel()
 
     def _assign_segments(self) -> None:
-        active = self.routes.active if self.routes else ()
+        """Tell the accumulator which segments have a session on their own node."""
+        active_segments = self.routes.active if self.routes else ()
         self.accumulator.nodes = {
-            each.segmentId: each.nodeUrl for each in active if each.nodeUrl and each.nodeUrl in self._sessions
+            segment.segmentId: segment.nodeUrl
+            for segment in active_segments
+            if segment.nodeUrl and segment.nodeUrl in self._sessions
         }
         self.wake()
 
@@ -225,30 +247,32 @@ class Sender:
             logger.info("%s does not use the node at %s: %s", self.label, url, error)
             return
 
-        probes = self._probes.setdefault(
+        backoff = self._backoffs.setdefault(
             url, Backoff(first_seconds=1.0, limit_seconds=MAX_PROBE_INTERVAL_SECONDS)
         )
 
         while True:
-            if probes.last_error is not None:
-                await asyncio.sleep(probes.next_seconds())
+            if backoff.last_error is not None:
+                await asyncio.sleep(backoff.next_seconds())
 
             session = NodeSession(self, url, address)
             try:
                 await session.open(msgspec.structs.replace(self._request, primary=False), self._tls_files)
-                self._sessions[url], probes.last_error = session, None
+                self._sessions[url] = session
+                backoff.last_error = None
                 self._assign_segments()
                 await race(session.wait(), session.require_responses())
             except Exception as error:  # If the error is not specific to this node, the home node reports it.
                 logger.info("%s cannot use %s and sends to %s: %r", self.label, url, self._address.url, error)
                 if session.has_stored:
-                    probes.reset()
-                probes.last_error = error
+                    backoff.reset()
+                backoff.last_error = error
             finally:
                 self._drop(session)
                 await session.close()
 
     def _drop(self, session: NodeSession) -> None:
+        """Return the segments of an ended session to the home node."""
         if self._sessions.get(session.node) is not session:
             return
 
@@ -265,16 +289,23 @@ class NodeSession(Channel):
 
     def __init__(self, sender: Sender, node: str, address: ServiceAddress) -> None:
         super().__init__(address)
-        self._sender, self.node = sender, node
+        self._sender = sender
+        self.node = node
         self.pacer = Pacer()
         self.has_stored = False
-        self._permits = self._free_bytes = self._unanswered_checks = 0
+        """Whether the node has confirmed a batch in this session."""
+        self._unanswered_checks = 0
+
+        self._permits = self._free_bytes = 0
         self._in_flight_bytes: dict[int, int] = {}
+        """The size of each batch without a response, by request id."""
         self._has_more = False
+        """Whether `take_batches` stopped at a full frame. The next call then continues without pacing."""
         self._timer: asyncio.TimerHandle | None = None
 
     def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None:
-        self._permits, self._free_bytes = opened.permits, opened.permit_bytes
+        self._permits = opened.permits
+        self._free_bytes = opened.permit_bytes
         self._sender.on_opened(self.node, welcome, opened)
 
     async def require_responses(self) -> None:
@@ -290,21 +321,25 @@ class NodeSession(Channel):
         raise ConnectionLost(1006, "the node does not respond")
 
     def take_batches(self) -> list[Publish]:
-        sender, accumulator = self._sender, self._sender.accumulator
-        is_continued, self._has_more = self._has_more, False
+        sender = self._sender
+        accumulator = self._sender.accumulator
+        is_continued = self._has_more
+        self._has_more = False
         if sender.routes is None or not self._has_permit() or not accumulator.has_unsent:
             return []
 
         now = monotonic()
-        if not is_continued and (
-            held_until := self.pacer.hold_until(
+        if not is_continued:
+            held_until = self.pacer.hold_until(
                 now, submitted_messages=sender.buffer.added_messages, segments=len(sender.routes.active)
             )
-        ):
-            self._wake_at(held_until)
-            return []
+            if held_until is not None:
+                self._wake_at(held_until)
+                return []
 
-        batches, size_bytes, now_ms = [], 0, time.time_ns() // 1_000_000
+        batches = []
+        size_bytes = 0
+        now_ms = time.time_ns() // 1_000_000
         for batch in accumulator.take(now, self.node):
             segment = sender.routes.segments[batch.segment_id]
             publish = make_publish(batch, segment, sender.codec, now_ms, self.producer_id)
@@ -319,7 +354,7 @@ class NodeSession(Channel):
                 self._has_more = True
                 self.wake()
                 break
-        else:
+        else:  # Every ready batch was taken.
             self._wake_at(accumulator.next_due(self.node))
 
         if batches:
@@ -329,24 +364,26 @@ class NodeSession(Channel):
     def _has_permit(self) -> bool:
         return len(self._in_flight_bytes) < self._permits and self._free_bytes > 0
 
-    def _wake_at(self, due_at: float) -> None:
+    def _wake_at(self, due_at: float | None) -> None:
+        """Replace the timer that wakes this session. None only cancels the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-        if due_at != inf:
+        if due_at is not None:
             self._timer = asyncio.get_running_loop().call_later(due_at - monotonic(), self.wake)
 
     def on_receipts(self, receipts: Iterable[Receipt]) -> None:
-        sender, self.has_stored = self._sender, True
+        sender = self._sender
+        self.has_stored = True
+
         for receipt in receipts:
             self._free_bytes += self._in_flight_bytes.pop(receipt.request_id, 0)
             sender.history.record_receipt(receipt)
-            sender.buffer.complete(
-                sender.accumulator.on_receipt(
-                    receipt.segment_id, receipt.request_id, receipt.base_offset, duplicate=receipt.duplicate
-                )
+            outcomes = sender.accumulator.on_receipt(
+                receipt.segment_id, receipt.request_id, receipt.base_offset, duplicate=receipt.duplicate
             )
+            sender.buffer.complete(outcomes)
 
         self._after_response()
 
@@ -368,4 +405,4 @@ class NodeSession(Channel):
 
     def fail(self, error: Exception) -> None:
         super().fail(error)
-        self._wake_at(inf)
+        self._wake_at(None)

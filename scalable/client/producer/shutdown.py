@@ -71,7 +71,8 @@ class ExitFlusher:
     def handle_sigterm_or_warn(self) -> None:
         """Install the handler for a new producer, or warn once if this thread cannot."""
         self.update_signal_handler()
-        if self.producers and not self._warned and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        has_no_handler = signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+        if self.producers and has_no_handler and not self._warned:
             self._warned = True
             logger.warning(
                 "A producer was started outside the main thread, so SIGTERM will lose its pending messages. "
@@ -85,13 +86,14 @@ class ExitFlusher:
     def update_signal_handler(self) -> None:
         """Handle SIGTERM while a producer is open, unless the application handles it."""
         if _in_main_thread() and signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, _on_sigterm):
-            needed = self.keep_handler or self.producers
-            signal.signal(signal.SIGTERM, _on_sigterm if needed else signal.SIG_DFL)
+            needs_handler = self.keep_handler or self.producers
+            signal.signal(signal.SIGTERM, _on_sigterm if needs_handler else signal.SIG_DFL)
 
     def flush(self) -> None:
         """Wait up to FLUSH_SECONDS for all producers together, and report the messages that remain."""
         self.exiting = True
-        started_at, producers = time.monotonic(), list(self.producers.values())
+        started_at = time.monotonic()
+        producers = list(self.producers.values())
 
         try:
             for producer in producers:
@@ -106,19 +108,25 @@ class ExitFlusher:
                     logger.error("%s. The process is exiting.", describe_unconfirmed(producer.label, count))
 
     def terminate(self) -> None:
-        """Flush, then let SIGTERM end the process as it would have without a handler."""
+        """Flush, then let SIGTERM end the process as it would have without a handler.
+
+        This runs twice: for the signal that begins the flush, and for the signal that `_flush_and_exit` sends.
+        """
         if self._flushed:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
-        elif not self._terminating:
-            self._terminating = True
-            thread = threading.Thread(target=self._flush_and_exit, name="scalable-exit", daemon=False)
-            if threads_are_greenlets():  # The handler may be running in gevent's hub, which cannot wait.
-                sys.modules["gevent"].spawn(thread.start)
-            elif _in_event_loop():  # The loop may have to send the messages, so it must keep running.
-                thread.start()
-            else:
-                self._flush_and_exit()
+            return
+        if self._terminating:
+            return
+        self._terminating = True
+
+        thread = threading.Thread(target=self._flush_and_exit, name="scalable-exit", daemon=False)
+        if threads_are_greenlets():  # The handler may be running in gevent's hub, which cannot wait.
+            sys.modules["gevent"].spawn(thread.start)
+        elif _in_event_loop():  # The loop may have to send the messages, so it must keep running.
+            thread.start()
+        else:
+            self._flush_and_exit()
 
     def _flush_and_exit(self) -> None:
         try:
@@ -152,7 +160,8 @@ def install_sigterm_handler() -> None:
 
 
 def _wait_for_receipts(producer: OpenProducer, started_at: float) -> None:
-    loop, deadline = producer.loop, started_at + FLUSH_SECONDS
+    loop = producer.loop
+    deadline = started_at + FLUSH_SECONDS
     while producer.count_pending(started_at) and not loop.is_closed() and time.monotonic() < deadline:
         if _in_main_thread() and not loop.is_running():
             loop.run_until_complete(asyncio.sleep(POLL_INTERVAL_SECONDS))

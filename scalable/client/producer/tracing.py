@@ -30,22 +30,23 @@ def trace_send(
     """
     from opentelemetry import propagate, trace
 
-    links = {each: tracing.find_link(each.properties) for each in entries if isinstance(each, Entry)}
-    untraced = [entry for entry, link in links.items() if link is None]
+    links = {entry: tracing.find_link(entry.properties) for entry in entries if isinstance(entry, Entry)}
+    untraced_entries = [entry for entry, link in links.items() if link is None]
+
     attributes = tracing.describe_operation("send", topic, client)
     is_batch = isinstance(handle, BatchResults)
     if is_batch:
         attributes["messaging.batch.message_count"] = handle.remaining
     span = tracer.start_span(
         f"send {topic.path}",
-        kind=trace.SpanKind.PRODUCER if untraced else trace.SpanKind.CLIENT,
+        kind=trace.SpanKind.PRODUCER if untraced_entries else trace.SpanKind.CLIENT,
         attributes=attributes,
         links=[link for link in links.values() if link is not None],
     )
 
     carrier: dict[str, str] = {}
     propagate.inject(carrier, trace.set_span_in_context(span))
-    added_bytes = sum(_add_properties(entry, carrier, limits) for entry in untraced)
+    added_bytes = sum(_add_properties(entry, carrier, limits) for entry in untraced_entries)
     if is_batch:
         handle.remaining_bytes += added_bytes
 
@@ -56,21 +57,26 @@ def trace_send(
         span.end()
         raise
 
+    future = handle.future if is_batch else handle
     try:
-        (handle.future if is_batch else handle).add_done_callback(partial(_end, span))
+        future.add_done_callback(partial(_end, span))
     except RuntimeError:  # An exiting interpreter cannot start a blocking producer's callback thread.
         span.end()
 
 
 def _add_properties(entry: Entry, properties: Mapping[str, str], limits: MessageLimits) -> int:
-    """Return by how many bytes the entry has grown. A message at a limit is sent without a trace context."""
+    """Add the trace context to an entry, and return by how many bytes the entry has grown.
+
+    A message that the context would take over a limit is sent without it.
+    """
     try:
-        traced = make_entry(limits, None, entry.key, entry.value, {**entry.properties, **properties})
+        traced_entry = make_entry(limits, None, entry.key, entry.value, {**entry.properties, **properties})
     except (BatchInvalid, MessageTooLarge, TooManyProperties):
         return 0
 
-    added_bytes = traced.size - entry.size
-    entry.properties, entry.size = traced.properties, traced.size
+    added_bytes = traced_entry.size - entry.size
+    entry.properties = traced_entry.properties
+    entry.size = traced_entry.size
     return added_bytes
 
 
@@ -78,6 +84,6 @@ def _end(span: Span, future: asyncio.Future[Any] | Future[Any]) -> None:
     if not future.cancelled():
         if (error := future.exception()) is not None:
             tracing.record_error(span, error)
-        elif isinstance(stored := future.result(), MessageId):
-            span.set_attributes(tracing.describe_position(stored.segment_id, stored.offset))
+        elif isinstance(message_id := future.result(), MessageId):
+            span.set_attributes(tracing.describe_position(message_id.segment_id, message_id.offset))
     span.end()

@@ -75,25 +75,25 @@ class SequenceValidator:
 
     def check(self, entries: Submitted) -> tuple[bool | None, int]:
         """Return the `state` after all entries, or raise BatchInvalid."""
-        explicit, last = self.state
-        if explicit is None:
-            explicit = entries[0].explicit_sequence
+        is_explicit, last_sequence = self.state
+        if is_explicit is None:
+            is_explicit = entries[0].explicit_sequence
 
         for entry in entries:
-            if entry.explicit_sequence is not explicit:
+            if entry.explicit_sequence is not is_explicit:
                 raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
-            if explicit and not last < entry.sequence <= MAX_SEQUENCE:
+            if is_explicit and not last_sequence < entry.sequence <= MAX_SEQUENCE:
                 raise BatchInvalid(
-                    problem=f"sequence must be greater than {last} and below 2**63, got {entry.sequence}"
+                    problem=f"sequence must be greater than {last_sequence} and below 2**63, got {entry.sequence}"
                 )
-            last = entry.sequence
-        return explicit, last
+            last_sequence = entry.sequence
+        return is_explicit, last_sequence
 
     def rewind(self, sequence: int) -> None:
         """Allow a rejected message to be sent again with its sequence id."""
-        explicit, last = self.state
-        if explicit:
-            self.state = explicit, min(last, sequence - 1)
+        is_explicit, last_sequence = self.state
+        if is_explicit:
+            self.state = is_explicit, min(last_sequence, sequence - 1)
 
 
 def require_no_inherited_sequence(name: str | None, entries: Submitted) -> None:
@@ -118,38 +118,49 @@ def make_submitted(
     limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
 ) -> Submitted:
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
-    if type(messages) is list and serializer is None and (run := _make_run(limits, messages)):
-        return (run,)
+    if type(messages) is list and serializer is None:
+        run = _make_run(limits, messages)
+        if run is not None:
+            return (run,)
 
     # An iterator may reuse an object, so each message is encoded before the next one is requested.
     encoded = [
         _encode_message(limits, serializer, message, position) for position, message in enumerate(messages)
     ]
-    if run := _make_run(limits, encoded):
+    run = _make_run(limits, encoded)
+    if run is not None:
         return (run,)
 
-    entries = [each if isinstance(each, Entry) else make_entry(limits, None, *each) for each in encoded]
-    for position, entry in enumerate(entries):
+    entries = []
+    for position, message in enumerate(encoded):
+        entry = message if isinstance(message, Entry) else make_entry(limits, None, *message)
         entry.result_index = position
+        entries.append(entry)
     return entries
 
 
 def _encode_message(
     limits: MessageLimits, serializer: Serializer | None, message: object, position: int
 ) -> Entry | tuple[Any, bytes | None]:
+    """Serialize a message. A plain pair stays a pair, so that it can still become part of a run."""
     if isinstance(message, (tuple, list)) and len(message) == 2:
         key, value = message
         if isinstance(serializer, TypedSerializer):  # A run has no schema version.
             return make_entry(limits, serializer, key, value)
-        is_encoded = serializer is None and type(value) is bytes
-        return key, value if is_encoded else _to_bytes(serialize(value, serializer))
+        if serializer is not None or type(value) is not bytes:
+            value = _to_bytes(serialize(value, serializer))
+        return key, value
+
     if isinstance(message, OutgoingMessage):
         return make_entry(limits, serializer, *msgspec.structs.astuple(message))
     raise BatchInvalid(problem=f"item {position} must be a (key, value) pair or an OutgoingMessage")
 
 
 def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
-    """Check a column at a time. Return None unless all messages are valid pairs of a string and bytes."""
+    """Return a run, or None unless all messages are valid pairs of a string and bytes.
+
+    This checks a column at a time, which is faster than checking each message.
+    """
     if len(messages) < MIN_RUN_MESSAGES or set(map(type, messages)) != {tuple}:
         return None
     if find_tracer() is not None:  # A run has no properties for the trace context.
@@ -169,7 +180,8 @@ def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
     if largest_bytes > min(MAX_TEXT_BYTES, limits.message_bytes, limits.record_bytes):
         return None
 
-    return Run(keys, values, list(map(encoded_key_hash, keys)), sizes, range(len(keys)), sum(sizes))
+    hashes = list(map(encoded_key_hash, keys))
+    return Run(keys, values, hashes, sizes, result_indexes=range(len(keys)), size=sum(sizes))
 
 
 def make_entry(
@@ -198,16 +210,20 @@ def make_entry(
         raise BatchInvalid(problem=str(describe_if_oversized("the key", key)))
     entry = Entry(key, value, segment_hash(encoded_key_hash(key_bytes)))
 
-    size, extra = len(value) if value else 0, len(key_bytes)
+    # The message limit covers the value and the properties. The record adds the key and length prefixes.
+    message_bytes = len(value) if value else 0
+    extra_bytes = len(key_bytes)
     if properties is not None:
         entry.properties = _copy_properties(properties)
-        size += _measure_properties(entry.properties)
-        extra += 2 * LENGTH_BYTES * len(properties)
-    if size > limits.message_bytes:
-        raise MessageTooLarge(size_bytes=size, limit_bytes=limits.message_bytes)
-    if size + extra > limits.record_bytes:
-        raise MessageTooLarge(size_bytes=size + extra, limit_bytes=limits.record_bytes)
-    entry.size = ENTRY_OVERHEAD_BYTES + size + extra
+        message_bytes += _measure_properties(entry.properties)
+        extra_bytes += 2 * LENGTH_BYTES * len(properties)
+    record_bytes = message_bytes + extra_bytes
+
+    if message_bytes > limits.message_bytes:
+        raise MessageTooLarge(size_bytes=message_bytes, limit_bytes=limits.message_bytes)
+    if record_bytes > limits.record_bytes:
+        raise MessageTooLarge(size_bytes=record_bytes, limit_bytes=limits.record_bytes)
+    entry.size = ENTRY_OVERHEAD_BYTES + record_bytes
 
     if type(event_time_ms) is not int or event_time_ms:
         entry.event_time_ms = _to_time(event_time_ms)
@@ -220,10 +236,10 @@ def make_entry(
     return entry
 
 
-def _choose_version(serializer: Serializer | None, stated: int | None) -> int | None:
+def _choose_version(serializer: Serializer | None, stated_version: int | None) -> int | None:
     if not isinstance(serializer, TypedSerializer):
-        return stated
-    if stated is not None:
+        return stated_version
+    if stated_version is not None:
         raise BatchInvalid(problem="schema_version cannot be combined with a serializer that has a schema")
     return serializer.version
 
@@ -239,12 +255,15 @@ def _measure_properties(properties: Mapping[str, str]) -> int:
     if len(properties) > MAX_PROPERTIES:
         raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
 
-    size = 0
+    size_bytes = 0
     for name, value in properties.items():
-        size += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
-    if size > MAX_TEXT_BYTES and (problem := find_oversized_text([(None, properties)])):
-        raise BatchInvalid(problem=problem)
-    return size
+        size_bytes += len(_encode_utf8(name, "property")) + len(_encode_utf8(value, "property"))
+
+    if size_bytes > MAX_TEXT_BYTES:  # Otherwise no single name or value can be too long.
+        problem = find_oversized_text([(None, properties)])
+        if problem:
+            raise BatchInvalid(problem=problem)
+    return size_bytes
 
 
 def _to_integer(number: Any, field: str) -> int:
@@ -262,7 +281,8 @@ def _to_time(event_time_ms: object) -> int:
 
 
 def _to_schema_version(number: object) -> int:
-    if not 0 <= (version := _to_integer(number, "schema_version")) < MAX_VERSION_NUMBERS:
+    version = _to_integer(number, "schema_version")
+    if not 0 <= version < MAX_VERSION_NUMBERS:
         raise BatchInvalid(
             problem=f"schema_version must be from 0 to {MAX_VERSION_NUMBERS - 1}, got {version}"
         )
@@ -291,7 +311,8 @@ def _encode_utf8(text: object, field: str) -> bytes:
 
 
 def _set_sequence(entry: Entry, sequence: int) -> None:
-    entry.sequence, entry.explicit_sequence = sequence, True
+    entry.sequence = sequence
+    entry.explicit_sequence = True
     if entry.key is None:  # A resent message must reach the same hash range.
         entry.hash16 = segment_hash(key_hash(str(sequence // SEQUENCES_PER_HASH)))
 
