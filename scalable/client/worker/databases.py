@@ -51,6 +51,7 @@ class Databases:
         except asyncio.CancelledError:
             await self.release_thread(context)
             raise
+
         if executor := self._executors.pop(context, None):
             executor.shutdown(wait=False)
 

@@ -26,9 +26,11 @@ class DeadLetters:
         self.max_deliveries = max_deliveries
         self._control, self._subscription = ConsumerControl(consumer), consumer.subscription
         self._topic = None if topic is None else resolve_topic(topic)
+
         self._publishers: dict[TopicName, DeadLetterPublisher] = {}
         self._used_at: dict[TopicName, float] = {}
         self._in_flight = 0
+
         if isinstance(consumer, SingleTopicConsumer):
             self._make_publisher(consumer.topic)  # Reject an unusable name before any message fails.
         elif self._topic is not None:
@@ -46,6 +48,7 @@ class DeadLetters:
         if source not in self._publishers:
             self._publishers[source] = self._make_publisher(source)
         self._used_at[source] = monotonic()
+
         self._in_flight += 1
         try:
             await self._publishers[source].publish_once(message, self.max_deliveries, shorten_reason(reason))

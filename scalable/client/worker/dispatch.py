@@ -34,6 +34,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
         self._consumer: ConsumerT = consumer
         self._control = ConsumerControl[Any](consumer)
         self._handler, self._concurrency = handler, concurrency
+
         self._changed = asyncio.Event()
         self._error: Exception | None = None
         """Ends `run`. The consumer stays usable, so that the worker can stop gracefully."""
@@ -61,6 +62,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
             self.tasks.discard(call.task)
             if call.deadline <= monotonic():
                 self._require_restart(f"The handler of {describe(call.message)} exceeded the time limit")
+
         if len(self._handler.stuck) >= self._concurrency:
             self._require_restart("Every slot has a handler that exceeded the time limit")
 
@@ -84,6 +86,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
             try:
                 await work(*arguments)
             except asyncio.CancelledError:
+                # `cancel` empties `tasks` first, so this cancellation did not come from the worker.
                 if task in self.tasks:
                     self._control.fail(RuntimeError("A handler's task was cancelled, so the worker stops."))
                 raise
@@ -99,6 +102,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
         """Cancel the tasks and return their number."""
         for call in self._handler.stuck.values():
             call.task.cancel()
+
         tasks, self.tasks = self.tasks, set()
         return sum(task.cancel() for task in tasks)
 
@@ -117,6 +121,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._demand = Demand(concurrency)
         self._control.follow_demand(self._demand)
         self._needs_restart = asyncio.Event()
+
         self._running: dict[Hashable, Any] = {}
         """The delivery that the handler got, for each message whose outcome is still open."""
         self._redelivered: dict[Hashable, Any] = {}
@@ -181,9 +186,11 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         failure = await self._handler.call(message)
         if failure is None and (work := self._transactions.get(identity)):
             failure = await _check_committed(message, work)
+
         self._transactions.pop(identity, None)
         del self._running[identity]
         latest = self._redelivered.pop(identity, message)
+
         if failure is None:
             if latest.incarnation == message.incarnation:
                 self._consumer.acknowledge(latest)
@@ -193,6 +200,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
             self._reject(message, failure)
         else:
             self._control.return_unhandled(latest, failure.delay_seconds or 0)
+
         self._demand.on_finished(monotonic() - started_at)
         self._changed.set()
 
@@ -215,6 +223,7 @@ async def _check_committed(message: BaseMessage, work: TransactionWork) -> Failu
     """
     if work.state == "OPEN":
         await work.settle()
+
     if work.state == "COMMITTED":
         return None
     if work.failure is not None:

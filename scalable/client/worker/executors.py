@@ -33,6 +33,7 @@ class _RunInExecutor:
     ) -> asyncio.Future[Any]:
         if (jobs := current_jobs.get(None)) is None:
             return self._original(executor, func, *args)
+
         if executor is not None:
             job = executor.submit(func, *args)
             result = asyncio.wrap_future(job)
@@ -40,6 +41,7 @@ class _RunInExecutor:
             job = Future()
             result = self._original(None, _run, job, func, *args)
             result.add_done_callback(lambda _: job.cancel())
+
         jobs.add(job)
         job.add_done_callback(jobs.discard)
         return result

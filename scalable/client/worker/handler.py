@@ -64,6 +64,7 @@ def extend_deadline(seconds: float) -> None:
         RuntimeError: The caller is not a worker's handler.
     """
     validate_extension(seconds)
+
     call = _current.get(None)
     if call is None:
         raise RuntimeError("Call extend_deadline() in a worker's handler, or use the consumer's method.")
@@ -83,6 +84,7 @@ def report_failure(message: BaseMessage, error: BaseException) -> Failure:
     if isinstance(first := errors[0], Reject) and all(isinstance(each, Reject) for each in errors):
         logger.info("The handler rejected %s: %s", describe(message), first.reason)
         return Failure(first.reason, first.delay_seconds)
+
     logger.error("Could not handle %s", describe(message), exc_info=error)
     reasons = dict.fromkeys("".join(traceback.format_exception_only(each)).strip() for each in errors)
     return Failure("; ".join(reasons))
@@ -147,11 +149,14 @@ class Handler:
         is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
         if is_generator or not callable(function):
             raise ValueError(f"handler must be a function that takes a message, got {function!r}.")
+
         self._function, self._consumer = function, consumer
         self._is_async = inspect.iscoroutinefunction(function)
+
         self._calls: SimpleQueue[tuple[asyncio.Future[_Outcome], Context, _Call] | None] = new_queue()
         self._threads = 0
         self._databases: Databases | None = None
+
         self._time_limit_seconds = self.callback_limit_seconds = time_limit_seconds
         self._timed: set[_Call] = set()
         self.stuck: dict[Hashable, _Call] = {}
@@ -172,11 +177,13 @@ class Handler:
     async def call(self, message: BaseMessage) -> Failure | None:
         """Run the handler once, and return only when it has ended."""
         self._databases = self._databases or find_databases()  # The handler itself may set Django up.
+
         task = asyncio.current_task()
         assert task is not None
         call = _Call(message, monotonic() + self._time_limit_seconds, task)
         _current.set(call)
         self._timed.add(call)
+
         failure = None
         try:
             with self._consumer.trace(message):
@@ -200,6 +207,7 @@ class Handler:
             self._timed.discard(call)
             if self.stuck:
                 self.stuck.pop(identify(message), None)
+
         return self.overdue if call.was_cancelled else failure
 
     async def call_back(self, callback: KeyCallback, keys: KeySet) -> None:
@@ -212,6 +220,7 @@ class Handler:
                 self._close_connections(only_stale=False)
 
         self._databases = self._databases or find_databases()
+
         try:
             async with time_limit(seconds := self.callback_limit_seconds) as limit:
                 if self._is_async:
@@ -251,8 +260,10 @@ class Handler:
     async def _await(self, call: _Call, result: Any) -> None:
         call.is_cancellable, call.is_in_function, call.thread_id = True, True, 0
         current_jobs.set(call.jobs)
+
         databases = self._databases
         context = databases and databases.reserve_thread()
+
         try:
             await result
         finally:

@@ -28,7 +28,9 @@ class Lanes(Generic[KeyT]):
         self.retries = Lane[KeyT]((1 - NEW_SHARE) / 2)
         self.catching_up = Lane[KeyT]((1 - NEW_SHARE) / 2)
         self._all = self.retries, self.catching_up, self.new
+
         self._charged_at = 0.0
+
         self._lowest_retry_limit = max(1, handlers // 2)
         self._highest_retry_limit = max(1, handlers - 1)
         self._retry_limit = self._lowest_retry_limit

@@ -93,17 +93,21 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     ) -> None:
         super().__init__(consumer, handler, concurrency)
         self._dead_letters = dead_letters
+
         self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
+
         self._lanes = Lanes[_Key](concurrency)
         self._paused_claims: set[StreamReceiveQueue] = set()
         """These claim no more while claimed messages wait for a handler."""
         self._postponed: dict[_Key, None] = {}
         """The keys that wait for a lease or a callback."""
+
         self._is_calling_back = False
         if self._control.callbacks:
             self._control.callbacks.call_in_worker = handler.call_back
+
         self._running = 0
         self._unfinished: dict[_Key, Entry] = {}
         """The message that each running key has taken from its queue."""
@@ -143,11 +147,15 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                     self._start(key)
                 elif not has_received:
                     break
+
+            # Claim more pending messages only when none of the claimed ones waits for a handler.
             while self._paused_claims and not self._lanes.catching_up.ready:
                 self._paused_claims.pop().set_claims_paused(False)
+
             if self._control.has_due_callbacks() and not self._is_calling_back:
                 self._is_calling_back = True
                 self._spawn(self._call_back)
+
             await self._wait_for_change()
         raise self._error
 
@@ -180,10 +188,12 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         """
         while True:
             await asyncio.sleep(max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND))
+
             for key in list(self._keys.values()):
                 self._drop_reassigned(key)
             self._resume_postponed()
             self._budget.resume_segments()
+
             is_long = monotonic() >= self._last_started_at + SATURATED_SECONDS
             self._control.poll_timer.set_saturated(is_long and not self._has_free_slot)
             self._changed.set()
@@ -199,6 +209,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._control.take(messages, 1)
         message = messages[0]
         entry = Entry.of(message, self._control.find_stream(message))
+
         # Keys with the same hash share a queue, because the server cannot tell them apart.
         name = message.topic.name, message.message_id if message.key is None else key_hash(message.key)
         if key := self._keys.get(name):
@@ -227,6 +238,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         key = self._last_received
         if key is None or not key.queue.needs_pause:
             return True
+
         if self._drop_reassigned(key):
             return self._make_room()
         if key.retry is None and monotonic() < key.queue.entries[0].received_at + SLOW_KEY_SECONDS:
@@ -243,10 +255,12 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         entries = key.queue.entries
         if key.state is _State.DEAD_LETTERING or not entries or not _is_recalled(entries[0]):
             return False
+
         while entries and not _is_unfinished(entries[0]):
             key.queue.pop()
         if entries and _is_recalled(entries[0]):
             self._give_back(key)
+
         if key.state is _State.WAITING:
             self._unschedule(key)
             self._schedule(key)
@@ -266,9 +280,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if not key.queue.entries:
             del self._keys[key.name]
             return
+
         entry = key.queue.entries[0]
         is_suspect, last = entry.stream.queue.take_history(entry.message)
         key.is_suspect = is_suspect and self._dead_letters is not None
+
         if last is not None:
             key.retry = LastAttempt(
                 last.state, last.failures, CRASHED.reason if last.state == "running" else last.error
@@ -301,6 +317,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         """Give a key's oldest message a handler, unless it was taken away or has no attempts left."""
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
+
         # A process ended while this message ran, perhaps among others. Run it alone to see if it is the
         # cause.
         if key.is_suspect and key.retry and key.retry.state == "running":
@@ -308,6 +325,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                 self._next_alone = key
                 return
             self._runs_alone = True
+
         key.state, self._last_started_at = _State.RUNNING, monotonic()
         self._running += 1
         key.lane.running += 1
@@ -335,6 +353,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                     entry.stream.queue.record_attempt(entry.message, last)
             else:
                 self._retry_later(key, last)
+
         self._runs_alone = False
         self._running -= 1
         self._lanes.charge(monotonic())
@@ -350,12 +369,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         except BaseException:  # Such as a panic in an extension. It ends the worker, which records the count.
             key.retry = _plan_retry(key.retry, CRASHED)
             raise
+
         if key.lane is self._lanes.retries:
             self._lanes.on_retry_ended(has_failed=failure is not None)
 
         # This is set if the handler acknowledged the message in a transaction that has not committed.
         transaction = await entry.stream.end_handler(entry.message)
         del self._unfinished[key]
+
         if failure is None:
             if transaction is None:
                 self._finish(key, entry.message)
@@ -364,8 +385,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                 self._leave_to_transaction(key, entry)
                 return
             failure = report_failure(entry.message, transaction.failure)
+
         key.retry = _plan_retry(key.retry, failure)
         key.queue.add(entry, first=True)
+
         # If the transaction may have committed, or still can, only the next delivery proves the failure.
         is_in_doubt = transaction is not None and transaction.state != "ABORTED"
         if is_in_doubt or not self._give_up_if_exhausted(key):
@@ -401,8 +424,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         letters, retry = self._dead_letters, key.retry
         if letters is None or retry is None or retry.failures < letters.max_deliveries:
             return False
+
         if not _is_unfinished(key.queue.entries[0]):
             return False
+
         key.state = _State.DEAD_LETTERING
         self._spawn(self._dead_letter, key, letters, retry)
         return True
@@ -416,6 +441,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):
                 self._error = error
+
             cause = error.__cause__
             delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
             self._retry_later(key, _plan_retry(retry, Failure(retry.error, delay_seconds or None)))

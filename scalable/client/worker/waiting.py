@@ -63,6 +63,7 @@ class Budget:
             logger.warning("Too many messages wait. The segment pauses at %s", describe(entry.message))
             self._paused.add(entry.segment)
             entry.stream.queue.set_segment_paused(entry.segment[1], True)
+
         self._total_bytes += entry.size_bytes
         self._segment_bytes[entry.segment] += entry.size_bytes
 
@@ -101,6 +102,7 @@ class KeyQueue:
         entry = self.entries.popleft()
         self._size_bytes -= entry.size_bytes
         self._budget.remove(entry)
+
         if self._paused_at is not None and self._size_bytes <= self._resume_bytes:
             self._paused_at.stream.queue.resume(self._paused_at.message)
             self._paused_at = None

@@ -105,12 +105,14 @@ class Worker:
             raise ValueError(f"shutdown_timeout_seconds must be at least 0, got {shutdown_timeout_seconds}.")
         if not time_limit_seconds > 0:
             raise ValueError(f"time_limit_seconds must be positive, got {time_limit_seconds}.")
+
         self._handler = Handler(handler, consumer, time_limit_seconds)
         self._dispatcher = _make_dispatcher(
             consumer, self._handler, concurrency, max_deliveries, dead_letter_topic
         )
         self._consumer, self._concurrency = consumer, concurrency
         self._shutdown_timeout_seconds = shutdown_timeout_seconds
+
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop_requested = False
         self._stopping, self._impatient = asyncio.Event(), asyncio.Event()
@@ -138,12 +140,15 @@ class Worker:
             if threading.current_thread() is not threading.main_thread():
                 runner.run(self.run_async())
                 return
+
             ended = threading.Event()
             after_loop.callback(ended.set)
             threading.Thread(target=self._watch_loop, args=[ended], name="scalable-watchdog").start()
+
             try:
                 runner.run(self.run_async(handle_signals=True))
             finally:
+                # Closing the loop waits for its executor, which a stuck handler may still be using.
                 timer = threading.Timer(EXIT_SECONDS, _exit, [sys.exception()])
                 after_loop.callback(timer.cancel)
                 timer.start()
@@ -166,12 +171,14 @@ class Worker:
         self._loop = asyncio.get_running_loop()
         if self._stop_requested:
             return
+
         supervisor = asyncio.create_task(self._dispatcher.supervise())
         with self._handling_signals() if handle_signals else nullcontext():
             try:
                 await race(self._serve(), self._wait_for_stop())
             finally:
                 abandoned = await self._shut_down(supervisor)
+
         if abandoned:
             raise ShutdownTimeout(
                 f"The worker stopped with unfinished messages ({abandoned}), which will be redelivered. "
@@ -215,9 +222,11 @@ class Worker:
             stuck, is_running = set(self._handler.stuck), self._handler.watch_calls()
             # If a stuck message's failure is not stored, it takes down the next worker too.
             close_seconds = CLOSE_SECONDS + (self._shutdown_timeout_seconds if stuck else 0)
+
             abandoned = self._dispatcher.cancel()
             self._handler.stop()
             self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
+
             async with AsyncExitStack() as closing:
                 closing.push_async_callback(self._dispatcher.close)
                 closing.push_async_callback(self._consumer.close, close_seconds)
@@ -254,6 +263,7 @@ class Worker:
                 signal.signal(number, previous[signal.SIGTERM])
                 signal.raise_signal(number)
                 return
+
             # Only Ctrl-C ends the wait, because a wrapper script can repeat the SIGTERM of a supervisor.
             if self._stop_requested and number == signal.SIGINT:
                 self._set_soon(self._impatient)
@@ -308,11 +318,13 @@ def _make_dispatcher(
         if (max_deliveries, dead_letter_topic) != (None, None):
             raise ValueError("On a queue, pass max_deliveries and dead_letter_topic to the consumer.")
         return UnorderedDispatcher(consumer, handler, concurrency)
+
     if isinstance(consumer, StreamConsumers):
         if max_deliveries is None and dead_letter_topic is not None:
             raise ValueError("dead_letter_topic requires max_deliveries.")
         letters = None if max_deliveries is None else DeadLetters(consumer, max_deliveries, dead_letter_topic)
         return OrderedDispatcher(consumer, handler, concurrency, letters)
+
     raise ValueError(
         "consumer must be an asyncio queue or stream consumer, such as AsyncQueueConsumer, "
         f"even for a blocking handler. Got {type(consumer).__name__}."
