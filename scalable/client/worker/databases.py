@@ -16,7 +16,8 @@ class Databases:
     """Django's connections, each of which belongs to one thread."""
 
     def __init__(self) -> None:
-        self._db, self._sync = sys.modules["django.db"], sys.modules["asgiref.sync"]
+        self._db = sys.modules["django.db"]
+        self._sync = sys.modules["asgiref.sync"]
         self._executors = self._sync.SyncToAsync.context_to_thread_executor
 
     def close(self, *, only_stale: bool = False, spare_transactions: bool = False) -> None:
@@ -44,7 +45,10 @@ class Databases:
         return self._shares_thread or context in self._executors
 
     async def release_thread(self, context: object) -> None:
-        """Put off any cancellation, because the handler has not ended while its thread is busy."""
+        """Close the connections of a task's thread, and let the thread end.
+
+        A cancellation takes effect only afterwards, because the handler has not ended while its thread is busy.
+        """
         is_shared = self._shares_thread  # The thread's owner, such as a `TestCase`, may be in a transaction.
         try:
             await self._sync.sync_to_async(self.close)(only_stale=is_shared, spare_transactions=is_shared)
@@ -63,4 +67,6 @@ class Databases:
 
 def find_databases() -> Databases | None:
     is_imported = "django.db" in sys.modules and hasattr(sys.modules["django.db"], "close_old_connections")
-    return Databases() if is_imported and sys.modules["django.conf"].settings.configured else None
+    if is_imported and sys.modules["django.conf"].settings.configured:
+        return Databases()
+    return None

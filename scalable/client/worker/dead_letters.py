@@ -24,7 +24,8 @@ class DeadLetters:
     ) -> None:
         validate_max_deliveries(max_deliveries)
         self.max_deliveries = max_deliveries
-        self._control, self._subscription = ConsumerControl(consumer), consumer.subscription
+        self._control = ConsumerControl(consumer)
+        self._subscription = consumer.subscription
         self._topic = None if topic is None else resolve_topic(topic)
 
         self._publishers: dict[TopicName, DeadLetterPublisher] = {}
@@ -62,4 +63,4 @@ class DeadLetters:
                 await self._publishers.pop(source).close()
 
     async def close(self) -> None:
-        await asyncio.gather(*(each.close() for each in self._publishers.values()))
+        await asyncio.gather(*(publisher.close() for publisher in self._publishers.values()))

@@ -33,7 +33,8 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
     def __init__(self, consumer: ConsumerT, handler: Handler, concurrency: int) -> None:
         self._consumer: ConsumerT = consumer
         self._control = ConsumerControl[Any](consumer)
-        self._handler, self._concurrency = handler, concurrency
+        self._handler = handler
+        self._concurrency = concurrency
 
         self._changed = asyncio.Event()
         self._error: Exception | None = None
@@ -82,6 +83,8 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
         await self._changed.wait()
 
     def _spawn(self, work: Callable[[*Arguments], Awaitable[None]], *arguments: *Arguments) -> None:
+        """Run `work` in one of the `tasks`. Any error that it raises stops the worker."""
+
         async def run() -> None:
             try:
                 await work(*arguments)
@@ -103,12 +106,17 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
         for call in self._handler.stuck.values():
             call.task.cancel()
 
-        tasks, self.tasks = self.tasks, set()
-        return sum(task.cancel() for task in tasks)
+        tasks = self.tasks
+        self.tasks = set()
+        cancelled_tasks = [task for task in tasks if task.cancel()]
+        return len(cancelled_tasks)
 
 
 def needs_operator(error: Exception) -> bool:
-    """Return whether no retry can store the dead letters. They would fill the consumer's prefetch window."""
+    """Return whether the error says that no retry can store a dead letter.
+
+    The worker must then stop, or such messages would fill the consumer's prefetch window.
+    """
     cause = error.__cause__ or error
     return isinstance(error, DeadLetterFailed) and isinstance(cause, DeadLetterFailed | Forbidden)
 
@@ -125,7 +133,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._running: dict[Hashable, Any] = {}
         """The delivery that the handler got, for each message whose outcome is still open."""
         self._redelivered: dict[Hashable, Any] = {}
-        """The latest delivery of those that came again meanwhile, after a reconnect, an abort or a seek."""
+        """The latest delivery of a running message that came again, after a reconnect, an abort or a seek."""
         self._transactions: dict[Hashable, TransactionWork] = {}
         """The last transaction in which each running message was acknowledged."""
 
@@ -179,27 +187,32 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
             self._running[identity] = message
 
     def _on_reserving(self, messages: Sequence[BaseMessage], work: TransactionWork) -> None:
-        self._transactions |= {each: work for each in map(identify, messages) if each in self._running}
+        """Remember the transaction in which a handler acknowledges its running message."""
+        for message in messages:
+            identity = identify(message)
+            if identity in self._running:
+                self._transactions[identity] = work
 
     async def _handle(self, identity: Hashable, message: Any) -> None:
         started_at = monotonic()
         failure = await self._handler.call(message)
-        if failure is None and (work := self._transactions.get(identity)):
+        work = self._transactions.get(identity)
+        if failure is None and work is not None:
             failure = await _check_committed(message, work)
 
         self._transactions.pop(identity, None)
         del self._running[identity]
-        latest = self._redelivered.pop(identity, message)
+        latest_delivery = self._redelivered.pop(identity, message)
 
         if failure is None:
-            if latest.incarnation == message.incarnation:
-                self._consumer.acknowledge(latest)
+            if latest_delivery.incarnation == message.incarnation:
+                self._consumer.acknowledge(latest_delivery)
             else:  # A seek has asked for the message again.
-                self._control.return_unhandled(latest, 0)
-        elif latest is message:
+                self._control.return_unhandled(latest_delivery, 0)
+        elif latest_delivery is message:
             self._reject(message, failure)
-        else:
-            self._control.return_unhandled(latest, failure.delay_seconds or 0)
+        else:  # Only the earlier delivery has failed.
+            self._control.return_unhandled(latest_delivery, failure.delay_seconds or 0)
 
         self._demand.on_finished(monotonic() - started_at)
         self._changed.set()

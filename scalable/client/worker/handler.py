@@ -50,7 +50,8 @@ class Reject(Exception):
     def __init__(self, reason: str, *, delay_seconds: float | None = None) -> None:
         validate_rejection(delay_seconds, reason)
         super().__init__(reason)
-        self.reason, self.delay_seconds = reason, delay_seconds
+        self.reason = reason
+        self.delay_seconds = delay_seconds
 
 
 def extend_deadline(seconds: float) -> None:
@@ -80,21 +81,29 @@ class Failure(NamedTuple):
 
 def report_failure(message: BaseMessage, error: BaseException) -> Failure:
     """Log why a message failed."""
-    errors = _ungroup(error)
-    if isinstance(first := errors[0], Reject) and all(isinstance(each, Reject) for each in errors):
-        logger.info("The handler rejected %s: %s", describe(message), first.reason)
-        return Failure(first.reason, first.delay_seconds)
+    causes = _ungroup(error)
+
+    rejections = [cause for cause in causes if isinstance(cause, Reject)]
+    if len(rejections) == len(causes):
+        rejection = rejections[0]
+        logger.info("The handler rejected %s: %s", describe(message), rejection.reason)
+        return Failure(rejection.reason, rejection.delay_seconds)
 
     logger.error("Could not handle %s", describe(message), exc_info=error)
-    reasons = dict.fromkeys("".join(traceback.format_exception_only(each)).strip() for each in errors)
-    return Failure("; ".join(reasons))
+    reasons = ["".join(traceback.format_exception_only(cause)).strip() for cause in causes]
+    distinct_reasons = dict.fromkeys(reasons)
+    return Failure("; ".join(distinct_reasons))
 
 
 def _ungroup(error: BaseException) -> list[BaseException]:
-    """The text of a group, such as that of `asyncio.TaskGroup`, does not say what failed."""
-    if isinstance(error, BaseExceptionGroup):
-        return [inner for each in error.exceptions for inner in _ungroup(each)]
-    return [error]
+    """Return the exceptions in a group, such as that of `asyncio.TaskGroup`, whose own text says little."""
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+
+    causes = []
+    for member in error.exceptions:
+        causes += _ungroup(member)
+    return causes
 
 
 def describe(message: BaseMessage) -> str:
@@ -102,20 +111,29 @@ def describe(message: BaseMessage) -> str:
 
 
 def identify(message: BaseMessage) -> Hashable:
-    """A consumer's topics share a namespace. The time distinguishes the messages of a recreated topic."""
+    """Return a key for a message that is the same for each of its deliveries.
+
+    A consumer's topics share a namespace, so the topic's name suffices. The time distinguishes the messages
+    of a recreated topic.
+    """
     return message.topic.name, message.message_id, message.published_at_ms
 
 
 @dataclass(eq=False, slots=True)
 class _Call:
+    """One call of the handler."""
+
     message: BaseMessage
     deadline: float
     task: asyncio.Task[Any]
     thread_id: int = 0
+    """The thread that runs the handler, or 0 for the event loop."""
     is_in_function: bool = False
     is_cancellable: bool = False
     was_cancelled: bool = False
+    """Whether the time limit has cancelled the task."""
     jobs: Jobs = field(default_factory=set)
+    """The unfinished work that an `async` handler has passed to executors."""
 
     @property
     def is_running(self) -> bool:
@@ -123,14 +141,17 @@ class _Call:
         return self.is_in_function or bool(self.jobs)
 
     async def wait_for_jobs(self) -> None:
-        """Keep a retry from overlapping them. At the deadline, the call becomes stuck."""
+        """Wait for the jobs, so that no retry overlaps them. At the deadline, the call becomes stuck."""
         self.is_cancellable = False
         while self.jobs:  # noqa: ASYNC110 - they end in other threads
             await asyncio.sleep(POLL_SECONDS)
 
 
 class _Outcome(NamedTuple):
-    """A future cannot carry every exception: it refuses StopIteration, for example."""
+    """What a handler's thread passes to the event loop.
+
+    The error is a field, because a future cannot carry every exception: it refuses StopIteration.
+    """
 
     result: object = None
     error: BaseException | None = None
@@ -150,7 +171,8 @@ class Handler:
         if is_generator or not callable(function):
             raise ValueError(f"handler must be a function that takes a message, got {function!r}.")
 
-        self._function, self._consumer = function, consumer
+        self._function = function
+        self._consumer = consumer
         self._is_async = inspect.iscoroutinefunction(function)
 
         self._calls: SimpleQueue[tuple[asyncio.Future[_Outcome], Context, _Call] | None] = new_queue()
@@ -159,13 +181,17 @@ class Handler:
 
         self._time_limit_seconds = self.callback_limit_seconds = time_limit_seconds
         self._timed: set[_Call] = set()
+        """The running calls that are not stuck."""
         self.stuck: dict[Hashable, _Call] = {}
         """The overdue calls that cannot be stopped, by the identity of their message."""
         self.overdue = Failure(f"The handler exceeded its time limit of {time_limit_seconds:g} s")
 
     def start(self, concurrency: int) -> None:
         track_jobs(asyncio.get_running_loop())
-        for number in range(0 if self._is_async else concurrency):
+        if self._is_async:
+            return
+
+        for number in range(concurrency):
             threading.Thread(target=self._serve, name=f"scalable-worker-{number}", daemon=True).start()
             self._threads += 1
 
@@ -196,7 +222,9 @@ class Handler:
                     if inspect.isawaitable(result):  # A plain function can return a coroutine too.
                         await self._await(call, result)
         except (Exception, SystemExit, asyncio.CancelledError) as error:
-            if isinstance(error, asyncio.CancelledError) and task.cancelling() > call.was_cancelled:
+            # The time limit's own cancellation is a failure. Any further one must end the task.
+            own_cancellations = 1 if call.was_cancelled else 0
+            if isinstance(error, asyncio.CancelledError) and task.cancelling() > own_cancellations:
                 raise
             failure = report_failure(message, error)
             await call.wait_for_jobs()
@@ -220,17 +248,20 @@ class Handler:
                 self._close_connections(only_stale=False)
 
         self._databases = self._databases or find_databases()
+        limit_seconds = self.callback_limit_seconds
 
         try:
-            async with time_limit(seconds := self.callback_limit_seconds) as limit:
+            async with time_limit(limit_seconds) as limit:
                 if self._is_async:
                     await call_in_loop(callback, keys)
-                elif inspect.isawaitable(result := await asyncio.to_thread(call_in_thread)):
-                    await result
+                else:
+                    result = await asyncio.to_thread(call_in_thread)
+                    if inspect.isawaitable(result):
+                        await result
         except TimeoutError:
             if limit.expired():
                 raise HandlerStuck(
-                    f"The callback {callback!r} did not return within {seconds:g} s."
+                    f"The callback {callback!r} did not return within {limit_seconds:g} s."
                 ) from None
             raise
 
@@ -241,15 +272,19 @@ class Handler:
 
     def find_overdue(self, now: float) -> BaseMessage | None:
         """Return a message that `enforce_time_limit` has yet to deal with. Any thread may call this."""
-        return next((each.message for each in self._timed.copy() if each.deadline <= now), None)
+        return next((call.message for call in self._timed.copy() if call.deadline <= now), None)
 
     def enforce_time_limit(self) -> None:
+        """Cancel the overdue calls. Mark as stuck those that cannot be cancelled or have ignored it."""
         now = monotonic()
-        for call in [each for each in self._timed if each.deadline <= now]:
+        overdue_calls = [call for call in self._timed if call.deadline <= now]
+
+        for call in overdue_calls:
             problem = f"{self.overdue.reason} for {describe(call.message)}"
             if call.is_cancellable and not call.was_cancelled:
                 logger.error("%s, and is cancelled", problem)
-                call.was_cancelled, call.deadline = True, now + CANCELLATION_SECONDS
+                call.was_cancelled = True
+                call.deadline = now + CANCELLATION_SECONDS
                 call.task.cancel()
             else:
                 logger.error("%s, and cannot be stopped%s", problem, _format_stack(call.thread_id))
@@ -258,11 +293,14 @@ class Handler:
                 call.deadline = now + STUCK_SECONDS
 
     async def _await(self, call: _Call, result: Any) -> None:
-        call.is_cancellable, call.is_in_function, call.thread_id = True, True, 0
+        """Await the coroutine that the handler has returned, with its own thread for Django's ORM."""
+        call.is_cancellable = True
+        call.is_in_function = True
+        call.thread_id = 0
         current_jobs.set(call.jobs)
 
         databases = self._databases
-        context = databases and databases.reserve_thread()
+        context = None if databases is None else databases.reserve_thread()
 
         try:
             await result
@@ -279,21 +317,26 @@ class Handler:
         return await future
 
     def _serve(self) -> None:
+        """Run queued calls in this thread until `stop` queues None."""
         for future, context, call in iter(self._calls.get, None):
             # Set this first, or a stopping worker could miss a call that is about to start.
-            call.is_in_function, call.thread_id = True, threading.get_ident()
+            call.is_in_function = True
+            call.thread_id = threading.get_ident()
             if future.cancelled():
                 call.is_in_function = False
-            else:
-                self._close_connections(only_stale=True)
-                try:
-                    outcome = _Outcome(context.run(self._function, call.message))
-                except BaseException as error:
-                    outcome = _Outcome(error=error)
-                call.is_in_function = False
-                self._close_connections(only_stale=True)
-                with suppress(RuntimeError):  # The loop is closed, so the worker has stopped.
-                    future.get_loop().call_soon_threadsafe(_resolve, future, outcome)
+                continue
+
+            self._close_connections(only_stale=True)
+            try:
+                outcome = _Outcome(context.run(self._function, call.message))
+            except BaseException as error:
+                outcome = _Outcome(error=error)
+            call.is_in_function = False
+            self._close_connections(only_stale=True)
+
+            with suppress(RuntimeError):  # The loop is closed, so the worker has stopped.
+                future.get_loop().call_soon_threadsafe(_resolve, future, outcome)
+
         self._close_connections(only_stale=False)
 
     def _close_connections(self, *, only_stale: bool) -> None:
@@ -315,4 +358,7 @@ def _format_stack(thread_id: int) -> str:
     finally:
         if was_enabled:
             gc.enable()
-    return "" if frame is None else ". It is at:\n" + "".join(traceback.format_stack(frame)).rstrip()
+
+    if frame is None:
+        return ""
+    return ". It is at:\n" + "".join(traceback.format_stack(frame)).rstrip()

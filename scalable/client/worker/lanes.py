@@ -12,7 +12,9 @@ class Lane(Generic[KeyT]):
     """One kind of work. Its `usage` is the handler time that it has had, divided by its share."""
 
     def __init__(self, share: float) -> None:
-        self.share, self.usage, self.running = share, 0.0, 0
+        self.share = share
+        self.usage = 0.0
+        self.running = 0
         self.ready: OrderedDict[KeyT, None] = OrderedDict()
 
 
@@ -43,20 +45,23 @@ class Lanes(Generic[KeyT]):
 
     def charge(self, now: float) -> None:
         """Count the time of the running handlers. Call this before `pop`, and before one of them ends."""
-        seconds, self._charged_at = now - self._charged_at, now
+        elapsed_seconds = now - self._charged_at
+        self._charged_at = now
         for lane in self._all:
             if lane.running:
-                lane.usage += lane.running * seconds / lane.share
+                lane.usage += lane.running * elapsed_seconds / lane.share
 
     def pop(self) -> KeyT | None:
         """Take the next key of the lane that is furthest below its share."""
-        waiting = [lane for lane in self._all if lane.ready]
+        ready_lanes = [lane for lane in self._all if lane.ready]
         if self.retries.ready and self.retries.running >= self._retry_limit:
-            waiting.remove(self.retries)
-        if not waiting:
+            ready_lanes.remove(self.retries)
+        if not ready_lanes:
             return None
 
-        chosen = min(waiting, key=lambda lane: (lane.usage, lane.running / lane.share))
+        chosen_lane = min(ready_lanes, key=lambda lane: (lane.usage, lane.running / lane.share))
         for lane in self._all:  # A lane without work saves nothing up for later.
-            lane.usage = max(lane.usage, chosen.usage)
-        return chosen.ready.popitem(last=False)[0]
+            lane.usage = max(lane.usage, chosen_lane.usage)
+
+        key, _ = chosen_lane.ready.popitem(last=False)
+        return key

@@ -78,7 +78,7 @@ class _Key:
     retry: LastAttempt | None = None
     """Set if the key's oldest message has failed."""
     is_suspect: bool = False
-    """Whether the server records the attempts at the key's oldest message."""
+    """Whether the key's oldest message is a suspect, whose start must be stored before its handler runs."""
 
 
 class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
@@ -100,9 +100,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
         self._lanes = Lanes[_Key](concurrency)
         self._paused_claims: set[StreamReceiveQueue] = set()
-        """These claim no more while claimed messages wait for a handler."""
+        """The receive queues that claim no more pending messages, because claimed ones wait for a handler."""
         self._postponed: dict[_Key, None] = {}
-        """The keys that wait for a lease or a callback."""
+        """The keys that may not start until their stream's lease is renewed or its callback has run."""
 
         self._is_calling_back = False
         if self._control.callbacks:
@@ -112,24 +112,27 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._unfinished: dict[_Key, Entry] = {}
         """The message that each running key has taken from its queue."""
         self._next_alone: _Key | None = None
-        """The key that waits for the running handlers to end."""
+        """The key of a suspect that must run alone, while it waits for the running handlers to end."""
         self._runs_alone = False
+        """Whether such a suspect is running now."""
         self._last_started_at = 0.0
 
     async def run(self) -> None:
         await race(self._dispatch(), self._follow_consumer(), self._review())
 
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
-        """Delay the keys whose handlers still run. Only a `stuck` handler counts as a failure."""
-        records, due_at = [], monotonic() + delay_seconds
+        """Record the attempts that still run, and delay their keys. Only a `stuck` one counts as failed."""
+        due_at = monotonic() + delay_seconds
+
+        writes = []
         for key, entry in self._unfinished.items():
             attempt = key.retry or _NO_ATTEMPT
             if identify(entry.message) in stuck:
-                attempt = LastAttempt("stuck", attempt.failures + 1, self._handler.overdue.reason)
+                attempt = LastAttempt("stuck", attempt.failures + 1, self._handler.overdue.reason, due_at)
             else:
-                attempt = attempt._replace(state="waiting")
-            records.append(_store_attempt(entry, attempt._replace(due_at=due_at)))
-        await asyncio.gather(*records)
+                attempt = attempt._replace(state="waiting", due_at=due_at)
+            writes.append(_store_attempt(entry, attempt))
+        await asyncio.gather(*writes)
 
     async def close(self) -> None:
         if self._dead_letters is not None:
@@ -143,7 +146,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                 has_received = self._receive()
                 if has_received and self._should_look_further():
                     continue
-                if key := self._choose():
+
+                key = self._choose()
+                if key is not None:
                     self._start(key)
                 elif not has_received:
                     break
@@ -168,13 +173,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._changed.set()
 
     def _resume_postponed(self) -> None:
-        for key in [each for each in self._postponed if each.queue.entries[0].stream.may_start()]:
+        startable_keys = [key for key in self._postponed if key.queue.entries[0].stream.may_start()]
+        for key in startable_keys:
             del self._postponed[key]
             key.lane.ready[key] = None
 
     @property
     def _has_free_slot(self) -> bool:
-        return self._running < (1 if self._runs_alone or self._next_alone else self._concurrency)
+        is_exclusive = self._runs_alone or self._next_alone is not None
+        slots = 1 if is_exclusive else self._concurrency
+        return self._running < slots
 
     async def _follow_consumer(self) -> None:
         while True:
@@ -187,15 +195,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         If no handler has become free for a while, tell the leader, which then moves keys to idle workers.
         """
         while True:
-            await asyncio.sleep(max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND))
+            interval_seconds = max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND)
+            await asyncio.sleep(interval_seconds)
 
             for key in list(self._keys.values()):
                 self._drop_reassigned(key)
             self._resume_postponed()
             self._budget.resume_segments()
 
-            is_long = monotonic() >= self._last_started_at + SATURATED_SECONDS
-            self._control.poll_timer.set_saturated(is_long and not self._has_free_slot)
+            has_no_recent_start = monotonic() >= self._last_started_at + SATURATED_SECONDS
+            self._control.poll_timer.set_saturated(has_no_recent_start and not self._has_free_slot)
             self._changed.set()
             if self._dead_letters is not None:
                 await self._dead_letters.close_idle()
@@ -204,15 +213,21 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
     def _receive(self) -> bool:
         """Move one prefetched message to its key's queue. Return whether that was possible."""
-        if not (self._make_room() and (messages := self._control.peek(1))):
+        if not self._make_room():
             return False
+        messages = self._control.peek(1)
+        if not messages:
+            return False
+
         self._control.take(messages, 1)
         message = messages[0]
         entry = Entry.of(message, self._control.find_stream(message))
 
         # Keys with the same hash share a queue, because the server cannot tell them apart.
-        name = message.topic.name, message.message_id if message.key is None else key_hash(message.key)
-        if key := self._keys.get(name):
+        identity = message.message_id if message.key is None else key_hash(message.key)
+        name = message.topic.name, identity
+        key = self._keys.get(name)
+        if key is not None:
             key.queue.add(entry)
         else:
             key = self._keys[name] = _Key(name, KeyQueue(self._budget), self._lanes.new)
@@ -224,25 +239,35 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _should_look_further(self) -> bool:
         """Return whether to receive another message before choosing a key to start.
 
-        The consumer yields claimed messages first. If each started at once, the lane of new messages would
-        stay empty and never get its share. So the search goes on until that lane has a key. A new message of
-        a key that catches up ends it too, or that key's whole backlog would be read.
+        The consumer yields claimed messages before new ones. If each claimed message started at once, the
+        lane of new messages would stay empty and never get its share. So the search goes on until that lane
+        has a key.
         """
         key = self._last_received
         if self._lanes.new.ready or key is None or not key.queue.entries:
             return False
-        return key.lane is not self._lanes.catching_up or key.queue.entries[-1].is_claimed
+
+        # Stop at a new message of a key that catches up, or that key's whole backlog would be read.
+        last_entry = key.queue.entries[-1]
+        return key.lane is not self._lanes.catching_up or last_entry.is_claimed
 
     def _make_room(self) -> bool:
-        """Pause the last message's key if it crowds out the others. Return False to wait for it instead."""
+        """Return whether another message may be received, which could be for the last received key again.
+
+        If that key's queue crowds out the other keys, it is paused. But while the key makes quick progress,
+        the dispatcher waits for it instead.
+        """
         key = self._last_received
         if key is None or not key.queue.needs_pause:
             return True
 
         if self._drop_reassigned(key):
             return self._make_room()
-        if key.retry is None and monotonic() < key.queue.entries[0].received_at + SLOW_KEY_SECONDS:
+
+        slow_at = key.queue.entries[0].received_at + SLOW_KEY_SECONDS
+        if key.retry is None and monotonic() < slow_at:
             return False
+
         key.queue.pause(self._list_running(key))
         return True
 
@@ -251,7 +276,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return [self._unfinished[key].message] if key in self._unfinished else []
 
     def _drop_reassigned(self, key: _Key) -> bool:
-        """Drop the messages that are lost, skipped or being handed over. Return whether there were any."""
+        """Remove a key's queued messages if they are lost, skipped or being handed over.
+
+        Return whether that was so, in which case the key has been scheduled again or forgotten.
+        """
         entries = key.queue.entries
         if key.state is _State.DEAD_LETTERING or not entries or not _is_recalled(entries[0]):
             return False
@@ -267,28 +295,34 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return True
 
     def _give_back(self, key: _Key) -> None:
-        """Leave a key's queued messages to whoever claims it next. A running one stays here, and is held."""
-        stream, running = key.queue.entries[0].stream, self._list_running(key)
-        waiting = [key.queue.pop().message for _ in range(len(key.queue.entries))]
-        stream.queue.give_back([*running, *waiting], keep=len(running))
+        """Make a key's queued messages pending on the server, for whoever claims the key next.
+
+        If the key has a running message, this worker keeps that message and holds the key until it ends.
+        """
+        stream = key.queue.entries[0].stream
+        running_messages = self._list_running(key)
+        queued_messages = [key.queue.pop().message for _ in range(len(key.queue.entries))]
+        stream.queue.give_back([*running_messages, *queued_messages], keep=len(running_messages))
 
     # Scheduling
 
     def _schedule(self, key: _Key) -> None:
         """Put a key in the lane that fits its oldest message, or forget the key if it has none."""
-        key.state, key.retry = _State.WAITING, None
+        key.state = _State.WAITING
+        key.retry = None
         if not key.queue.entries:
             del self._keys[key.name]
             return
 
         entry = key.queue.entries[0]
-        is_suspect, last = entry.stream.queue.take_history(entry.message)
+        is_suspect, last_attempt = entry.stream.queue.take_history(entry.message)
+        # Crashes count only towards `max_deliveries`, so without dead letters nothing is a suspect.
         key.is_suspect = is_suspect and self._dead_letters is not None
 
-        if last is not None:
-            key.retry = LastAttempt(
-                last.state, last.failures, CRASHED.reason if last.state == "running" else last.error
-            )
+        if last_attempt is not None:
+            # An attempt that is still recorded as running ended with its process.
+            error = CRASHED.reason if last_attempt.state == "running" else last_attempt.error
+            key.retry = LastAttempt(last_attempt.state, last_attempt.failures, error)
             key.lane = self._lanes.retries
         elif entry.is_claimed:
             key.lane = self._lanes.catching_up
@@ -318,47 +352,61 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
 
-        # A process ended while this message ran, perhaps among others. Run it alone to see if it is the
-        # cause.
-        if key.is_suspect and key.retry and key.retry.state == "running":
+        # A process ended while this message ran, perhaps among others. Running the message alone shows
+        # whether it was the cause.
+        has_crashed = key.retry is not None and key.retry.state == "running"
+        if key.is_suspect and has_crashed:
             if self._running:
                 self._next_alone = key
                 return
             self._runs_alone = True
 
-        key.state, self._last_started_at = _State.RUNNING, monotonic()
+        key.state = _State.RUNNING
+        self._last_started_at = monotonic()
         self._running += 1
         key.lane.running += 1
-        self._unfinished[key] = entry = key.queue.pop()
+
+        entry = key.queue.pop()
+        self._unfinished[key] = entry
         self._spawn(self._attempt, key, entry)
 
     # Attempts
 
     async def _attempt(self, key: _Key, entry: Entry) -> None:
         """Run a message in the slot that `_start` has taken, or put it back if it may not start now."""
-        lane, last = key.lane, key.retry or _NO_ATTEMPT
-        # Count a crash in advance, but only if no other message can be its cause.
-        is_start_stored = not key.is_suspect or await _store_attempt(
-            entry, LastAttempt("running", last.failures + self._runs_alone, last.error)
-        )
-        # Check this last, because another handler may have blocked the event loop since `_start`.
-        if is_start_stored and _may_start(entry):
-            await self._handle(key, entry)
+        lane = key.lane  # The key may have moved to another lane by the end.
+        last_attempt = key.retry or _NO_ATTEMPT
+
+        is_start_stored = True
+        if key.is_suspect:
+            # Count a crash in advance, but only if no other message can be its cause.
+            failures = last_attempt.failures + 1 if self._runs_alone else last_attempt.failures
+            start = LastAttempt("running", failures, last_attempt.error)
+            is_start_stored = await _store_attempt(entry, start)
+
+        # Check `_may_start` last, because another handler may have blocked the event loop since `_start`.
+        if not is_start_stored:
+            self._put_back(key, entry)
+            self._retry_later(key, last_attempt)
+        elif not _may_start(entry):
+            self._put_back(key, entry)
+            key.state = _State.WAITING
+            self._postponed[key] = None
+            if key.is_suspect:  # Undo the stored start, so that the next owner does not count a crash.
+                entry.stream.queue.record_attempt(entry.message, last_attempt)
         else:
-            del self._unfinished[key]
-            key.queue.add(entry, first=True)
-            if is_start_stored:
-                key.state, self._postponed[key] = _State.WAITING, None
-                if key.is_suspect:  # The next owner must not count a crash.
-                    entry.stream.queue.record_attempt(entry.message, last)
-            else:
-                self._retry_later(key, last)
+            await self._handle(key, entry)
 
         self._runs_alone = False
         self._running -= 1
         self._lanes.charge(monotonic())
         lane.running -= 1
         self._changed.set()
+
+    def _put_back(self, key: _Key, entry: Entry) -> None:
+        """Return a message whose handler has not started to the front of its key's queue."""
+        del self._unfinished[key]
+        key.queue.add(entry, first=True)
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
         """Call the handler, and then acknowledge the message, give it back or dead-letter it."""
@@ -402,13 +450,18 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return await self._handler.call(decoded)
 
     def _leave_to_transaction(self, key: _Key, entry: Entry) -> None:
-        """The key waits on the server for the outcome. After an abort, it continues with this message."""
+        """Give back a message whose handler acknowledged it in a transaction that is still undecided.
+
+        The key waits on the server for the outcome. After an abort, the key continues with this message.
+        """
         key.queue.add(entry, first=True)
-        self._retry_later(key, (key.retry or _NO_ATTEMPT)._replace(state="waiting"))
+        last_attempt = key.retry or _NO_ATTEMPT
+        self._retry_later(key, last_attempt._replace(state="waiting"))
 
     def _retry_later(self, key: _Key, retry: LastAttempt) -> None:
         """Record an attempt at the first queued message and give the key back, or drop a lost message."""
-        if _is_unfinished(entry := key.queue.entries[0]):
+        entry = key.queue.entries[0]
+        if _is_unfinished(entry):
             entry.stream.queue.record_attempt(entry.message, retry)
             self._give_back(key)
         else:
@@ -421,22 +474,23 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
     def _give_up_if_exhausted(self, key: _Key) -> bool:
         """Start to dead-letter the first queued message if it has no attempts left. Return whether it did."""
-        letters, retry = self._dead_letters, key.retry
-        if letters is None or retry is None or retry.failures < letters.max_deliveries:
+        dead_letters = self._dead_letters
+        retry = key.retry
+        if dead_letters is None or retry is None or retry.failures < dead_letters.max_deliveries:
             return False
 
         if not _is_unfinished(key.queue.entries[0]):
             return False
 
         key.state = _State.DEAD_LETTERING
-        self._spawn(self._dead_letter, key, letters, retry)
+        self._spawn(self._dead_letter, key, dead_letters, retry)
         return True
 
-    async def _dead_letter(self, key: _Key, letters: DeadLetters, retry: LastAttempt) -> None:
+    async def _dead_letter(self, key: _Key, dead_letters: DeadLetters, retry: LastAttempt) -> None:
         """Publish the key's first queued message as a dead letter. If that fails, the key tries later."""
         message = key.queue.entries[0].message
         try:
-            await letters.publish(message, retry.error)
+            await dead_letters.publish(message, retry.error)
         except DeadLetterFailed as error:
             logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):

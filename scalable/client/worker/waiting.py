@@ -26,9 +26,12 @@ KEY_FRACTION = 1 / 16
 
 
 Segment = tuple[StreamControl, int]
+"""A topic's stream and a segment id. The id alone is not unique in a multi-topic consumer."""
 
 
 class Entry(NamedTuple):
+    """A received message that waits for a handler."""
+
     message: Message
     stream: StreamControl
     segment: Segment
@@ -42,7 +45,7 @@ class Entry(NamedTuple):
 
     @property
     def is_claimed(self) -> bool:
-        """Whether the message was pending. No range has the generation of a claim."""
+        """Whether the message was pending on the server. Claims have negative generations."""
         return self.message.generation < 0
 
 
@@ -55,14 +58,16 @@ class Budget:
         self._paused: set[Segment] = set()
 
     def free_bytes(self, segment: Segment) -> int:
-        """Return a segment's room. Its limit shrinks as the worker's memory fills, even below its use."""
-        return min(MAX_SEGMENT_BYTES, MAX_TOTAL_BYTES - self._total_bytes) - self._segment_bytes[segment]
+        """Return how many more bytes a segment may queue. This turns negative as the memory fills."""
+        limit_bytes = min(MAX_SEGMENT_BYTES, MAX_TOTAL_BYTES - self._total_bytes)
+        return limit_bytes - self._segment_bytes[segment]
 
     def add(self, entry: Entry) -> None:
         if self._is_full(entry.segment) and entry.segment not in self._paused:
             logger.warning("Too many messages wait. The segment pauses at %s", describe(entry.message))
             self._paused.add(entry.segment)
-            entry.stream.queue.set_segment_paused(entry.segment[1], True)
+            stream, segment_id = entry.segment
+            stream.queue.set_segment_paused(segment_id, True)
 
         self._total_bytes += entry.size_bytes
         self._segment_bytes[entry.segment] += entry.size_bytes
@@ -74,7 +79,8 @@ class Budget:
             del self._segment_bytes[entry.segment]
 
     def resume_segments(self) -> None:
-        for stream, segment_id in [each for each in self._paused if not self._is_full(each)]:
+        segments_with_room = [segment for segment in self._paused if not self._is_full(segment)]
+        for stream, segment_id in segments_with_room:
             self._paused.remove((stream, segment_id))
             stream.queue.set_segment_paused(segment_id, False)
 
@@ -89,8 +95,11 @@ class KeyQueue:
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
         self.entries: deque[Entry] = deque()
-        self._size_bytes = self._resume_bytes = 0
+        self._size_bytes = 0
         self._paused_at: Entry | None = None
+        """The newest queued message at the time of the pause, or None if the key is not paused."""
+        self._resume_bytes = 0
+        """The queue's size at which the pause ends."""
 
     def add(self, entry: Entry, *, first: bool = False) -> None:
         self.entries.insert(0 if first else len(self.entries), entry)
@@ -116,6 +125,9 @@ class KeyQueue:
         return self._size_bytes >= KEY_FRACTION * self._budget.free_bytes(self.entries[-1].segment)
 
     def pause(self, running: Sequence[Message]) -> None:
-        """Leave the key's later messages in the log, until half of these are done."""
-        self._paused_at, self._resume_bytes = self.entries[-1], self._size_bytes // 2
-        self._paused_at.stream.queue.pause([*running, *(each.message for each in self.entries)])
+        """Leave the key's later messages in the log, until half of the queued bytes are done."""
+        self._paused_at = self.entries[-1]
+        self._resume_bytes = self._size_bytes // 2
+
+        queued_messages = [entry.message for entry in self.entries]
+        self._paused_at.stream.queue.pause([*running, *queued_messages])

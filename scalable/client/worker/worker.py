@@ -110,12 +110,15 @@ class Worker:
         self._dispatcher = _make_dispatcher(
             consumer, self._handler, concurrency, max_deliveries, dead_letter_topic
         )
-        self._consumer, self._concurrency = consumer, concurrency
+        self._consumer = consumer
+        self._concurrency = concurrency
         self._shutdown_timeout_seconds = shutdown_timeout_seconds
 
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop_requested = False
-        self._stopping, self._impatient = asyncio.Event(), asyncio.Event()
+        self._stopping = asyncio.Event()
+        self._impatient = asyncio.Event()
+        """Set by a further Ctrl-C, which ends the wait for the handlers."""
         self._started: Future[None] = Future()
         self._ended: Future[None] = Future()
 
@@ -154,7 +157,7 @@ class Worker:
                 timer.start()
 
     def _watch_loop(self, ended: threading.Event) -> None:
-        """The event loop cannot enforce the time limit while an `async` handler blocks it."""
+        """End the process if an `async` handler blocks the event loop, which then cannot enforce the limit."""
         checked_at = monotonic()
         while not ended.wait(EXIT_SECONDS):
             if message := self._handler.find_overdue(checked_at):
@@ -173,15 +176,16 @@ class Worker:
             return
 
         supervisor = asyncio.create_task(self._dispatcher.supervise())
-        with self._handling_signals() if handle_signals else nullcontext():
+        signal_handling = self._handling_signals() if handle_signals else nullcontext()
+        with signal_handling:
             try:
                 await race(self._serve(), self._wait_for_stop())
             finally:
-                abandoned = await self._shut_down(supervisor)
+                unfinished_count = await self._shut_down(supervisor)
 
-        if abandoned:
+        if unfinished_count:
             raise ShutdownTimeout(
-                f"The worker stopped with unfinished messages ({abandoned}), which will be redelivered. "
+                f"The worker stopped with unfinished messages ({unfinished_count}), which will be redelivered. "
                 "If handlers need more time, raise the shutdown timeout."
             )
 
@@ -219,11 +223,14 @@ class Worker:
                 await race(self._wait_for_handlers(), _wait(self._impatient))
         finally:
             supervisor.cancel()
-            stuck, is_running = set(self._handler.stuck), self._handler.watch_calls()
+            stuck = set(self._handler.stuck)
+            is_running = self._handler.watch_calls()
             # If a stuck message's failure is not stored, it takes down the next worker too.
-            close_seconds = CLOSE_SECONDS + (self._shutdown_timeout_seconds if stuck else 0)
+            close_seconds = CLOSE_SECONDS
+            if stuck:
+                close_seconds += self._shutdown_timeout_seconds
 
-            abandoned = self._dispatcher.cancel()
+            unfinished_count = self._dispatcher.cancel()
             self._handler.stop()
             self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
 
@@ -235,7 +242,7 @@ class Worker:
                         await self._hand_over(stuck, is_running)
                 except TimeoutError:
                     logger.warning("The worker could not record its unfinished attempts")
-        return abandoned
+        return unfinished_count
 
     async def _hand_over(self, stuck: Collection[Hashable], is_running: Callable[[], bool]) -> None:
         """Keep other workers from the unfinished messages for as long as their handlers can run."""
@@ -244,9 +251,11 @@ class Worker:
             while is_running() and monotonic() < deadline:  # noqa: ASYNC110 - threads end the wait
                 await asyncio.sleep(POLL_SECONDS)
         finally:
-            if is_outlived := is_running():
+            delay_seconds = 0.0
+            if is_running():  # A handler outlives its worker.
                 _exit_later_if(is_running)
-            await self._dispatcher.hand_over(stuck, STUCK_DELAY_SECONDS if is_outlived else 0)
+                delay_seconds = STUCK_DELAY_SECONDS
+            await self._dispatcher.hand_over(stuck, delay_seconds)
 
     async def _wait_for_handlers(self) -> None:
         deadline = monotonic() + self._shutdown_timeout_seconds
@@ -260,7 +269,7 @@ class Worker:
 
         def on_signal(number: int, _: object) -> None:
             if number == signal.SIGTERM and current_process() != process:  # A handler has forked.
-                signal.signal(number, previous[signal.SIGTERM])
+                signal.signal(number, previous_handlers[signal.SIGTERM])
                 signal.raise_signal(number)
                 return
 
@@ -269,11 +278,13 @@ class Worker:
                 self._set_soon(self._impatient)
             self.stop()
 
-        previous = {number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
+        previous_handlers = {
+            number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)
+        }
         try:
             yield
         finally:
-            for number, handler in previous.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
     def __enter__(self) -> Self:
@@ -292,7 +303,8 @@ class Worker:
         except BaseException as error:
             if self._started.done() and not self._stop_requested:
                 logger.error("The worker has stopped: %s", error)  # Its `with` block can last much longer.
-            (self._ended if self._started.done() else self._started).set_exception(error)
+            awaited_future = self._ended if self._started.done() else self._started
+            awaited_future.set_exception(error)
         else:
             self._ended.set_result(None)
             if not self._started.done():
@@ -322,8 +334,10 @@ def _make_dispatcher(
     if isinstance(consumer, StreamConsumers):
         if max_deliveries is None and dead_letter_topic is not None:
             raise ValueError("dead_letter_topic requires max_deliveries.")
-        letters = None if max_deliveries is None else DeadLetters(consumer, max_deliveries, dead_letter_topic)
-        return OrderedDispatcher(consumer, handler, concurrency, letters)
+        dead_letters = None
+        if max_deliveries is not None:
+            dead_letters = DeadLetters(consumer, max_deliveries, dead_letter_topic)
+        return OrderedDispatcher(consumer, handler, concurrency, dead_letters)
 
     raise ValueError(
         "consumer must be an asyncio queue or stream consumer, such as AsyncQueueConsumer, "
@@ -332,9 +346,17 @@ def _make_dispatcher(
 
 
 def _exit_later_if(is_stuck: Callable[[], bool]) -> None:
-    """The application may carry on, and Python's exit waits for any thread pool that a stuck handler uses."""
-    error = HandlerStuck("A handler has outlived its worker, and its message is about to be retried.")
-    timer = threading.Timer(STUCK_EXIT_SECONDS, lambda: _exit(error) if is_stuck() else None)
+    """End the process after STUCK_EXIT_SECONDS if a handler still runs then.
+
+    Otherwise the handler could overlap its retry: the application may carry on after the worker has stopped,
+    and Python's exit waits for any thread pool that the handler uses.
+    """
+
+    def exit_if_stuck() -> None:
+        if is_stuck():
+            _exit(HandlerStuck("A handler has outlived its worker, and its message is about to be retried."))
+
+    timer = threading.Timer(STUCK_EXIT_SECONDS, exit_if_stuck)
     timer.daemon = True
     timer.start()
 
