@@ -511,12 +511,11 @@ class MessageAccumulator:
             ]
 
         has_offset = base_offset >= 0  # The server may no longer know where it stored a duplicate.
-        return [
-            SendResult(
-                entry, MessageId(segment_id, base_offset + index if has_offset else -1, index, duplicate)
-            )
-            for index, entry in enumerate(batch.entries)
-        ]
+        results = []
+        for index, entry in enumerate(batch.entries):
+            offset = base_offset + index if has_offset else -1
+            results.append(SendResult(entry, MessageId(segment_id, offset, index, duplicate)))
+        return results
 
     def on_send_error(
         self, segment_id: int, request_id: int, code: str, body: Mapping[str, Any], now: float
@@ -661,9 +660,7 @@ class MessageAccumulator:
 
     def _move_sent(self, stream: SegmentStream) -> None:
         """Rebatch retries by their new segments, in sequence order."""
-        entries_by_segment = self._group_by_segment(stream.retry_entries)
-
-        for segment_id, entries in entries_by_segment.items():
+        for segment_id, entries in self._group_by_segment(stream.retry_entries).items():
             successor = self._streams[segment_id]
             ordered = sorted([*successor.retry_entries, *entries], key=lambda entry: entry.sequence)
             successor.retries = list(make_batches(ordered, segment_id, self._limits))

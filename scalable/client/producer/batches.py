@@ -313,8 +313,8 @@ def fills_batch(entries: Sequence[Entry], limits: BatchLimits) -> bool:
 def runs_fill_batch(runs: Iterable[Run], limits: BatchLimits) -> bool:
     messages = size_bytes = 0
     for run in runs:
-        messages = messages + len(run.keys)
-        size_bytes = size_bytes + run.size
+        messages += len(run.keys)
+        size_bytes += run.size
         if messages >= limits.max_records or size_bytes >= limits.max_bytes:
             return True
     return False
@@ -342,8 +342,8 @@ def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
             break
 
         taken.append(runs.popleft())
-        free_records = free_records - length
-        free_bytes = free_bytes - run.size
+        free_records -= length
+        free_bytes -= run.size
     return taken
 
 

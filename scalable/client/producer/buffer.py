@@ -253,7 +253,7 @@ class SendBuffer:
         for outcome in outcomes:
             entry = outcome.entry
             result = outcome.result
-            handle = outcome.entry.handle
+            handle = entry.handle
             if type(handle) is BatchResults:
                 self._released_messages += handle.record(entry, result)
                 if not handle.remaining:

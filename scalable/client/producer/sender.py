@@ -322,7 +322,7 @@ class NodeSession(Channel):
 
     def take_batches(self) -> list[Publish]:
         sender = self._sender
-        accumulator = self._sender.accumulator
+        accumulator = sender.accumulator
         is_continued = self._has_more
         self._has_more = False
         if sender.routes is None or not self._has_permit() or not accumulator.has_unsent:

@@ -110,7 +110,7 @@ class ExitFlusher:
     def terminate(self) -> None:
         """Flush, then let SIGTERM end the process as it would have without a handler.
 
-        This runs twice: for the signal that begins the flush, and for the signal that `_flush_and_exit` sends.
+        This runs twice: for the signal that begins the flush, and for the one that `_flush_and_exit` sends.
         """
         if self._flushed:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)

@@ -84,7 +84,8 @@ class SequenceValidator:
                 raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
             if is_explicit and not last_sequence < entry.sequence <= MAX_SEQUENCE:
                 raise BatchInvalid(
-                    problem=f"sequence must be greater than {last_sequence} and below 2**63, got {entry.sequence}"
+                    problem=f"sequence must be greater than {last_sequence} and below 2**63, "
+                    f"got {entry.sequence}"
                 )
             last_sequence = entry.sequence
         return is_explicit, last_sequence

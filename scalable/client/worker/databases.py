@@ -47,7 +47,7 @@ class Databases:
     async def release_thread(self, context: object) -> None:
         """Close the connections of a task's thread, and let the thread end.
 
-        A cancellation takes effect only afterwards, because the handler has not ended while its thread is busy.
+        A cancellation waits for this, because the handler has not ended while its thread is busy.
         """
         is_shared = self._shares_thread  # The thread's owner, such as a `TestCase`, may be in a transaction.
         try:

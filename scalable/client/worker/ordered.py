@@ -252,10 +252,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return key.lane is not self._lanes.catching_up or last_entry.is_claimed
 
     def _make_room(self) -> bool:
-        """Return whether another message may be received, which could be for the last received key again.
+        """Return whether another message may be received, after pausing the last received key if necessary.
 
-        If that key's queue crowds out the other keys, it is paused. But while the key makes quick progress,
-        the dispatcher waits for it instead.
+        A key is paused when its queue crowds out the other keys. But while the key's messages start quickly,
+        the dispatcher stops receiving and waits for them instead.
         """
         key = self._last_received
         if key is None or not key.queue.needs_pause:

@@ -157,7 +157,7 @@ class Worker:
                 timer.start()
 
     def _watch_loop(self, ended: threading.Event) -> None:
-        """End the process if an `async` handler blocks the event loop, which then cannot enforce the limit."""
+        """End the process if an overdue handler blocks the event loop, which then cannot cancel it."""
         checked_at = monotonic()
         while not ended.wait(EXIT_SECONDS):
             if message := self._handler.find_overdue(checked_at):
@@ -185,8 +185,8 @@ class Worker:
 
         if unfinished_count:
             raise ShutdownTimeout(
-                f"The worker stopped with unfinished messages ({unfinished_count}), which will be redelivered. "
-                "If handlers need more time, raise the shutdown timeout."
+                f"The worker stopped with unfinished messages ({unfinished_count}), "
+                "which will be redelivered. If handlers need more time, raise the shutdown timeout."
             )
 
     def stop(self) -> None:
