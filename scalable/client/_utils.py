@@ -20,6 +20,7 @@ async def time_limit(seconds: float | None) -> AsyncIterator[asyncio.Timeout]:
         async with limit:
             yield limit
     except asyncio.CancelledError as cancelled:
+        # Only the timeout's own cancellation becomes a TimeoutError.
         if not limit.expired() or _cancel_requests() > requests:
             raise
         raise TimeoutError from cancelled

@@ -64,6 +64,7 @@ class CallbackThread:
         A callback never waits, since the callbacks of two clients could wait for each other.
         """
         goal, deadline = self._added - backlog, time.monotonic() + timeout_seconds
+
         while self._finished < goal and threading.current_thread().name != THREAD_NAME:
             if time.monotonic() >= deadline:
                 return False
@@ -75,6 +76,7 @@ class CallbackThread:
             self._thread = self._thread or threading.current_thread()
         if not self.is_current:  # An interrupted `start` was repeated.
             return
+
         for function, argument in iter(self._calls.get, None):
             try:
                 function(argument)

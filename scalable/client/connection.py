@@ -147,6 +147,7 @@ class ServiceAddress:
     ) -> None:
         self.urls = _parse_urls((os.environ.get("SCALABLE_URL") or DEFAULT_URL) if url is None else url)
         self.credentials = Credentials(token)
+
         uses_tls = any(urlsplit(each).scheme == "https" for each in self.urls)
         self.tls = tls or (environment_context(os.environ) if uses_tls else None)
         self._current_index = next(
@@ -183,6 +184,7 @@ class ServiceAddress:
         first = (url or "").strip().rstrip("/")
         if not _is_node_url(first):
             return self
+
         address = ServiceAddress(
             (first, *(known for known in self.urls if known != first)), self.token, tls=self.tls
         )
@@ -196,6 +198,7 @@ class ServiceAddress:
         from a remote cluster to this machine.
         """
         node = ServiceAddress([url], self.token, tls=self.tls)
+
         drops_tls = self.url.lower().startswith("https:") and not node.url.lower().startswith("https:")
         is_misdirected = node.is_loopback and not self.is_loopback
         if node.url not in self.urls and (drops_tls or is_misdirected):
@@ -214,6 +217,7 @@ class ServiceAddress:
 def _parse_urls(url: Urls) -> tuple[str, ...]:
     candidates = url.split(",") if isinstance(url, str) else url
     urls = tuple(dict.fromkeys(candidate.strip().rstrip("/") for candidate in candidates))
+
     for candidate in urls or ("",):
         # URL credentials would override the token. Keep them out of the error message.
         if "@" in "".join(candidate.split("/")[:3]):
@@ -311,9 +315,11 @@ class _WatchedSocket(ClientConnection):
             silent_nodes.add(self.node_url)
             self.transport.abort()
             return
+
         is_closing = self.transport.is_closing()
         if is_closing or self.transport.is_reading():  # A full queue pauses reading.
             self._silent_checks += 1
+
         self._seconds_since_ping += elapsed_seconds
         if self._seconds_since_ping >= PING_SECONDS and self.state is State.OPEN and not is_closing:
             self._seconds_since_ping = 0.0
@@ -374,17 +380,21 @@ class Connection:
         """Send `hello` and return the server's `welcome`, or raise the error that it sends instead."""
         observed = self._history.snapshot() if self._history else None
         await self.send(replace(hello, observed=observed))
+
         async with time_limit(JOIN_TIMEOUT_SECONDS):  # A silent node is noticed much earlier.
             frame = await self._read_frame()
+
         if isinstance(frame, ErrorFrame):
             error = error_from_frame(frame)
             if isinstance(error, UnrecognisedError):
                 await self._wait_for_close()
             raise error
+
         if not isinstance(frame, Welcome):
             raise ConnectionLost(1002, f"expected a welcome frame, got {type(frame).__name__}")
         if frame.version and is_older(frame.version, OLDEST_COMPATIBLE_VERSION):
             raise ServerTooOld(version=frame.version, oldest_version=OLDEST_COMPATIBLE_VERSION)
+
         self.welcome = frame
         if self._history is not None:
             self._history.adopt(frame.timeline, observed)
@@ -432,8 +442,10 @@ class Connection:
             data = await self._socket.recv()
         except ConnectionClosed as closed:
             raise self._handle_close(closed) from closed
+
         if isinstance(data, bytes):
             return decode_queue_delivery(data) if data[:1] == _QUEUE_KIND else decode_delivery(data)
+
         frame = decode(_server_frames, data)
         if isinstance(frame, TopicDeletedFrame):
             raise TopicDeleted(topic=frame.topic)
@@ -458,6 +470,7 @@ class Connection:
             return TopicDeleted(topic=str(self._resource))
         if received.code == CLOSE_TOO_BIG:
             return FrameOverLimit()
+
         last = self._last_error
         if isinstance(last, UnrecognisedError):
             known = received.reason == last.original_code and is_final(received.code)
@@ -499,6 +512,7 @@ async def open_connection(
     database has lost anything in `history`.
     """
     url = address.url
+
     try:
         socket = socket or await _connect(address, address.socket_url(kind, resource, *suffix))
         connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url), history=history)
@@ -515,6 +529,7 @@ async def open_connection(
         if address.credentials.record_rejection():
             raise ConnectionLost(CLOSE_UNAUTHENTICATED, error.reason) from error
         raise
+
     address.credentials.record_acceptance()
     connection.renews_token = address.credentials.renewable
     return connection
@@ -580,6 +595,7 @@ async def _open_socket(
     except TimeoutError:
         silent_nodes.add(node_url)
         raise
+
     silent_nodes.discard(node_url)
     cast("_WatchedSocket", socket).node_url = node_url
     return socket
@@ -624,6 +640,7 @@ class SpareSocket:
     ) -> Connection:
         """Like `open_connection`, but use the spare socket if it leads to the address's current node."""
         open_over = partial(open_connection, address, kind, resource, *suffix, hello=hello, history=history)
+
         if socket := await self._take(address):
             with suppress(HelloMissing):  # The node has stopped waiting.
                 return await open_over(socket=socket)
@@ -632,6 +649,7 @@ class SpareSocket:
     async def _take(self, address: ServiceAddress) -> ClientConnection | None:
         url, opening = address.url, self._opening.pop(address.url, None)
         socket = None if opening is None else await opening
+
         if socket is not None and (socket.state is not State.OPEN or address.url != url):
             socket.transport.abort()
             return None
@@ -652,14 +670,18 @@ class SpareSocket:
 def _handshake_error(rejection: InvalidStatus) -> Exception:
     """Convert a rejected WebSocket upgrade to an exception."""
     status, body = rejection.response.status_code, rejection.response.body
+
     try:
         parsed = load_shallow_json(body or b"")
     except ValueError:
         parsed = None
+
     if isinstance(parsed, dict) and parsed.get("code"):
         error = error_from_json(parsed)
+        # An unknown error is retried, unless its status rules that out as a close code would.
         if not isinstance(error, UnrecognisedError) or is_final(4000 + status):
             return error
+
     if status == 401:
         return Unauthenticated(problem="the server rejected the token")
     if status == 403:

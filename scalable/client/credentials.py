@@ -66,6 +66,7 @@ class Credentials:
         if self._rejected_at is None:
             self._rejected_at = time.monotonic()
             return self.renewable
+
         in_time = time.monotonic() - self._rejected_at < RENEWAL_TIMEOUT_SECONDS
         return self.renewable and self._accepted and in_time
 

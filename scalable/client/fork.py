@@ -42,6 +42,7 @@ def require_process(owner: ProcessId, client_type: str) -> None:
     if (now := monotonic()) >= _last_check.expires_at:
         _last_check.process = current_process()
         _last_check.expires_at = now + _last_check.LIFETIME_SECONDS
+
     if owner != _last_check.process:
         raise UsedAfterFork(
             f"This {client_type} was created before fork() and belongs to the parent process. "
@@ -82,6 +83,7 @@ def detach_in_children(owner: object, transport: asyncio.BaseTransport) -> None:
 def _after_fork() -> None:
     _lineage.append(os.getpid())
     _last_check.expires_at = 0.0
+
     # Closing a descriptor would free its number for reuse while the transport still refers to it.
     null = os.open(os.devnull, os.O_RDWR)
     for transport in list(_transports.values()):

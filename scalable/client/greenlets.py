@@ -29,6 +29,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     """Create a loop for `loop_runner`. Under gevent it ignores the policy, because uvloop never yields."""
     if not threads_are_greenlets():
         return asyncio.new_event_loop()
+
     process = current_process()
 
     class Selector(selectors.DefaultSelector):  # gevent may have replaced the base since our import.
@@ -78,11 +79,13 @@ def _private_running_loop() -> Iterator[None]:
     if not threads_are_greenlets():
         yield
         return
+
     import gevent
 
     hub, current = gevent.get_hub(), gevent.getcurrent()
     switcher = _switchers[hub] = _switchers.get(hub) or _LoopSwitcher()
     switcher.swap(current)
+
     try:
         yield
     finally:

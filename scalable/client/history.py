@@ -66,6 +66,7 @@ class ObservedHistory:
             if value > self._counters.get(name, -1):
                 self._counters[name] = value
                 self._counters.move_to_end(name)
+
         while len(self._counters) > MAX_OBSERVED_COUNTERS:
             self._counters.popitem(last=False)
 

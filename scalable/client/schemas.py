@@ -102,10 +102,12 @@ def copy_schema(admin: Admin, source: TopicName, version: int, target: TopicName
     schema = fetch_schema(admin, source, version)
     if source == target:
         return version
+
     if not (stored := admin.get_schema_history(target)["versions"]):
         if copy_history(admin, target, admin.get_schema_history(source)):
             return version
         stored = admin.get_schema_history(target)["versions"]
+
     for each in reversed(stored):
         if read_schema(each) == schema:
             return each["version"]

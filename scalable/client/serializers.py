@@ -131,6 +131,7 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
         value_type = cast("Any", schema)
         schema = value_type.schema() if is_pulsar_record else derive_definition(value_type)
     definition = schema if isinstance(schema, str) else json.dumps(schema)
+
     encode = AvroEncoder(definition, Form.PYTHON).encode
     if is_pulsar_record:
         encode = import_module("pulsar.schema").AvroSchema(value_type).encode
@@ -139,6 +140,7 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
     def resolve(writer: Schema) -> Callable[[bytes], Any]:
         if writer.type is not SchemaType.AVRO:
             raise ValueError(f"its schema has the type {writer.type.name}, not AVRO")
+
         written = definition if writer.content == own.content else writer.data.decode()
         decode = build_avro_decoder(written, definition)
         if is_pulsar_record:
@@ -160,6 +162,7 @@ def _build_protobuf(message_type: Any) -> TypedSerializer:
     def resolve(writer: Schema) -> Any:
         # Protobuf itself resolves the versions of one type, but would also accept the fields of another.
         is_native = writer.type is SchemaType.PROTOBUF_NATIVE
+
         written = json.loads(writer.data)["rootMessageTypeName"] if is_native else writer.type.name
         if written not in {name, SchemaType.PROTOBUF.name}:
             raise ValueError(f"its schema has the type {written}, not {name}")
@@ -185,6 +188,7 @@ def validate_serializer(serializer: object) -> Serializer | None:
 def serialize(value: Any, serializer: Serializer | None) -> Any:
     if serializer is None or value is None:
         return value
+
     try:
         encoded: object = serializer.encode(value)
     except Exception as error:
@@ -202,6 +206,7 @@ def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
     raw: Any = message
     if serializer is None or raw.value is None:
         return message
+
     try:
         read = serializer.read if isinstance(serializer, TypedSerializer) else None
         value = read(raw) if read else serializer.decode(raw.value)

@@ -43,6 +43,7 @@ def inject(properties: Mapping[str, str] | None) -> Mapping[str, str] | None:
     """Add the current trace context to the properties of a message for later, unless they have one."""
     if find_tracer() is None or find_link(properties) is not None:
         return properties
+
     from opentelemetry import propagate
 
     carrier = dict(properties or {})
@@ -54,6 +55,7 @@ def find_link(properties: Mapping[str, str] | None) -> Link | None:
     """Return a link to the span in which a message was created, if its properties name one."""
     if not properties:
         return None
+
     from opentelemetry import context, propagate, trace
 
     created = trace.get_current_span(propagate.extract(properties, context.Context())).get_span_context()
@@ -97,6 +99,7 @@ def trace_processing(
     tracer = find_tracer()
     if tracer is None:
         return _UNTRACED
+
     attributes = describe_operation("process", topic, client) | describe_position(segment_id, offset)
     attributes["messaging.destination.subscription.name"] = subscription
     return _process_span(tracer, f"process {topic.path}", properties, attributes)
@@ -112,6 +115,7 @@ def _process_span(
     extracted = propagate.extract(properties, context.get_current())
     if outer.get_span_context().is_valid:  # Inside another span, the conventions only link to the producer.
         extracted = trace.set_span_in_context(outer, extracted)
+
     token = context.attach(extracted)  # This also passes on the baggage.
     try:
         with tracer.start_as_current_span(

@@ -67,6 +67,7 @@ class Watch(Generic[State]):
         self._session_id = uuid.uuid4().hex
         self._process = current_process()
         self._home_loop = HomeLoop("watch")
+
         self.backoff = Backoff()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -102,6 +103,7 @@ class Watch(Generic[State]):
         self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
         # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
         try:
             async with self.backoff.within(timeout_seconds):
                 return await self.wait_for(lambda _: True, None)
@@ -114,6 +116,7 @@ class Watch(Generic[State]):
         if self._process != current_process():
             return  # The session belongs to the parent process.
         self._home_loop.require()
+
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -146,6 +149,7 @@ class Watch(Generic[State]):
         require_process(self._process, "watch")
         self._home_loop.require()
         await asyncio.sleep(0)  # A loop whose condition already holds must not starve the watch.
+
         async with time_limit(timeout_seconds):
             while True:
                 changed = self._changed
@@ -281,9 +285,11 @@ def apply_delta(topology: Topology, frame: Delta) -> Topology:
     """Return the updated topology, or raise RevisionGap if the delta has a different base revision."""
     if (frame.incarnation, frame.base_revision) != (topology.incarnation, topology.revision):
         raise RevisionGap(f"delta is based on revision {frame.base_revision}, expected {topology.revision}")
+
     changed = {segment.segmentId: segment for segment in frame.segments}
     removed = set(frame.removed)
     kept = {key: value for key, value in topology.segments.items() if key not in removed}
+
     return Topology(
         incarnation=frame.incarnation,
         epoch=frame.epoch,
@@ -391,6 +397,7 @@ class AsyncTopologyWatch(Watch[Topology]):
         connection = await open_connection(
             self._address, "lookup", self._topic, hello=hello, history=self._history
         )
+
         try:
             await self._follow(connection)
         except RevisionGap as gap:
@@ -419,8 +426,10 @@ class AsyncTopologyWatch(Watch[Topology]):
             if topology.incarnation > current.incarnation:
                 raise TopicDeleted(topic=str(self._topic))
             return
+
         if current is not None and topology.order <= current.order:
             return
+
         self._current = topology
         self._notify()
         self._invoke_callback(self._on_change, topology)
@@ -460,14 +469,17 @@ class TopicsFeed:
         if frame.generation != self._generation + 1:
             raise GenerationGap(f"received update {frame.generation} after update {self._generation}")
         self._generation = frame.generation
+
         if isinstance(frame, TopicsDiff):
             if self._remaining:
                 raise GenerationGap(f"{self._remaining} parts of the snapshot are missing")
             return self._apply(frame.removed, frame.added)
+
         self._parts.update(frame.topics)
         self._remaining = frame.remaining
         if frame.remaining:
             return None
+
         snapshot, self._parts = self._parts, set()
         return self._apply(sorted(self._names - snapshot), sorted(snapshot - self._names))
 
@@ -522,6 +534,7 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
     async def _session(self) -> None:
         hello = Hello(protocol=PROTOCOL_VERSION, client=self._client, session_id=self._session_id)
         connection = await open_connection(self._address, "topics", self.namespace, hello=hello)
+
         try:
             known_hash = await asyncio.to_thread(hash_topic_list, self._names) if self._initialized else None
             await connection.send(WatchTopics(filters=self.properties, hash=known_hash))

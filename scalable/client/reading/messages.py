@@ -42,6 +42,7 @@ def read_messages(options: ReadOptions, part: SegmentSlice) -> Iterator[TopicMes
             header, records = decode_header(data), decode_batch(data)
         except BatchInvalid as error:
             raise error.stored_at(part.segment_id, base_offset) from error
+
         for offset, record in enumerate(records, base_offset):
             if part.first <= offset < part.end:
                 yield TopicMessage(

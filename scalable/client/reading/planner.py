@@ -55,6 +55,7 @@ def find_oldest_ms(options: ReadOptions, checkpoints: Checkpoints) -> tuple[int,
             found.append(get_admin(options).find_oldest_unread(name, checkpoint))
         except TopicDeleted:
             raise SourceTopic(options, name).changed() from None
+
     now_ms = found[-1]["nowMs"]
     return min(filter(None, (each["storedAtMs"] for each in found)), default=now_ms), now_ms
 
@@ -187,5 +188,6 @@ def _align(options: ReadOptions, ends: Checkpoints, behind: Sequence[TopicName])
     admin = get_admin(options)
     if len(ends) == 1:  # This takes one request instead of two.
         return {name: admin.align_checkpoint(name, end) for name, end in ends.items()}
+
     oldest_ms, _ = find_oldest_ms(options, {name: ends[name] for name in behind})
     return _cut(options, ends, oldest_ms + 1)

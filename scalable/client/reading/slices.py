@@ -93,6 +93,7 @@ def group_by_lineage(slices: Sequence[SegmentSlice], extents: TopicExtents) -> l
         nearest[key] = {key} if key in by_id else ancestors
         if key in by_id:
             joined.update(dict.fromkeys(ancestors, key))
+
     groups: dict[int, list[SegmentSlice]] = {}
     for key in sorted(by_id):
         groups.setdefault(find_root(key), []).append(by_id[key])
@@ -103,6 +104,7 @@ def divide(slices: Sequence[SegmentSlice], *, max_messages: int, min_count: int 
     """Cut the large slices to get `min_count` slices of at most `max_messages`. The order is kept."""
     total = sum(part.size for part in slices)
     wanted = min_count if min_count > len(slices) else 1
+
     pieces: list[SegmentSlice] = []
     for part in slices:
         count = max(ceil(part.size * wanted / total), ceil(part.size / max_messages))
@@ -119,8 +121,10 @@ def read_slice(options: ReadOptions, part: SegmentSlice) -> Iterator[tuple[int, 
     was recreated, DatabaseRolledBack if a restore lost the slice's messages, or DataLoss.
     """
     topic, offset = SourceTopic(options, part.topic), part.first
+
     while offset < part.end:
         may_skip = part.from_earliest and offset == part.first
+
         try:
             page = get_admin(options).read_batches(
                 part.topic,
@@ -140,10 +144,12 @@ def read_slice(options: ReadOptions, part: SegmentSlice) -> Iterator[tuple[int, 
             if not may_skip:
                 topic.report_gap(part.segment_id, offset)
             return
+
         topic.verify(part.checkpoint, timeline=page.timeline)
         if page.next_offset <= offset:
             raise RuntimeError(f"Segment {part.segment_id} returned no messages at offset {offset}.")
         if page.start_offset > offset and not may_skip:
             topic.report_gap(part.segment_id, offset)
+
         yield from (batch for batch in page.batches if batch[0] < part.end)
         offset = page.next_offset

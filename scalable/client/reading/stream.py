@@ -55,18 +55,21 @@ class Stream:
         """Resume from the subscription, or create it at the start."""
         name, options = self.topic.name, self.topic.options
         held = self._hold(self.topic.find_start(self.start, self.topic.fetch_extents()), read_from={})
+
         # A quota or TTL moves the subscription, so its position shows no gap.
         if missed := get_admin(options).get_subscription(name, self.subscription)["missedMessages"]:
             loss = f"{missed} unread messages of subscription {self.subscription} of {name} were deleted."
             if options.fail_on_data_loss:
                 raise DataLoss(f"{loss} Use a new subscription, or set {options.SKIP_OPTION} to skip them.")
             logger.warning("%s Skipping them.", loss)
+
         return Progress(held, held, held)
 
     def poll(self, progress: Progress) -> tuple[list[SegmentSlice], Progress]:
         """Renew the hold, and return the next slices with the progress after them."""
         if progress.planned == progress.target:
             progress = self._begin_step(progress)
+
         held = self._hold(progress.held, read_from={})
         if any(offset < progress.held.positions.get(key, 0) for key, offset in held.positions.items()):
             raise RuntimeError(f"Subscription {self.subscription} was moved back. Restart the pipeline.")
@@ -94,9 +97,11 @@ class Stream:
             for part in slices_between(name, start, target)
             for each in (*self._first_times_ms(part), *self._last_times_ms(part))
         ]
+
         progress = progress._replace(target=target)
         if not (times_ms or progress.marks or self.advance_when_idle):
             return progress
+
         unread = get_admin(options).find_oldest_unread(name, target)
         if self.advance_when_idle and not times_ms and unread["storedAtMs"] is None:
             times_ms.append(unread["nowMs"])
@@ -105,11 +110,13 @@ class Stream:
     def _add_mark(self, progress: Progress, times_ms: list[int], now_ms: int) -> Progress:
         """An overdue event may have overtaken older ones, so it waits. See docs/design/watermarks.md."""
         highest_ms = progress.marks[-1].watermark_ms if progress.marks else progress.watermark_ms
+
         # One producer with a fast clock must not make all other messages late.
         times_ms = [min(each, now_ms) for each in times_ms]
         newer_ms = [each for each in times_ms if highest_ms is None or each - self.max_delay_ms > highest_ms]
         if not newer_ms:
             return progress
+
         wait_ms = min(now_ms - self.max_delay_ms - min(newer_ms), self.max_send_delay_ms)
         mark = Mark(max(newer_ms) - self.max_delay_ms, now_ms + wait_ms if wait_ms > 0 else 0)
         return progress._replace(marks=(*progress.marks, mark))
@@ -140,6 +147,7 @@ class Stream:
 def _apply_marks(progress: Progress, unread: OldestUnread) -> Progress:
     is_load_complete = unread["storedAtMs"] is None and unread.get("producersClosed")
     read_until_ms = unread["storedAtMs"] or unread["nowMs"]
+
     while progress.marks and (is_load_complete or progress.marks[0].due_at_ms <= read_until_ms):
         progress = progress._replace(watermark_ms=progress.marks[0].watermark_ms, marks=progress.marks[1:])
     return progress

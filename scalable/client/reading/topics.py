@@ -115,6 +115,7 @@ class SourceTopic:
         """
         start = self._resolve(starting, extents)
         resumption = extents.resume(start)
+
         if start.positions:
             self.report_pruned(start, extents)
             for skipped in resumption.skipped:
@@ -126,6 +127,7 @@ class SourceTopic:
         positions = extents.resume(self._resolve(ending, extents)).positions
         if isinstance(ending, Checkpoint):
             return extents.at(positions)
+
         # An open transaction in a sealed segment holds back the later messages in its descendants.
         readable = Checkpoint.latest(extents.incarnation, extents.segments).readable(extents.segments)
         return extents.at({key: positions[key] for key in readable})
@@ -150,6 +152,7 @@ class SourceTopic:
         limits = get_admin(self.options).get_checkpoint_at(self.name, time_ms)
         if limits.incarnation != checkpoint.incarnation:
             raise self.changed()
+
         ends = {key: min(end, limits.positions.get(key, end)) for key, end in checkpoint.positions.items()}
         return replace(checkpoint, positions=ends)
 
@@ -175,6 +178,7 @@ class SourceTopic:
         """Report the unread messages of the checkpoint's pruned segments and of their pruned descendants."""
         if not (pruned := checkpoint.positions.keys() - extents.segments.keys()):
             return
+
         admin = get_admin(self.options)
         history: dict[int, SegmentNode] = {}
         for offset in count(step=HISTORY_PAGE_SIZE):  # The most recently pruned segments come first.
@@ -182,6 +186,7 @@ class SourceTopic:
             history |= {segment["segmentId"]: segment for segment in page}
             if not page or pruned <= history.keys():
                 break
+
         earlier: list[HashRange] = []
         for segment_id, segment in sorted(history.items()):  # A later segment that overlaps is a descendant.
             hashes, position = HashRange(**segment["hashRange"]), checkpoint.positions.get(segment_id, 0)

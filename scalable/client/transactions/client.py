@@ -145,6 +145,7 @@ class TransactionChannel:
     async def request(self, make_frame: Callable[[int], Frame], timeout_seconds: float) -> TransactionStatus:
         """Repeat a request until a node answers it. Raises the server's error or ConnectionLost."""
         self._home_loop.bind()
+
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         try:
             async with backoff.within(timeout_seconds):
@@ -172,6 +173,7 @@ class TransactionChannel:
         async with self._connecting:
             if self._is_closed:
                 raise ConnectionLost(1000, "the client was closed")
+
             if self._multiplexer is None or not self._multiplexer.is_usable:
                 await self._disconnect()
                 url, hello = self._address.url, Hello(protocol=PROTOCOL_VERSION, client="python")
@@ -224,6 +226,7 @@ class AsyncTransaction(BaseTransaction):
     ) -> None:
         if self.state != "OPEN":
             return
+
         if error is None:
             await self.commit()
         else:
@@ -234,12 +237,14 @@ class AsyncTransaction(BaseTransaction):
         """Wait until the server has confirmed all sends and acknowledgements. See `Transaction.flush`."""
         self._channel.require_home()
         expires_at = self._expires_at or monotonic() + self._retry_timeout_seconds
+
         try:
             async with time_limit(expires_at - monotonic()):
                 await self._work.settle()
                 await self._send_deferred(expires_at)
         except TimeoutError:
             self._work.failure = self._work.failure or TransactionExpired(transaction_id=self.transaction_id)
+
         if self._work.failure is not None:
             raise self._work.failure
 
@@ -258,6 +263,7 @@ class AsyncTransaction(BaseTransaction):
         if self._work.deferred:  # This adds work, so the transaction must still accept it.
             async with self._ending:
                 await self._flush_or_abort()
+
         self._work.stop_accepting()
         async with self._ending:
             if self.state == "COMMITTED":
@@ -292,6 +298,7 @@ class AsyncTransaction(BaseTransaction):
             raise TransactionCommitted(transaction_id=self.transaction_id)
         if work.state == "ABORTED":
             return
+
         try:
             with suppress(TimeoutError):
                 async with time_limit(ABORT_FLUSH_SECONDS):
@@ -396,6 +403,7 @@ class AsyncTransactionClient:
             ),
             self._retry_timeout_seconds,
         )
+
         work = TransactionWork(
             status.transaction_id, attempt=status.attempt, is_joined=attempt_key is not None
         )
@@ -427,8 +435,10 @@ def _validate(timeout_seconds: object, label: object, epoch: object, attempt_key
     ):
         problem = "it must be a positive number"
         raise InvalidParameter(parameter="timeout_seconds", value=str(timeout_seconds), problem=problem)
+
     validate_label(label, "label")
     validate_label(attempt_key, "attempt_key")
+
     if epoch is not None and not (type(epoch) is int and 0 <= epoch < 2**63):
         problem = "it must be an integer from 0 to 2**63 - 1"
         raise InvalidParameter(parameter="epoch", value=str(epoch), problem=problem)

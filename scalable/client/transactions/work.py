@@ -87,12 +87,14 @@ class TransactionWork:
     def __init__(self, transaction_id: str, *, attempt: int | None = None, is_joined: bool = False) -> None:
         self.transaction_id, self.attempt, self.is_joined = transaction_id, attempt, is_joined
         self.id_bytes = parse_transaction_id(transaction_id).bytes
+
         self.state: KnownState = "OPEN"
         self.failure: BaseException | None = None
         self.caller = current_caller()
         self.has_acknowledgements = False
         self.deferred: dict[object, Callable[[], Awaitable[None]]] = {}
         """Idempotent functions that add work once all other work has succeeded, by their owner."""
+
         self._process = current_process()
         self._lock = threading.RLock()
         self._is_ending = False
@@ -118,6 +120,7 @@ class TransactionWork:
         with self._lock:
             self.require_open()
             self._unfinished += 1
+
         if isinstance(future, Future):
             # A producer's future would queue the call behind the application's callbacks, which may block.
             Future.add_done_callback(future, self._record_result)
@@ -145,6 +148,7 @@ class TransactionWork:
             error = TransactionAborted(transaction_id=self.transaction_id, problem=problem)
         else:
             error = future.exception()
+
         with self._lock:
             self._unfinished -= 1
             self.failure = self.failure or error
@@ -167,6 +171,7 @@ class TransactionWork:
             if self._is_settled():
                 return
             self._waiters.add(wake)
+
         try:
             for flush in list(self._flush_callbacks):
                 flush()
@@ -183,8 +188,10 @@ class TransactionWork:
     def notify_end(self) -> None:
         if self.state != "COMMITTED":
             aborts.record(self.caller, is_early=not self.has_acknowledgements)
+
         self.deferred = {}
         callbacks, self._end_callbacks, self._flush_callbacks = self._end_callbacks, {}, {}
+
         for callback in callbacks:
             try:
                 callback(self.state == "COMMITTED")
