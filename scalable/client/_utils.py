@@ -15,13 +15,14 @@ async def time_limit(seconds: float | None) -> AsyncIterator[asyncio.Timeout]:
     Before Python 3.11.3, `asyncio.timeout` raises CancelledError instead of TimeoutError in such a task,
     which would skip the rest of the cleanup.
     """
-    limit, requests = asyncio.timeout(seconds), _cancel_requests()
+    limit = asyncio.timeout(seconds)
+    earlier_requests = _cancel_requests()
     try:
         async with limit:
             yield limit
     except asyncio.CancelledError as cancelled:
         # Only the timeout's own cancellation becomes a TimeoutError.
-        if not limit.expired() or _cancel_requests() > requests:
+        if not limit.expired() or _cancel_requests() > earlier_requests:
             raise
         raise TimeoutError from cancelled
 

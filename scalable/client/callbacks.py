@@ -63,9 +63,10 @@ class CallbackThread:
 
         A callback never waits, since the callbacks of two clients could wait for each other.
         """
-        goal, deadline = self._added - backlog, time.monotonic() + timeout_seconds
+        target_count = self._added - backlog
+        deadline = time.monotonic() + timeout_seconds
 
-        while self._finished < goal and threading.current_thread().name != THREAD_NAME:
+        while self._finished < target_count and threading.current_thread().name != THREAD_NAME:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(POLL_INTERVAL_SECONDS)

@@ -10,7 +10,6 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from math import inf
 from time import monotonic
 from typing import Any, cast
 from urllib.parse import quote, urlsplit, urlunsplit
@@ -145,14 +144,19 @@ class ServiceAddress:
     def __init__(
         self, url: Urls | None = None, token: Token | None = None, *, tls: ssl.SSLContext | None = None
     ) -> None:
-        self.urls = _parse_urls((os.environ.get("SCALABLE_URL") or DEFAULT_URL) if url is None else url)
+        if url is None:
+            url = os.environ.get("SCALABLE_URL") or DEFAULT_URL
+        self.urls = _parse_urls(url)
         self.credentials = Credentials(token)
 
-        uses_tls = any(urlsplit(each).scheme == "https" for each in self.urls)
-        self.tls = tls or (environment_context(os.environ) if uses_tls else None)
-        self._current_index = next(
-            (index for index, each in enumerate(self.urls) if each not in silent_nodes), 0
+        self.tls = tls
+        if not tls and any(urlsplit(node_url).scheme == "https" for node_url in self.urls):
+            self.tls = environment_context(os.environ)
+
+        responsive_indexes = (
+            index for index, node_url in enumerate(self.urls) if node_url not in silent_nodes
         )
+        self._current_index = next(responsive_indexes, 0)
 
     def __repr__(self) -> str:
         return f"ServiceAddress({', '.join(self.urls)})"
@@ -181,14 +185,14 @@ class ServiceAddress:
 
         If `url` is empty or invalid, as when the leader is unknown, return this instance.
         """
-        first = (url or "").strip().rstrip("/")
-        if not _is_node_url(first):
+        first_url = (url or "").strip().rstrip("/")
+        if not _is_node_url(first_url):
             return self
 
-        address = ServiceAddress(
-            (first, *(known for known in self.urls if known != first)), self.token, tls=self.tls
-        )
-        address.credentials, address._current_index = self.credentials, 0
+        other_urls = [node_url for node_url in self.urls if node_url != first_url]
+        address = ServiceAddress([first_url, *other_urls], self.token, tls=self.tls)
+        address.credentials = self.credentials
+        address._current_index = 0  # Start there even if that node has been silent.
         return address
 
     def advertised(self, url: str) -> ServiceAddress:
@@ -207,20 +211,22 @@ class ServiceAddress:
 
     def socket_url(self, kind: str, resource: TopicName | NamespaceName | None, *suffix: str) -> str:
         """Build a URL such as `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
-        parts = urlsplit(self.url)
-        names = (kind, *(resource.path.split("/") if resource else ()), *suffix)
-        path = "/".join(quote(part, safe="") for part in names)
-        scheme = "wss" if parts.scheme == "https" else "ws"
-        return urlunsplit((scheme, parts.netloc, f"{parts.path.rstrip('/')}{SOCKET_ROOT}/{path}", "", ""))
+        resource_names = resource.path.split("/") if resource else ()
+        path = "/".join(quote(name, safe="") for name in (kind, *resource_names, *suffix))
+
+        node = urlsplit(self.url)
+        scheme = "wss" if node.scheme == "https" else "ws"
+        return urlunsplit((scheme, node.netloc, f"{node.path.rstrip('/')}{SOCKET_ROOT}/{path}", "", ""))
 
 
 def _parse_urls(url: Urls) -> tuple[str, ...]:
     candidates = url.split(",") if isinstance(url, str) else url
     urls = tuple(dict.fromkeys(candidate.strip().rstrip("/") for candidate in candidates))
 
-    for candidate in urls or ("",):
+    for candidate in urls or ("",):  # An empty list is rejected like an empty URL.
         # URL credentials would override the token. Keep them out of the error message.
-        if "@" in "".join(candidate.split("/")[:3]):
+        scheme_and_host = "".join(candidate.split("/")[:3])
+        if "@" in scheme_and_host:
             raise ValueError("A node URL must not contain a user or password. Pass a token instead.")
         if not _is_node_url(candidate):
             raise ValueError(f"{candidate!r} is not a valid node URL. Use http(s)://host[:port].")
@@ -230,8 +236,8 @@ def _parse_urls(url: Urls) -> tuple[str, ...]:
 def _is_node_url(url: str) -> bool:
     try:
         parts = urlsplit(url)
-        suffix = parts.query or parts.fragment
-        return parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0 and not suffix
+        has_host = parts.scheme in {"http", "https"} and bool(parts.hostname) and parts.port != 0
+        return has_host and not parts.query and not parts.fragment
     except ValueError:  # malformed IPv6 address or port
         return False
 
@@ -245,7 +251,8 @@ class ConnectionLost(ConnectionError):
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(f"Connection lost: {reason or f'close code {code}'}")
-        self.close_code, self._reason = code, reason
+        self.close_code = code
+        self._reason = reason
 
     def __reduce__(self) -> tuple[type[ConnectionLost], tuple[int, str]]:
         """A process pool pickles the errors of its tasks."""
@@ -272,15 +279,22 @@ class SilentNodes:
         return self.open_timeout_seconds(url) < OPEN_TIMEOUT_SECONDS
 
     def add(self, url: str) -> None:
-        recent = {each: since for each, since in self._since.copy().items() if each in self}
-        self._since = {url: monotonic()} | recent
+        recent_nodes = {node_url: since for node_url, since in self._since.copy().items() if node_url in self}
+        self._since = {url: monotonic()} | recent_nodes  # A node that is still listed keeps its time.
 
     def discard(self, url: str) -> None:
         self._since.pop(url, None)
 
     def open_timeout_seconds(self, url: str) -> float:
-        """Start at one second and grow back, so that a node which is only slow can be reached again."""
-        return min(1 + (monotonic() - self._since.get(url, -inf)) / 4, OPEN_TIMEOUT_SECONDS)
+        """Return how long to wait for a connection to a node.
+
+        After a silence, the time starts at one second and grows back, so that a node which is only slow can
+        be reached again.
+        """
+        silent_since = self._since.get(url)
+        if silent_since is None:
+            return OPEN_TIMEOUT_SECONDS
+        return min(1 + (monotonic() - silent_since) / 4, OPEN_TIMEOUT_SECONDS)
 
 
 silent_nodes = SilentNodes()
@@ -311,13 +325,15 @@ class _WatchedSocket(ClientConnection):
         super().data_received(data)
 
     def check(self, elapsed_seconds: float) -> None:
+        """Abort the connection if it has been silent for too long, or else send a ping if one is due."""
         if self._silent_checks >= SILENT_CHECKS:
             silent_nodes.add(self.node_url)
             self.transport.abort()
             return
 
         is_closing = self.transport.is_closing()
-        if is_closing or self.transport.is_reading():  # A full queue pauses reading.
+        # A full receive queue pauses reading, and that silence is not the node's fault.
+        if is_closing or self.transport.is_reading():
             self._silent_checks += 1
 
         self._seconds_since_ping += elapsed_seconds
@@ -431,6 +447,7 @@ class Connection:
         return frame
 
     def _observe(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
+        """Add a frame to the history, unless this connection belongs to another timeline of the database."""
         if self._history is None:
             return
         if self.welcome.timeline != self._history.timeline:
@@ -438,13 +455,16 @@ class Connection:
         self._history.record(frame)
 
     async def _read_frame(self) -> Frame | Deliveries | QueueDeliveries:
+        """Receive and decode a frame. Remember an error frame, because it explains the close that follows."""
         try:
             data = await self._socket.recv()
         except ConnectionClosed as closed:
             raise self._handle_close(closed) from closed
 
         if isinstance(data, bytes):
-            return decode_queue_delivery(data) if data[:1] == _QUEUE_KIND else decode_delivery(data)
+            if data[:1] == _QUEUE_KIND:
+                return decode_queue_delivery(data)
+            return decode_delivery(data)
 
         frame = decode(_server_frames, data)
         if isinstance(frame, TopicDeletedFrame):
@@ -463,21 +483,22 @@ class Connection:
         return reason
 
     def _close_error(self, closed: ConnectionClosed) -> Exception:
-        received = closed.rcvd
-        if received is None:
+        close_frame = closed.rcvd
+        if close_frame is None:
             return ConnectionLost(1006, "no close frame received")
-        if received.code == CLOSE_TOPIC_DELETED:
+        if close_frame.code == CLOSE_TOPIC_DELETED:
             return TopicDeleted(topic=str(self._resource))
-        if received.code == CLOSE_TOO_BIG:
+        if close_frame.code == CLOSE_TOO_BIG:
             return FrameOverLimit()
 
-        last = self._last_error
-        if isinstance(last, UnrecognisedError):
-            known = received.reason == last.original_code and is_final(received.code)
-            return last if known else ConnectionLost(received.code, received.reason)
-        if last is not None and received.reason == last.code:
-            return last
-        return ConnectionLost(received.code, received.reason)
+        # The close frame's reason is the code of the error that caused it, which may be the last error.
+        last_error = self._last_error
+        if isinstance(last_error, UnrecognisedError):
+            if close_frame.reason == last_error.original_code and is_final(close_frame.code):
+                return last_error
+        elif last_error is not None and close_frame.reason == last_error.code:
+            return last_error
+        return ConnectionLost(close_frame.code, close_frame.reason)
 
     async def close(self, *, final: bool = False) -> None:
         """Close the connection gracefully within a few seconds, ignoring errors."""
@@ -514,7 +535,8 @@ async def open_connection(
     url = address.url
 
     try:
-        socket = socket or await _connect(address, address.socket_url(kind, resource, *suffix))
+        if socket is None:
+            socket = await _connect(address, address.socket_url(kind, resource, *suffix))
         connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url), history=history)
         detach_in_children(connection, socket.transport)
         try:
@@ -550,17 +572,21 @@ class _Opener:
 
     def __init__(self) -> None:
         self._turns = asyncio.Semaphore(MAX_OPENING_SOCKETS)
-        self._failed_at, self._failure = -inf, ""
+        self._failed_at: float | None = None
+        self._failure = ""
 
     async def open(self, attempt: Callable[[], Awaitable[ClientConnection]]) -> ClientConnection:
         queued_at = monotonic()
         async with self._turns:
-            if self._failed_at > queued_at:  # Otherwise each would wait for a timeout before it fails over.
+            # Share a failure with the whole queue, or each caller would wait for its own timeout.
+            if self._failed_at is not None and self._failed_at > queued_at:
                 raise ConnectionLost(1006, self._failure)
+
             try:
                 return await attempt()
             except OSError as error:
-                self._failed_at, self._failure = monotonic(), str(error)
+                self._failed_at = monotonic()
+                self._failure = str(error)
                 raise
 
 
@@ -568,7 +594,8 @@ _openers: WeakValueDictionary[tuple[asyncio.AbstractEventLoop, str], _Opener] = 
 
 
 async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
-    node_url, headers = address.url, await authorization_headers(address.credentials)
+    node_url = address.url
+    headers = await authorization_headers(address.credentials)
     opener = _openers.setdefault((asyncio.get_running_loop(), node_url), _Opener())
     return await opener.open(partial(_open_socket, address, node_url, url, headers))
 
@@ -617,11 +644,9 @@ class SpareSocket:
         try:
             yield
         finally:
-            if opening := self._opening.pop(url, None):
-                if opening.cancel():
-                    await asyncio.wait([opening])
-                if not opening.cancelled() and (socket := opening.result()):
-                    await socket.close()
+            opening = self._opening.pop(url, None)
+            if opening is not None:
+                await _discard_socket(opening)
 
     async def offer(self, address: ServiceAddress, kind: str, resource: TopicName, *suffix: str) -> None:
         """Keep a socket ready for a short time. Never returns."""
@@ -639,17 +664,21 @@ class SpareSocket:
         history: ObservedHistory,
     ) -> Connection:
         """Like `open_connection`, but use the spare socket if it leads to the address's current node."""
-        open_over = partial(open_connection, address, kind, resource, *suffix, hello=hello, history=history)
+        open_with = partial(open_connection, address, kind, resource, *suffix, hello=hello, history=history)
 
         if socket := await self._take(address):
             with suppress(HelloMissing):  # The node has stopped waiting.
-                return await open_over(socket=socket)
-        return await open_over()
+                return await open_with(socket=socket)
+        return await open_with()
 
     async def _take(self, address: ServiceAddress) -> ClientConnection | None:
-        url, opening = address.url, self._opening.pop(address.url, None)
-        socket = None if opening is None else await opening
+        """Return the spare socket, if it is still open and leads to the address's current node."""
+        url = address.url
+        opening = self._opening.pop(url, None)
+        if opening is None:
+            return None
 
+        socket = await opening
         if socket is not None and (socket.state is not State.OPEN or address.url != url):
             socket.transport.abort()
             return None
@@ -667,17 +696,29 @@ class SpareSocket:
         return socket
 
 
+async def _discard_socket(opening: asyncio.Task[ClientConnection | None]) -> None:
+    """Stop opening a socket, or close the socket if it is already open."""
+    if opening.cancel():
+        await asyncio.wait([opening])
+    if opening.cancelled():
+        return
+
+    socket = opening.result()
+    if socket is not None:
+        await socket.close()
+
+
 def _handshake_error(rejection: InvalidStatus) -> Exception:
     """Convert a rejected WebSocket upgrade to an exception."""
-    status, body = rejection.response.status_code, rejection.response.body
+    status = rejection.response.status_code
+    body = rejection.response.body
 
     try:
-        parsed = load_shallow_json(body or b"")
+        error_json = load_shallow_json(body or b"")
     except ValueError:
-        parsed = None
-
-    if isinstance(parsed, dict) and parsed.get("code"):
-        error = error_from_json(parsed)
+        error_json = None
+    if isinstance(error_json, dict) and error_json.get("code"):
+        error = error_from_json(error_json)
         # An unknown error is retried, unless its status rules that out as a close code would.
         if not isinstance(error, UnrecognisedError) or is_final(4000 + status):
             return error
@@ -693,15 +734,20 @@ class Backoff:
     """Exponential backoff with jitter, so that clients do not all reconnect at once."""
 
     def __init__(self, *, first_seconds: float = 0.05, limit_seconds: float = 5.0) -> None:
-        self._first, self._limit = first_seconds, limit_seconds
+        self._first_seconds = first_seconds
+        self._limit_seconds = limit_seconds
         self._attempts = 0
         self.last_error: Exception | None = None
         self._retry_until: dict[asyncio.Timeout, float] = {}
+        """The time limit of each running `within(None)`, and the time from which a failure ends it."""
 
     def record_failure(self, error: Exception) -> None:
         self.last_error = error
+        if isinstance(error, NotLeader):  # A redirect is no failure.
+            return
+
         for limit, deadline in self._retry_until.items():
-            if monotonic() >= deadline and not isinstance(error, NotLeader) and not limit.expired():
+            if monotonic() >= deadline and not limit.expired():
                 limit.reschedule(asyncio.get_running_loop().time())
 
     def reset(self) -> None:
@@ -709,7 +755,7 @@ class Backoff:
         self.last_error = None
 
     def cap_delay(self, limit_seconds: float) -> None:
-        self._limit = min(self._limit, limit_seconds)
+        self._limit_seconds = min(self._limit_seconds, limit_seconds)
 
     @asynccontextmanager
     async def within(self, seconds: float | None, *others: Backoff) -> AsyncIterator[None]:
@@ -723,25 +769,23 @@ class Backoff:
         """
         try:
             async with time_limit(JOIN_TIMEOUT_SECONDS if seconds is None else seconds) as limit:
-                self._retry_until[limit] = monotonic() + START_RETRY_SECONDS if seconds is None else inf
+                if seconds is None:
+                    self._retry_until[limit] = monotonic() + START_RETRY_SECONDS
                 try:
                     yield
                 finally:
-                    del self._retry_until[limit]
+                    self._retry_until.pop(limit, None)
         except TimeoutError as error:
-            failures = (
-                candidate.last_error for candidate in (self, *others) if candidate.last_error is not None
-            )
-            last_error = next(failures, None)
-            if last_error is None:
-                raise
-            raise ConnectionLost(1006, str(last_error)) from error
+            for backoff in (self, *others):
+                if backoff.last_error is not None:
+                    raise ConnectionLost(1006, str(backoff.last_error)) from error
+            raise
 
     def next_seconds(self) -> float:
         """Return the next delay: 50% to 100% of an interval that doubles with each attempt."""
-        span = min(self._limit, self._first * 2 ** min(self._attempts, 16))
+        interval_seconds = min(self._limit_seconds, self._first_seconds * 2 ** min(self._attempts, 16))
         self._attempts += 1
-        return float(span * random.uniform(0.5, 1.0))
+        return float(interval_seconds * random.uniform(0.5, 1.0))
 
 
 def requested_delay_seconds(error: Exception) -> float:

@@ -36,8 +36,11 @@ class TokenFile:
 
 def environment_token() -> Token:
     """Return SCALABLE_TOKEN, or else a supplier for SCALABLE_TOKEN_FILE, or else an empty string."""
-    path = os.environ.get("SCALABLE_TOKEN_FILE")
-    return os.environ.get("SCALABLE_TOKEN") or (TokenFile(path) if path else "")
+    if token := os.environ.get("SCALABLE_TOKEN"):
+        return token
+    if path := os.environ.get("SCALABLE_TOKEN_FILE"):
+        return TokenFile(path)
+    return ""
 
 
 class Credentials:
@@ -59,7 +62,8 @@ class Credentials:
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def record_acceptance(self) -> None:
-        self._accepted, self._rejected_at = True, None
+        self._accepted = True
+        self._rejected_at = None
 
     def record_rejection(self) -> bool:
         """Return whether to try again. A supplier that has never worked gets only one more attempt."""
@@ -67,8 +71,8 @@ class Credentials:
             self._rejected_at = time.monotonic()
             return self.renewable
 
-        in_time = time.monotonic() - self._rejected_at < RENEWAL_TIMEOUT_SECONDS
-        return self.renewable and self._accepted and in_time
+        is_in_time = time.monotonic() - self._rejected_at < RENEWAL_TIMEOUT_SECONDS
+        return self.renewable and self._accepted and is_in_time
 
 
 def validate_token(token: object) -> str:

@@ -85,11 +85,14 @@ def _after_fork() -> None:
     _last_check.expires_at = 0.0
 
     # Closing a descriptor would free its number for reuse while the transport still refers to it.
-    null = os.open(os.devnull, os.O_RDWR)
+    null_descriptor = os.open(os.devnull, os.O_RDWR)
     for transport in list(_transports.values()):
-        if not transport.is_closing() and (socket := transport.get_extra_info("socket")) is not None:
-            os.dup2(null, socket.fileno(), inheritable=False)
-    os.close(null)
+        if transport.is_closing():
+            continue
+        socket = transport.get_extra_info("socket")
+        if socket is not None:
+            os.dup2(null_descriptor, socket.fileno(), inheritable=False)
+    os.close(null_descriptor)
     _transports.clear()
 
 

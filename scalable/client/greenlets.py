@@ -21,7 +21,7 @@ def threads_are_greenlets() -> bool:
 
 
 def new_queue() -> queue.SimpleQueue[Any]:
-    """Look the class up late. Gunicorn with `--preload` lets gevent replace it after our import."""
+    """Create a queue, looking its class up late. With gunicorn's `--preload`, gevent patches it after us."""
     return queue.SimpleQueue()
 
 
@@ -57,17 +57,19 @@ class _LoopSwitcher:
         import greenlet
 
         self.swapped_out: dict[object, asyncio.AbstractEventLoop | None] = {}
+        """For each of our greenlets, its loop while it is suspended, and the thread's own while it runs."""
         self._next_tracer = greenlet.settrace(self._on_switch)
 
     def _on_switch(self, event: Any, origin_and_target: Any) -> None:
-        for each in origin_and_target:
-            if each in self.swapped_out:
-                self.swap(each)
+        for participant in origin_and_target:
+            if participant in self.swapped_out:
+                self.swap(participant)
         if self._next_tracer is not None:
             self._next_tracer(event, origin_and_target)
 
     def swap(self, owner: object) -> None:
-        loop, self.swapped_out[owner] = self.swapped_out.get(owner), asyncio._get_running_loop()
+        loop = self.swapped_out.get(owner)
+        self.swapped_out[owner] = asyncio._get_running_loop()
         asyncio._set_running_loop(loop)
 
 
@@ -82,7 +84,8 @@ def _private_running_loop() -> Iterator[None]:
 
     import gevent
 
-    hub, current = gevent.get_hub(), gevent.getcurrent()
+    hub = gevent.get_hub()
+    current = gevent.getcurrent()
     switcher = _switchers[hub] = _switchers.get(hub) or _LoopSwitcher()
     switcher.swap(current)
 

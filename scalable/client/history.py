@@ -49,19 +49,20 @@ class ObservedHistory:
     def adopt(self, timeline: int, verified: Observed | None) -> None:
         """Move to a new connection's timeline, unless more was observed than the server has verified."""
         if timeline != self.timeline and verified == self.snapshot():
-            self.timeline, self.timeline_changed = timeline, bool(self.timeline)
+            self.timeline_changed = bool(self.timeline)
+            self.timeline = timeline
 
     def record(self, frame: Frame | Deliveries | QueueDeliveries) -> None:
         if isinstance(frame, Welcome | ProducerOpened | Assignment | Snapshot):
             self._incarnation = self._incarnation or frame.incarnation
         if isinstance(frame, Welcome | Assignment):
             self._subscription_id = self._subscription_id or frame.subscription_id
-        self._raise(_counters(frame, self._subscription_id))
+        self._raise_counters(_counters(frame, self._subscription_id))
 
     def record_receipt(self, receipt: Receipt) -> None:
-        self._raise(offset_counters({receipt.segment_id: receipt.base_offset + 1}))
+        self._raise_counters(offset_counters({receipt.segment_id: receipt.base_offset + 1}))
 
-    def _raise(self, counters: Counters) -> None:
+    def _raise_counters(self, counters: Counters) -> None:
         for name, value in counters.items():
             if value > self._counters.get(name, -1):
                 self._counters[name] = value
@@ -72,20 +73,23 @@ class ObservedHistory:
 
 
 def _counters(frame: Frame | Deliveries | QueueDeliveries, subscription_id: int) -> Counters:
+    """Return the values that a frame shows the database to have reached, by the name of their counter."""
     counters: dict[str, int] = {}
     match frame:
         case QueueDeliveries():
             # A batch is stored atomically, so its first message stands for all of them. The last batch of a
             # segment has the highest offset.
-            counters = offset_counters({each.segment_id: each.base_offset + 1 for each in frame.deliveries})
+            counters = offset_counters(
+                {delivery.segment_id: delivery.base_offset + 1 for delivery in frame.deliveries}
+            )
             counters |= {
-                f"cursor:{subscription_id}:{each.segment_id}": each.incarnation for each in frame.deliveries
+                f"cursor:{subscription_id}:{delivery.segment_id}": delivery.incarnation
+                for delivery in frame.deliveries
             }
         case Deliveries():
             # Sorting leaves the highest offset of each segment in the dict.
-            counters = offset_counters(
-                dict(sorted((each.segment_id, each.base_offset + 1) for each in frame.batches))
-            )
+            ends = sorted((batch.segment_id, batch.base_offset + 1) for batch in frame.batches)
+            counters = offset_counters(dict(ends))
         case Skipped():
             counters = offset_counters({frame.segment_id: frame.position})
         case EndOfSegment() | SendError(code="segment_terminated"):

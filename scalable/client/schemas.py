@@ -68,9 +68,9 @@ class SchemaDecoder:
         """
         if value is None:
             return None
-        return self._decoders(resolve_topic(topic), schema_version)(
-            Record(key, value, properties=properties or {})
-        )
+
+        decode_record = self._decoders(resolve_topic(topic), schema_version)
+        return decode_record(Record(key, value, properties=properties or {}))
 
     def _load(self, topic: TopicName, version: int | None) -> Callable[[Record], Any]:
         return build_decoder(fetch_schema(self._admin, topic, version))
@@ -78,10 +78,14 @@ class SchemaDecoder:
 
 def fetch_schema(admin: Admin, topic: TopicName, version: int | None) -> Schema:
     """Return the schema of a delivered message. Raises SchemaNotFound."""
-    found = admin.list_schemas(topic, limit=1) if version is None else [admin.get_schema(topic, version)]
-    if not found:
+    if version is not None:
+        return read_schema(admin.get_schema(topic, version))
+
+    # The message was written before the topic had a schema, so the first version applies.
+    first_versions = admin.list_schemas(topic, limit=1)
+    if not first_versions:
         raise SchemaNotFound(topic=str(topic), wanted="schema")
-    return read_schema(found[0])
+    return read_schema(first_versions[0])
 
 
 def register_schema(
@@ -103,19 +107,23 @@ def copy_schema(admin: Admin, source: TopicName, version: int, target: TopicName
     if source == target:
         return version
 
-    if not (stored := admin.get_schema_history(target)["versions"]):
+    target_versions = admin.get_schema_history(target)["versions"]
+    if not target_versions:
         if copy_history(admin, target, admin.get_schema_history(source)):
             return version
-        stored = admin.get_schema_history(target)["versions"]
+        target_versions = admin.get_schema_history(target)["versions"]
 
-    for each in reversed(stored):
-        if read_schema(each) == schema:
-            return each["version"]
+    for target_version in reversed(target_versions):
+        if read_schema(target_version) == schema:
+            return target_version["version"]
     return register_copied_schema(admin, target, schema)
 
 
 def copy_history(admin: Admin, topic: TopicName, history: SchemaHistory) -> bool:
-    """Return whether the topic has taken the history. With pruned versions, that can be too long."""
+    """Import a schema history into a topic, and return whether that was possible.
+
+    It is not if the topic has a history already, or if pruned versions have made this one too long.
+    """
     if len(history["versions"]) <= MAX_VERSIONS:
         with suppress(SchemaHistoryExists):
             admin.import_schema_history(topic, history)
@@ -124,7 +132,10 @@ def copy_history(admin: Admin, topic: TopicName, history: SchemaHistory) -> bool
 
 
 def register_copied_schema(admin: Admin, topic: TopicName, schema: Schema) -> int:
-    """Add a deleted version. A new latest one would also apply to the bytes of the topic's own producers."""
+    """Add a copied schema as a deleted version.
+
+    As the latest version, it would also apply to the bytes that the topic's own producers send.
+    """
     arguments = topic, schema.type.name, format_definition(schema)
     # An incompatible schema is registered normally, so that the server refuses it with a reason.
     is_compatible = admin.check_schema(*arguments, properties=schema.properties)

@@ -141,14 +141,16 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
         if writer.type is not SchemaType.AVRO:
             raise ValueError(f"its schema has the type {writer.type.name}, not AVRO")
 
-        written = definition if writer.content == own.content else writer.data.decode()
-        decode = build_avro_decoder(written, definition)
+        writer_definition = definition if writer.content == own_schema.content else writer.data.decode()
+        decode = build_avro_decoder(writer_definition, definition)
         if is_pulsar_record:
             return lambda value: value_type(**decode(value))
-        return decode if value_type is None else lambda value: convert(decode(value))
+        if value_type is None:
+            return decode
+        return lambda value: convert(decode(value))
 
-    own = Schema(SchemaType.AVRO, definition.encode())
-    return TypedSerializer(encode, resolve(own), own, resolve)
+    own_schema = Schema(SchemaType.AVRO, definition.encode())
+    return TypedSerializer(encode, resolve(own_schema), own_schema, resolve)
 
 
 def _build_protobuf(message_type: Any) -> TypedSerializer:
@@ -162,10 +164,9 @@ def _build_protobuf(message_type: Any) -> TypedSerializer:
     def resolve(writer: Schema) -> Any:
         # Protobuf itself resolves the versions of one type, but would also accept the fields of another.
         is_native = writer.type is SchemaType.PROTOBUF_NATIVE
-
-        written = json.loads(writer.data)["rootMessageTypeName"] if is_native else writer.type.name
-        if written not in {name, SchemaType.PROTOBUF.name}:
-            raise ValueError(f"its schema has the type {written}, not {name}")
+        writer_type = json.loads(writer.data)["rootMessageTypeName"] if is_native else writer.type.name
+        if writer_type not in {name, SchemaType.PROTOBUF.name}:
+            raise ValueError(f"its schema has the type {writer_type}, not {name}")
         return message_type.FromString
 
     schema = Schema(SchemaType.PROTOBUF_NATIVE, describe_protobuf(message_type).encode())
@@ -203,17 +204,17 @@ def serialize(value: Any, serializer: Serializer | None) -> Any:
 
 def deserialize(message: MessageT, serializer: Serializer | None) -> MessageT:
     """Return a copy of the message with its value decoded."""
-    raw: Any = message
-    if serializer is None or raw.value is None:
+    encoded_message: Any = message
+    if serializer is None or encoded_message.value is None:
         return message
 
     try:
         read = serializer.read if isinstance(serializer, TypedSerializer) else None
-        value = read(raw) if read else serializer.decode(raw.value)
-        return cast("MessageT", msgspec.structs.replace(raw, value=value))
+        value = read(encoded_message) if read else serializer.decode(encoded_message.value)
+        return cast("MessageT", msgspec.structs.replace(encoded_message, value=value))
     except Exception as error:
         raise DeserializationError(
-            f"Cannot deserialize {raw.message_id} of {raw.topic}: {error}. "
+            f"Cannot deserialize {encoded_message.message_id} of {encoded_message.topic}: {error}. "
             "To skip it, catch this error and acknowledge its `message`.",
             message,
         ) from error

@@ -58,8 +58,9 @@ def find_link(properties: Mapping[str, str] | None) -> Link | None:
 
     from opentelemetry import context, propagate, trace
 
-    created = trace.get_current_span(propagate.extract(properties, context.Context())).get_span_context()
-    return trace.Link(created) if created.is_valid else None
+    message_context = propagate.extract(properties, context.Context())
+    span_context = trace.get_current_span(message_context).get_span_context()
+    return trace.Link(span_context) if span_context.is_valid else None
 
 
 def describe_operation(operation: str, topic: TopicName, client: str) -> Attributes:
@@ -111,12 +112,14 @@ def _process_span(
 ) -> Iterator[None]:
     from opentelemetry import context, propagate, trace
 
-    link, outer = find_link(properties), trace.get_current_span()
-    extracted = propagate.extract(properties, context.get_current())
-    if outer.get_span_context().is_valid:  # Inside another span, the conventions only link to the producer.
-        extracted = trace.set_span_in_context(outer, extracted)
+    link = find_link(properties)
+    outer_span = trace.get_current_span()
+    message_context = propagate.extract(properties, context.get_current())
+    # Inside another span, the conventions only link to the producer.
+    if outer_span.get_span_context().is_valid:
+        message_context = trace.set_span_in_context(outer_span, message_context)
 
-    token = context.attach(extracted)  # This also passes on the baggage.
+    token = context.attach(message_context)  # This also passes on the baggage.
     try:
         with tracer.start_as_current_span(
             name, kind=trace.SpanKind.CONSUMER, attributes=attributes, links=[link] if link else []

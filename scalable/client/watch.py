@@ -63,7 +63,9 @@ class Watch(Generic[State]):
     """Tracks server state over a WebSocket and reconnects automatically."""
 
     def __init__(self, address: ServiceAddress, resource: object, *, client: str) -> None:
-        self._address, self._resource, self._client = address, resource, client
+        self._address = address
+        self._resource = resource
+        self._client = client
         self._session_id = uuid.uuid4().hex
         self._process = current_process()
         self._home_loop = HomeLoop("watch")
@@ -102,7 +104,7 @@ class Watch(Generic[State]):
         self._home_loop.bind()
         self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
         # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
-        self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._task.add_done_callback(_retrieve_exception)
 
         try:
             async with self.backoff.within(timeout_seconds):
@@ -203,6 +205,11 @@ class Watch(Generic[State]):
         self._changed = asyncio.Event()
 
 
+def _retrieve_exception(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        task.exception()
+
+
 # Watch the layout of a topic (PIP-468, DAG Watch Sessions)
 
 
@@ -239,8 +246,8 @@ class Topology:
     @cached_property
     def active(self) -> tuple[SegmentFrame, ...]:
         """The segments that accept messages, sorted by hash range."""
-        selected = (segment for segment in self.segments.values() if segment.state == "ACTIVE")
-        return tuple(sorted(selected, key=lambda segment: segment.start))
+        active_segments = (segment for segment in self.segments.values() if segment.state == "ACTIVE")
+        return tuple(sorted(active_segments, key=lambda segment: segment.start))
 
     @cached_property
     def _starts(self) -> list[int]:
@@ -258,8 +265,12 @@ class Topology:
     @property
     def is_complete(self) -> bool:
         """Whether the active segments cover the hash space without gaps or overlaps."""
-        ends = [segment.end for segment in self.active]
-        return bool(ends) and [0, *(end + 1 for end in ends)] == [*self._starts, FULL_RANGE.end + 1]
+        if not self.active:
+            return False
+
+        # Each segment must start where the previous one ends, and the last must end with the hash space.
+        expected_starts = [0, *(segment.end + 1 for segment in self.active)]
+        return expected_starts == [*self._starts, FULL_RANGE.end + 1]
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -286,9 +297,13 @@ def apply_delta(topology: Topology, frame: Delta) -> Topology:
     if (frame.incarnation, frame.base_revision) != (topology.incarnation, topology.revision):
         raise RevisionGap(f"delta is based on revision {frame.base_revision}, expected {topology.revision}")
 
-    changed = {segment.segmentId: segment for segment in frame.segments}
-    removed = set(frame.removed)
-    kept = {key: value for key, value in topology.segments.items() if key not in removed}
+    removed_ids = set(frame.removed)
+    segments = {
+        segment_id: segment
+        for segment_id, segment in topology.segments.items()
+        if segment_id not in removed_ids
+    }
+    segments |= {segment.segmentId: segment for segment in frame.segments}
 
     return Topology(
         incarnation=frame.incarnation,
@@ -298,7 +313,7 @@ def apply_delta(topology: Topology, frame: Delta) -> Topology:
         next_segment_id=frame.next_segment_id,
         controller_url=frame.controller_url,
         controller_url_tls=frame.controller_url_tls,
-        segments={**kept, **changed},
+        segments=segments,
         detail=frame.detail or topology.detail,
     )
 
@@ -308,15 +323,18 @@ def with_successors(topology: Topology, epoch: int, successors: Iterable[Segment
 
     Return None if nothing changes or the result is incomplete. The watch then supplies the new layout.
     """
-    selected = {segment.segmentId: segment for segment in successors}
-    segments = {**topology.segments, **selected}
-    for parent_id in {parent_id for segment in selected.values() for parent_id in segment.parentIds}:
-        parent = segments.get(parent_id)
-        if parent is not None:
-            segments[parent_id] = msgspec.structs.replace(parent, state="SEALED", nodeUrl=None)
+    successors_by_id = {segment.segmentId: segment for segment in successors}
+    segments = {**topology.segments, **successors_by_id}
+    for successor in successors_by_id.values():
+        for parent_id in successor.parentIds:
+            parent = segments.get(parent_id)
+            if parent is not None:
+                segments[parent_id] = msgspec.structs.replace(parent, state="SEALED", nodeUrl=None)
+
     updated = replace(topology, epoch=epoch, segments=segments)
-    fits = epoch >= topology.epoch and updated.is_complete
-    return updated if fits and updated.active != topology.active else None
+    if epoch < topology.epoch or not updated.is_complete or updated.active == topology.active:
+        return None
+    return updated
 
 
 class AsyncTopologyWatch(Watch[Topology]):
@@ -345,7 +363,8 @@ class AsyncTopologyWatch(Watch[Topology]):
         on_change: Callable[[Topology], None] | None = None,
         recreate_topic: bool = False,
     ) -> None:
-        self._topic, self._recreate_topic = resolve_topic(topic), recreate_topic
+        self._topic = resolve_topic(topic)
+        self._recreate_topic = recreate_topic
         super().__init__(address or ServiceAddress(), self._topic, client=client)
         self._detail: Literal["layout", "full"] = detail
         self._on_change = on_change
@@ -461,8 +480,9 @@ class TopicsFeed:
     def __init__(self, names: set[str]) -> None:
         self._names = names
         self._generation = 0
-        self._parts: set[str] = set()
-        self._remaining = 0
+        self._snapshot_names: set[str] = set()
+        """The topics in the parts of an incomplete snapshot."""
+        self._remaining_parts = 0
 
     def take(self, frame: TopicsSnapshot | TopicsDiff) -> TopicsChange | None:
         """Apply a frame and return the change, or None if a multi-part snapshot is still incomplete."""
@@ -471,22 +491,26 @@ class TopicsFeed:
         self._generation = frame.generation
 
         if isinstance(frame, TopicsDiff):
-            if self._remaining:
-                raise GenerationGap(f"{self._remaining} parts of the snapshot are missing")
+            if self._remaining_parts:
+                raise GenerationGap(f"{self._remaining_parts} parts of the snapshot are missing")
             return self._apply(frame.removed, frame.added)
 
-        self._parts.update(frame.topics)
-        self._remaining = frame.remaining
+        self._snapshot_names.update(frame.topics)
+        self._remaining_parts = frame.remaining
         if frame.remaining:
             return None
 
-        snapshot, self._parts = self._parts, set()
+        snapshot = self._snapshot_names
+        self._snapshot_names = set()
         return self._apply(sorted(self._names - snapshot), sorted(snapshot - self._names))
 
     def _apply(self, removed: Iterable[str], added: Iterable[str]) -> TopicsChange:
         self._names.difference_update(removed)
         self._names.update(added)
-        return TopicsChange(*(tuple(TopicName.parse(name) for name in names) for names in (removed, added)))
+        return TopicsChange(
+            removed=tuple(TopicName.parse(name) for name in removed),
+            added=tuple(TopicName.parse(name) for name in added),
+        )
 
 
 class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
@@ -536,7 +560,9 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
         connection = await open_connection(self._address, "topics", self.namespace, hello=hello)
 
         try:
-            known_hash = await asyncio.to_thread(hash_topic_list, self._names) if self._initialized else None
+            known_hash = None
+            if self._initialized:
+                known_hash = await asyncio.to_thread(hash_topic_list, self._names)
             await connection.send(WatchTopics(filters=self.properties, hash=known_hash))
             # Reset now, because the server sends nothing if the client's list is up to date.
             self.backoff.reset()
@@ -550,10 +576,13 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
         feed = TopicsFeed(self._names)
         while True:
             frame = await connection.receive()
-            if isinstance(frame, TopicsSnapshot | TopicsDiff) and (change := feed.take(frame)) is not None:
-                self._on_update(change)
+            if isinstance(frame, TopicsSnapshot | TopicsDiff):
+                change = feed.take(frame)
+                if change is not None:
+                    self._on_update(change)
 
     def _on_update(self, change: TopicsChange) -> None:
-        self._initialized, self._topics = True, None
+        self._initialized = True
+        self._topics = None
         self._notify()
         self._invoke_callback(self._on_change, change)

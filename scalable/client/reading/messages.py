@@ -39,7 +39,8 @@ class TopicMessage(NamedTuple):
 def read_messages(options: ReadOptions, part: SegmentSlice) -> Iterator[TopicMessage]:
     for base_offset, data in read_slice(options, part):
         try:
-            header, records = decode_header(data), decode_batch(data)
+            header = decode_header(data)
+            records = decode_batch(data)
         except BatchInvalid as error:
             raise error.stored_at(part.segment_id, base_offset) from error
 

@@ -51,11 +51,14 @@ class SegmentSlice:
 
 def slices_between(topic: TopicName, start: Checkpoint, end: Checkpoint) -> list[SegmentSlice]:
     """Return one slice per segment that has messages between the checkpoints, parents first."""
-    slices = (
-        SegmentSlice(topic, end.incarnation, key, start.positions.get(key, 0), offset, end.timeline)
-        for key, offset in sorted(end.positions.items())
-    )
-    return [part for part in slices if part.size > 0]
+    slices = []
+    for segment_id, end_offset in sorted(end.positions.items()):
+        first_offset = start.positions.get(segment_id, 0)
+        if first_offset < end_offset:
+            slices.append(
+                SegmentSlice(topic, end.incarnation, segment_id, first_offset, end_offset, end.timeline)
+            )
+    return slices
 
 
 def plan_range(topic: SourceTopic, starting: Position, ending: Position) -> list[SegmentSlice]:
@@ -72,42 +75,50 @@ def plan_range(topic: SourceTopic, starting: Position, ending: Position) -> list
             return starting.get(part.segment_id) == EARLIEST_OFFSET
         return starting == "earliest"
 
-    slices = slices_between(topic.name, topic.find_start(starting, extents), topic.find_end(ending, extents))
+    start = topic.find_start(starting, extents)
+    end = topic.find_end(ending, extents)
+    slices = slices_between(topic.name, start, end)
     return [replace(part, from_earliest=is_from_earliest(part)) for part in slices]
 
 
 def group_by_lineage(slices: Sequence[SegmentSlice], extents: TopicExtents) -> list[list[SegmentSlice]]:
     """Put each of a topic's slices into one group with those of its ancestors. No key is in two groups."""
-    by_id = {part.segment_id: part for part in slices}
-    joined = {key: key for key in by_id}  # A union-find forest.
+    slices_by_id = {part.segment_id: part for part in slices}
+    joined_to = {segment_id: segment_id for segment_id in slices_by_id}  # A union-find forest.
 
-    def find_root(key: int) -> int:
-        while joined[key] != key:
-            joined[key] = joined[joined[key]]
-            key = joined[key]
-        return key
+    def find_root(segment_id: int) -> int:
+        while joined_to[segment_id] != segment_id:
+            joined_to[segment_id] = joined_to[joined_to[segment_id]]
+            segment_id = joined_to[segment_id]
+        return segment_id
 
-    nearest: dict[int, set[int]] = {}
-    for key, extent in sorted(extents.segments.items()):
-        ancestors = {find_root(each) for parent in extent.parent_ids for each in nearest.get(parent, ())}
-        nearest[key] = {key} if key in by_id else ancestors
-        if key in by_id:
-            joined.update(dict.fromkeys(ancestors, key))
+    # A segment with a slice joins the groups of its ancestors. One without passes them on to its children.
+    groups_above: dict[int, set[int]] = {}
+    for segment_id, extent in sorted(extents.segments.items()):
+        ancestor_roots: set[int] = set()
+        for parent_id in extent.parent_ids:
+            ancestor_roots.update(map(find_root, groups_above.get(parent_id, ())))
+
+        if segment_id in slices_by_id:
+            joined_to.update(dict.fromkeys(ancestor_roots, segment_id))
+            groups_above[segment_id] = {segment_id}
+        else:
+            groups_above[segment_id] = ancestor_roots
 
     groups: dict[int, list[SegmentSlice]] = {}
-    for key in sorted(by_id):
-        groups.setdefault(find_root(key), []).append(by_id[key])
+    for segment_id in sorted(slices_by_id):
+        groups.setdefault(find_root(segment_id), []).append(slices_by_id[segment_id])
     return list(groups.values())
 
 
 def divide(slices: Sequence[SegmentSlice], *, max_messages: int, min_count: int = 1) -> list[SegmentSlice]:
     """Cut the large slices to get `min_count` slices of at most `max_messages`. The order is kept."""
-    total = sum(part.size for part in slices)
-    wanted = min_count if min_count > len(slices) else 1
+    total_messages = sum(part.size for part in slices)
+    target_count = min_count if min_count > len(slices) else 1
 
     pieces: list[SegmentSlice] = []
     for part in slices:
-        count = max(ceil(part.size * wanted / total), ceil(part.size / max_messages))
+        count = max(ceil(part.size * target_count / total_messages), ceil(part.size / max_messages))
         count = min(count, part.size)
         edges = (part.first + part.size * index // count for index in range(count + 1))
         pieces += (replace(part, first=first, end=end) for first, end in pairwise(edges))
@@ -120,7 +131,8 @@ def read_slice(options: ReadOptions, part: SegmentSlice) -> Iterator[tuple[int, 
     An engine can replay a planned slice without validating it again. Raises TopicChanged if the topic
     was recreated, DatabaseRolledBack if a restore lost the slice's messages, or DataLoss.
     """
-    topic, offset = SourceTopic(options, part.topic), part.first
+    topic = SourceTopic(options, part.topic)
+    offset = part.first
 
     while offset < part.end:
         may_skip = part.from_earliest and offset == part.first
@@ -151,5 +163,7 @@ def read_slice(options: ReadOptions, part: SegmentSlice) -> Iterator[tuple[int, 
         if page.start_offset > offset and not may_skip:
             topic.report_gap(part.segment_id, offset)
 
-        yield from (batch for batch in page.batches if batch[0] < part.end)
+        for base_offset, data in page.batches:
+            if base_offset < part.end:
+                yield base_offset, data
         offset = page.next_offset

@@ -53,12 +53,17 @@ class Stream:
 
     def open(self) -> Progress:
         """Resume from the subscription, or create it at the start."""
-        name, options = self.topic.name, self.topic.options
-        held = self._hold(self.topic.find_start(self.start, self.topic.fetch_extents()), read_from={})
+        name = self.topic.name
+        options = self.topic.options
+        start = self.topic.find_start(self.start, self.topic.fetch_extents())
+        held = self._hold(start, read_from={})
 
         # A quota or TTL moves the subscription, so its position shows no gap.
-        if missed := get_admin(options).get_subscription(name, self.subscription)["missedMessages"]:
-            loss = f"{missed} unread messages of subscription {self.subscription} of {name} were deleted."
+        missed_count = get_admin(options).get_subscription(name, self.subscription)["missedMessages"]
+        if missed_count:
+            loss = (
+                f"{missed_count} unread messages of subscription {self.subscription} of {name} were deleted."
+            )
             if options.fail_on_data_loss:
                 raise DataLoss(f"{loss} Use a new subscription, or set {options.SKIP_OPTION} to skip them.")
             logger.warning("%s Skipping them.", loss)
@@ -71,32 +76,46 @@ class Stream:
             progress = self._begin_step(progress)
 
         held = self._hold(progress.held, read_from={})
-        if any(offset < progress.held.positions.get(key, 0) for key, offset in held.positions.items()):
-            raise RuntimeError(f"Subscription {self.subscription} was moved back. Restart the pipeline.")
-        positions, target = dict(progress.planned.positions), progress.target
-        pending = sum(max(0, positions.get(key, 0) - offset) for key, offset in held.positions.items())
+        for segment_id, offset in held.positions.items():
+            if offset < progress.held.positions.get(segment_id, 0):
+                raise RuntimeError(f"Subscription {self.subscription} was moved back. Restart the pipeline.")
+
+        target = progress.target
+        planned_positions = dict(progress.planned.positions)
+        unreleased_messages = sum(
+            max(0, planned_positions.get(segment_id, 0) - offset)
+            for segment_id, offset in held.positions.items()
+        )
+
         slices: list[SegmentSlice] = []
         for part in slices_between(self.topic.name, progress.planned, target):
             for first in range(part.first, part.end, SLICE_MESSAGES):
-                if pending >= MAX_PENDING_MESSAGES:
-                    return slices, progress._replace(held=held, planned=replace(target, positions=positions))
-                slices.append(replace(part, first=first, end=min(first + SLICE_MESSAGES, part.end)))
-                positions[part.segment_id] = slices[-1].end
-                pending += slices[-1].size
+                if unreleased_messages >= MAX_PENDING_MESSAGES:
+                    planned = replace(target, positions=planned_positions)
+                    return slices, progress._replace(held=held, planned=planned)
+
+                piece = replace(part, first=first, end=min(first + SLICE_MESSAGES, part.end))
+                slices.append(piece)
+                planned_positions[part.segment_id] = piece.end
+                unreleased_messages += piece.size
         return slices, progress._replace(held=held, planned=target)
 
     def release(self, part: SegmentSlice) -> None:
-        """Slices may be released in any order, and more than once."""
+        """Let the subscription pass a slice. Slices may be released in any order, and more than once."""
         self._hold(part.checkpoint, {part.segment_id: part.first})
 
     def _begin_step(self, progress: Progress) -> Progress:
-        name, options, start = self.topic.name, self.topic.options, progress.planned
-        target = plan_step(options, {name: start}, {name: self.poller.poll(self.topic, start)})[name]
-        times_ms = [
-            each
-            for part in slices_between(name, start, target)
-            for each in (*self._first_times_ms(part), *self._last_times_ms(part))
-        ]
+        """Choose the next target, and the watermark that will apply once it has been reached."""
+        name = self.topic.name
+        options = self.topic.options
+        start = progress.planned
+        extents = self.poller.poll(self.topic, start)
+        target = plan_step(options, {name: start}, {name: extents})[name]
+
+        times_ms: list[int] = []
+        for part in slices_between(name, start, target):
+            times_ms += self._first_times_ms(part)
+            times_ms += self._last_times_ms(part)
 
         progress = progress._replace(target=target)
         if not (times_ms or progress.marks or self.advance_when_idle):
@@ -105,20 +124,27 @@ class Stream:
         unread = get_admin(options).find_oldest_unread(name, target)
         if self.advance_when_idle and not times_ms and unread["storedAtMs"] is None:
             times_ms.append(unread["nowMs"])
-        return _apply_marks(self._add_mark(progress, times_ms, unread["nowMs"]), unread)
+        progress = self._add_mark(progress, times_ms, unread["nowMs"])
+        return _apply_marks(progress, unread)
 
     def _add_mark(self, progress: Progress, times_ms: list[int], now_ms: int) -> Progress:
-        """An overdue event may have overtaken older ones, so it waits. See docs/design/watermarks.md."""
-        highest_ms = progress.marks[-1].watermark_ms if progress.marks else progress.watermark_ms
+        """Add a mark for the timestamps that would raise the watermark. See docs/design/watermarks.md.
 
+        An event that is older than the allowed delay may have overtaken even older ones, so its mark waits.
+        """
+        highest_ms = progress.marks[-1].watermark_ms if progress.marks else progress.watermark_ms
         # One producer with a fast clock must not make all other messages late.
-        times_ms = [min(each, now_ms) for each in times_ms]
-        newer_ms = [each for each in times_ms if highest_ms is None or each - self.max_delay_ms > highest_ms]
+        times_ms = [min(time_ms, now_ms) for time_ms in times_ms]
+        newer_ms = [
+            time_ms for time_ms in times_ms if highest_ms is None or time_ms - self.max_delay_ms > highest_ms
+        ]
         if not newer_ms:
             return progress
 
-        wait_ms = min(now_ms - self.max_delay_ms - min(newer_ms), self.max_send_delay_ms)
-        mark = Mark(max(newer_ms) - self.max_delay_ms, now_ms + wait_ms if wait_ms > 0 else 0)
+        overdue_ms = now_ms - self.max_delay_ms - min(newer_ms)
+        wait_ms = min(overdue_ms, self.max_send_delay_ms)
+        due_at_ms = now_ms + wait_ms if wait_ms > 0 else 0
+        mark = Mark(watermark_ms=max(newer_ms) - self.max_delay_ms, due_at_ms=due_at_ms)
         return progress._replace(marks=(*progress.marks, mark))
 
     def _first_times_ms(self, part: SegmentSlice) -> list[int]:
@@ -127,14 +153,15 @@ class Stream:
         return [message.timestamp_ms for message in islice(messages, 1)]
 
     def _last_times_ms(self, part: SegmentSlice) -> list[int]:
-        """Return the timestamps of a slice's last few messages. It can end with aborted ones."""
-        options, count = replace(self.topic.options, max_bytes=TAIL_BYTES), 1
+        """Return the timestamps of a slice's last few messages, looking further back past aborted ones."""
+        options = replace(self.topic.options, max_bytes=TAIL_BYTES)
+        tail_messages = 1
         while True:
-            tail = replace(part, first=max(part.first, part.end - count))
+            tail = replace(part, first=max(part.first, part.end - tail_messages))
             times_ms = [message.timestamp_ms for message in read_messages(options, tail)]
-            if times_ms or count >= min(part.size, SLICE_MESSAGES):
+            if times_ms or tail_messages >= min(part.size, SLICE_MESSAGES):
                 return times_ms
-            count *= TAIL_GROWTH
+            tail_messages *= TAIL_GROWTH
 
     def _hold(self, checkpoint: Checkpoint, read_from: dict[int, int]) -> Checkpoint:
         admin = get_admin(self.topic.options)
@@ -145,6 +172,7 @@ class Stream:
 
 
 def _apply_marks(progress: Progress, unread: OldestUnread) -> Progress:
+    """Move the watermark to the marks that are due. All are, if nothing more can arrive."""
     is_load_complete = unread["storedAtMs"] is None and unread.get("producersClosed")
     read_until_ms = unread["storedAtMs"] or unread["nowMs"]
 

@@ -67,17 +67,19 @@ class TopicExtents:
 
     def find_finished(self, checkpoint: Checkpoint) -> dict[int, SegmentExtent]:
         return {
-            key: extent
-            for key, extent in self.segments.items()
-            if extent.terminated and checkpoint.positions.get(key, 0) >= extent.end_offset
+            segment_id: extent
+            for segment_id, extent in self.segments.items()
+            if extent.terminated and checkpoint.positions.get(segment_id, 0) >= extent.end_offset
         }
 
     def has_messages_after(self, checkpoint: Checkpoint) -> bool:
-        return bool(self.pinned) or not all(self._is_read(checkpoint, key) for key in self.segments)
+        if self.pinned:
+            return True
+        return not all(self._is_read(checkpoint, segment_id) for segment_id in self.segments)
 
     def blocks(self, checkpoint: Checkpoint) -> bool:
         """Return whether a reader at the checkpoint waits for a transaction."""
-        return any(self._is_read(checkpoint, key) for key in self.pinned)
+        return any(self._is_read(checkpoint, segment_id) for segment_id in self.pinned)
 
     def _is_read(self, checkpoint: Checkpoint, segment_id: int) -> bool:
         return self.first_unread(checkpoint, segment_id) >= self.segments[segment_id].end_offset
@@ -85,9 +87,9 @@ class TopicExtents:
     def up_to(self, ends: Mapping[int, int]) -> TopicExtents:
         """Hide the messages from these offsets on, and all those of the segments without an entry."""
         shortened = {
-            key: replace(extent, end_offset=ends.get(key, 0), terminated=False)
-            for key, extent in self.segments.items()
-            if ends.get(key, 0) < extent.end_offset
+            segment_id: replace(extent, end_offset=ends.get(segment_id, 0), terminated=False)
+            for segment_id, extent in self.segments.items()
+            if ends.get(segment_id, 0) < extent.end_offset
         }
         return replace(self, segments={**self.segments, **shortened})
 
@@ -120,7 +122,10 @@ class SourceTopic:
             self.report_pruned(start, extents)
             for skipped in resumption.skipped:
                 self.report_gap(skipped.segment_id, start.positions.get(skipped.segment_id, 0))
-        return extents.at(resumption.positions if start.positions or resumption.skipped else {})
+
+        if start.positions or resumption.skipped:
+            return extents.at(resumption.positions)
+        return extents.at({})
 
     def find_end(self, ending: Position, extents: TopicExtents) -> Checkpoint:
         """Resolve the ending option. Raises TopicChanged, DatabaseRolledBack or InvalidParameter."""
@@ -130,7 +135,7 @@ class SourceTopic:
 
         # An open transaction in a sealed segment holds back the later messages in its descendants.
         readable = Checkpoint.latest(extents.incarnation, extents.segments).readable(extents.segments)
-        return extents.at({key: positions[key] for key in readable})
+        return extents.at({segment_id: positions[segment_id] for segment_id in readable})
 
     def _resolve(self, position: Position, extents: TopicExtents) -> Checkpoint:
         latest = Checkpoint.latest(extents.incarnation, extents.segments)
@@ -145,7 +150,11 @@ class SourceTopic:
                 self.require_same_history(position, extents)
                 return position
             case offsets:
-                return extents.at({key: _resolve_offset(key, each, extents) for key, each in offsets.items()})
+                positions = {
+                    segment_id: _resolve_offset(segment_id, offset, extents)
+                    for segment_id, offset in offsets.items()
+                }
+                return extents.at(positions)
 
     def cut(self, checkpoint: Checkpoint, time_ms: int) -> Checkpoint:
         """Move a checkpoint back until it includes no message that was stored at or after a time."""
@@ -153,7 +162,10 @@ class SourceTopic:
         if limits.incarnation != checkpoint.incarnation:
             raise self.changed()
 
-        ends = {key: min(end, limits.positions.get(key, end)) for key, end in checkpoint.positions.items()}
+        ends = {
+            segment_id: min(end, limits.positions.get(segment_id, end))
+            for segment_id, end in checkpoint.positions.items()
+        }
         return replace(checkpoint, positions=ends)
 
     def check_start(self, checkpoint: Checkpoint, extents: TopicExtents) -> None:
@@ -176,7 +188,8 @@ class SourceTopic:
 
     def report_pruned(self, checkpoint: Checkpoint, extents: TopicExtents) -> None:
         """Report the unread messages of the checkpoint's pruned segments and of their pruned descendants."""
-        if not (pruned := checkpoint.positions.keys() - extents.segments.keys()):
+        pruned_ids = checkpoint.positions.keys() - extents.segments.keys()
+        if not pruned_ids:
             return
 
         admin = get_admin(self.options)
@@ -184,16 +197,20 @@ class SourceTopic:
         for offset in count(step=HISTORY_PAGE_SIZE):  # The most recently pruned segments come first.
             page = admin.list_pruned_segments(self.name, limit=HISTORY_PAGE_SIZE, offset=offset)
             history |= {segment["segmentId"]: segment for segment in page}
-            if not page or pruned <= history.keys():
+            if not page or pruned_ids <= history.keys():
                 break
 
-        earlier: list[HashRange] = []
-        for segment_id, segment in sorted(history.items()):  # A later segment that overlaps is a descendant.
-            hashes, position = HashRange(**segment["hashRange"]), checkpoint.positions.get(segment_id, 0)
-            if segment_id in pruned or any(map(hashes.overlaps, earlier)):
-                earlier.append(hashes)
-                if position < (segment["endOffset"] or 0):
-                    self.report_gap(segment_id, position)
+        # Parents have lower ids than their children, so a later segment that overlaps is a descendant.
+        lineage_ranges: list[HashRange] = []
+        for segment_id, segment in sorted(history.items()):
+            hash_range = HashRange(**segment["hashRange"])
+            if segment_id not in pruned_ids and not any(map(hash_range.overlaps, lineage_ranges)):
+                continue
+            lineage_ranges.append(hash_range)
+
+            position = checkpoint.positions.get(segment_id, 0)
+            if position < (segment["endOffset"] or 0):
+                self.report_gap(segment_id, position)
 
     def report_gap(self, segment_id: int, offset: int) -> None:
         gap = f"Unread messages from offset {offset} in segment {segment_id} of {self.name} were deleted."
@@ -206,21 +223,26 @@ class ExtentsPoller:
     """Fetches a topic's extents repeatedly, without asking again for those that a stream has finished."""
 
     def __init__(self) -> None:
-        self._known: TopicExtents | None = None
+        self._previous: TopicExtents | None = None
 
     def poll(self, topic: SourceTopic, reached: Checkpoint | None) -> TopicExtents:
         """Return the extents of all segments. The start offset of a finished one can be out of date."""
-        known = self._known
-        finished = known.find_finished(reached) if known and reached else {}
+        previous = self._previous
+        finished = previous.find_finished(reached) if previous and reached else {}
         positions = get_admin(topic.options).get_positions(topic.name, finished=finished)
-        extents, total = _to_extents(positions), positions.get("segmentCount")
-        if known and total not in (None, len(extents.segments)):
+        extents = _to_extents(positions)
+        segment_count = positions.get("segmentCount")
+
+        has_left_out = segment_count is not None and segment_count != len(extents.segments)
+        if previous and has_left_out:
             extents = replace(extents, segments={**finished, **extents.segments})
             # Unless all three match, a finished segment was pruned, or its id now means another segment.
-            expected = known.incarnation, known.timeline, len(extents.segments)
-            if (extents.incarnation, extents.timeline, total) != expected:
+            expected = previous.incarnation, previous.timeline, len(extents.segments)
+            if (extents.incarnation, extents.timeline, segment_count) != expected:
                 extents = topic.fetch_extents()
-        self._known = None if total is None else extents  # A node of version 0.3 can leave nothing out.
+
+        # A node of version 0.3 can leave nothing out.
+        self._previous = None if segment_count is None else extents
         return extents
 
 
@@ -234,10 +256,12 @@ def _to_extents(positions: TopicPositions) -> TopicExtents:
         )
         for segment_id, segment in positions["segments"].items()
     }
-    pinned = (key for key, each in positions["segments"].items() if each["stableOffset"] < each["endOffset"])
-    return TopicExtents(
-        positions["incarnation"], segments, positions["timeline"], frozenset(map(int, pinned))
+    pinned_ids = frozenset(
+        int(segment_id)
+        for segment_id, segment in positions["segments"].items()
+        if segment["stableOffset"] < segment["endOffset"]
     )
+    return TopicExtents(positions["incarnation"], segments, positions["timeline"], pinned_ids)
 
 
 def _resolve_offset(segment_id: int, offset: int, extents: TopicExtents) -> int:

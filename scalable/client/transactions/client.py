@@ -61,11 +61,13 @@ class _Multiplexer:
     """Matches the responses on one connection to their requests."""
 
     def __init__(self, connection: Connection, url: str) -> None:
-        self.url, self.is_usable = url, True
+        self.url = url
+        self.is_usable = True
         self._connection = connection
         self._request_ids = count(1)
         self._responses: dict[int | None, asyncio.Future[TransactionStatus | Exception]] = {}
-        self._answered_at = -inf
+        self._answered_at = 0.0
+        """When the node last sent any frame, on the event loop's clock."""
         self._reader = asyncio.create_task(self._read(), name="transaction responses")
 
     async def request(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
@@ -102,12 +104,7 @@ class _Multiplexer:
             while True:
                 frame = await self._connection.receive()
                 self._answered_at = asyncio.get_running_loop().time()
-                if isinstance(frame, TransactionStatus):
-                    self._respond(frame.request_id, frame)
-                elif isinstance(frame, ErrorFrame):
-                    if frame.request_id is None:
-                        raise error_from_frame(frame)
-                    self._respond(frame.request_id, error_from_frame(frame))
+                self._route(frame)
         except Exception as error:
             failure = error
         finally:
@@ -115,8 +112,18 @@ class _Multiplexer:
             for request_id in self._responses:
                 self._respond(request_id, failure)
 
+    def _route(self, frame: object) -> None:
+        """Pass a response to its request. Raise an error that belongs to no request, which fails them all."""
+        if isinstance(frame, TransactionStatus):
+            self._respond(frame.request_id, frame)
+        elif isinstance(frame, ErrorFrame):
+            if frame.request_id is None:
+                raise error_from_frame(frame)
+            self._respond(frame.request_id, error_from_frame(frame))
+
     def _respond(self, request_id: int | None, result: TransactionStatus | Exception) -> None:
-        if (response := self._responses.get(request_id)) is not None and not response.done():
+        response = self._responses.get(request_id)
+        if response is not None and not response.done():
             response.set_result(result)
 
     async def close(self) -> None:
@@ -176,7 +183,8 @@ class TransactionChannel:
 
             if self._multiplexer is None or not self._multiplexer.is_usable:
                 await self._disconnect()
-                url, hello = self._address.url, Hello(protocol=PROTOCOL_VERSION, client="python")
+                url = self._address.url
+                hello = Hello(protocol=PROTOCOL_VERSION, client="python")
                 connection = await open_connection(self._address, "transactions", None, hello=hello)
                 self._multiplexer = _Multiplexer(connection, url)
             return self._multiplexer
@@ -215,8 +223,11 @@ class AsyncTransaction(BaseTransaction):
         expires_at: float | None,
         retry_timeout_seconds: float,
     ) -> None:
-        self._work, self._channel, self._ending = work, channel, asyncio.Lock()
-        self._expires_at, self._retry_timeout_seconds = expires_at, retry_timeout_seconds
+        self._work = work
+        self._channel = channel
+        self._ending = asyncio.Lock()
+        self._expires_at = expires_at
+        self._retry_timeout_seconds = retry_timeout_seconds
 
     async def __aenter__(self) -> Self:
         return self
@@ -236,7 +247,9 @@ class AsyncTransaction(BaseTransaction):
     async def flush(self) -> None:
         """Wait until the server has confirmed all sends and acknowledgements. See `Transaction.flush`."""
         self._channel.require_home()
-        expires_at = self._expires_at or monotonic() + self._retry_timeout_seconds
+        expires_at = self._expires_at
+        if expires_at is None:  # The expiry of a joined transaction is unknown.
+            expires_at = monotonic() + self._retry_timeout_seconds
 
         try:
             async with time_limit(expires_at - monotonic()):
@@ -249,13 +262,16 @@ class AsyncTransaction(BaseTransaction):
             raise self._work.failure
 
     async def _send_deferred(self, expires_at: float) -> None:
+        """Start the work that was left until everything else had succeeded, and wait for it."""
         work = self._work
-        if work.deferred and work.failure is None:
-            if monotonic() >= expires_at:
-                raise TimeoutError
-            for start in list(work.deferred.values()):
-                await start()
-            await work.settle()
+        if not work.deferred or work.failure is not None:
+            return
+        if monotonic() >= expires_at:
+            raise TimeoutError
+
+        for start in list(work.deferred.values()):
+            await start()
+        await work.settle()
 
     async def commit(self) -> None:
         """Make all sends and acknowledgements take effect. See `Transaction.commit`."""
@@ -318,9 +334,11 @@ class AsyncTransaction(BaseTransaction):
 
         work.state = "UNKNOWN"
         try:
-            work.state = (await self._channel.request(make_frame, timeout_seconds)).state
+            status = await self._channel.request(make_frame, timeout_seconds)
+            work.state = status.state
         except (TransactionAborted, TransactionConflict, TransactionExpired) as error:
-            work.state, work.failure = "ABORTED", error
+            work.state = "ABORTED"
+            work.failure = error
             raise
         except TransactionCommitted:
             work.state = "COMMITTED"
@@ -393,16 +411,17 @@ class AsyncTransactionClient:
     ) -> AsyncTransaction:
         """Begin a transaction. See `TransactionClient.begin`."""
         _validate(timeout_seconds, label, epoch, attempt_key)
-        status = await self._channel.get().request(
-            lambda request_id: BeginTransaction(
+
+        def make_frame(request_id: int) -> BeginTransaction:
+            return BeginTransaction(
                 request_id=request_id,
                 timeout_seconds=timeout_seconds,
                 label=label,
                 epoch=epoch,
                 attempt_key=attempt_key,
-            ),
-            self._retry_timeout_seconds,
-        )
+            )
+
+        status = await self._channel.get().request(make_frame, self._retry_timeout_seconds)
 
         work = TransactionWork(
             status.transaction_id, attempt=status.attempt, is_joined=attempt_key is not None
@@ -428,11 +447,7 @@ class AsyncTransactionClient:
 
 def _validate(timeout_seconds: object, label: object, epoch: object, attempt_key: object) -> None:
     """Reject what would make a malformed frame, because that would fail the other requests on the socket."""
-    if timeout_seconds is not None and (
-        isinstance(timeout_seconds, bool)
-        or not isinstance(timeout_seconds, int | float)
-        or not 0 < timeout_seconds < inf
-    ):
+    if timeout_seconds is not None and not _is_positive_number(timeout_seconds):
         problem = "it must be a positive number"
         raise InvalidParameter(parameter="timeout_seconds", value=str(timeout_seconds), problem=problem)
 
@@ -442,3 +457,7 @@ def _validate(timeout_seconds: object, label: object, epoch: object, attempt_key
     if epoch is not None and not (type(epoch) is int and 0 <= epoch < 2**63):
         problem = "it must be an integer from 0 to 2**63 - 1"
         raise InvalidParameter(parameter="epoch", value=str(epoch), problem=problem)
+
+
+def _is_positive_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and 0 < value < inf

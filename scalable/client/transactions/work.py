@@ -54,6 +54,7 @@ class AbortCounter:
     def __init__(self) -> None:
         self._lock = PerProcess(threading.Lock)
         self.last = self.last_early = 0
+        """The numbers of the last abort and of the last early abort, or 0."""
         self.last_by_caller: WeakKeyDictionary[object, int] = WeakKeyDictionary()
         self.last_early_by_caller: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 
@@ -85,7 +86,9 @@ class TransactionWork:
     """
 
     def __init__(self, transaction_id: str, *, attempt: int | None = None, is_joined: bool = False) -> None:
-        self.transaction_id, self.attempt, self.is_joined = transaction_id, attempt, is_joined
+        self.transaction_id = transaction_id
+        self.attempt = attempt
+        self.is_joined = is_joined
         self.id_bytes = parse_transaction_id(transaction_id).bytes
 
         self.state: KnownState = "OPEN"
@@ -162,7 +165,8 @@ class TransactionWork:
 
     async def settle(self) -> None:
         """Wait until all tracked futures have succeeded or one has failed."""
-        loop, settled = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        settled = asyncio.Event()
 
         def wake() -> None:
             loop.call_soon_threadsafe(settled.set)
@@ -186,11 +190,14 @@ class TransactionWork:
             self._is_ending = True
 
     def notify_end(self) -> None:
+        """Tell the consumers the outcome. An unknown outcome counts as not committed."""
         if self.state != "COMMITTED":
             aborts.record(self.caller, is_early=not self.has_acknowledgements)
 
         self.deferred = {}
-        callbacks, self._end_callbacks, self._flush_callbacks = self._end_callbacks, {}, {}
+        callbacks = self._end_callbacks
+        self._end_callbacks = {}
+        self._flush_callbacks = {}
 
         for callback in callbacks:
             try:
