@@ -73,6 +73,7 @@ class ReadFromTopic(beam.PTransform):
         durations = max_delay_seconds, max_send_delay_seconds, retry_timeout_seconds
         if not all(0 <= each < inf for each in durations):
             raise ValueError("The delays and retry_timeout_seconds must be finite and not negative.")
+
         options = ReadOptions(
             url=url,
             token=token,
@@ -81,10 +82,12 @@ class ReadFromTopic(beam.PTransform):
             fail_on_data_loss=fail_on_data_loss,
         )
         self._topic = SourceTopic(options, resolve_topic(topic))
+
         self._start = _to_position("start", start, "earliest", "latest")
         self._end = _to_position("end", "latest" if end is None else end, "latest")
         if isinstance(start, datetime) and start > (end if isinstance(end, datetime) else datetime.now(UTC)):
             raise ValueError("start is after end, or in the future. Set an earlier time.")
+
         self._stream = None
         if subscription is not None:
             self._stream = Stream(
@@ -102,11 +105,13 @@ class ReadFromTopic(beam.PTransform):
             slices = impulse | "Plan" >> beam.FlatMap(_plan_range, self._topic, self._start, self._end)
         else:
             slices = impulse | "Plan" >> beam.ParDo(_Plan(stream))
+
         read = beam.FlatMap(_read, self._topic.options).with_outputs(_FINISHED, main="messages")
         messages, finished = slices | beam.Reshuffle() | "Read" >> read
         if stream is not None:
             # The shuffle passes a slice on only when the bundle that read it has ended.
             _ = finished | "AwaitBundle" >> beam.Reshuffle() | "Release" >> beam.Map(stream.release)
+
         messages.element_type = TopicMessage
         return messages
 
@@ -133,6 +138,7 @@ def _read(
         timestamp = Timestamp(micros=message.timestamp_ms * 1000)
         late += timestamp.micros < watermark.micros
         yield TimestampedValue(message, timestamp)
+
     if late:
         logger.warning(
             "Windows may drop %d late messages of segment %d of %s. Raise max_delay_seconds,"
@@ -206,9 +212,11 @@ class _Plan(beam.DoFn):
         slices, progress = self._stream.poll(tracker.current_restriction().progress or self._stream.open())
         if not tracker.try_claim(progress):
             return
+
         watermark = estimator.current_watermark() or MIN_TIMESTAMP
         for part in slices:  # Until a slice is read, its timestamp holds back the watermark.
             yield TimestampedValue(part, watermark)
+
         if progress.planned == progress.target and progress.watermark_ms is not None:
             estimator.set_watermark(max(watermark, Timestamp(micros=progress.watermark_ms * 1000)))
         tracker.defer_remainder(Duration(POLL_SECONDS))

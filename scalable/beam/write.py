@@ -62,8 +62,10 @@ class _Write(beam.DoFn):
             raise TypeError(
                 "WriteToTopic takes an OutgoingMessage or a (key, value) pair, with bytes or text."
             )
+
         if element.schema_version is not None:
             element = replace(element, schema_version=self._renumber(element.schema_version))
+
         self._messages.append(element)
         self._size_bytes += len(element.value or b"")
         if len(self._messages) >= BATCH_MESSAGES or self._size_bytes >= BATCH_BYTES:
@@ -83,6 +85,7 @@ class _Write(beam.DoFn):
                 "Each topic numbers its own schemas. Give WriteToTopic the topic that schema_version"
                 " refers to, as schema_topic."
             )
+
         if version not in self._versions:
             url, topic, token = self._target
             with Admin(url, token) as admin:

@@ -97,6 +97,7 @@ def publish(
             f"The database {using!r} has no open transaction, so the message could be stored without your "
             "other changes. Call publish() inside transaction.atomic()."
         )
+
     entry = make_entry(
         _LIMITS,
         validate_serializer(serializer),
@@ -109,10 +110,12 @@ def publish(
         deliver_after,
         schema_version,
     )
+
     schema = serializer.schema if isinstance(serializer, TypedSerializer) else None
     stored = dict(entry.properties or {})
     if "\0" in "".join([key or "", *stored, *stored.values()]):  # PostgreSQL cannot store it in text.
         raise BatchInvalid(problem="the key and properties of an outbox message cannot contain NUL")
+
     Message.objects.using(using).create(
         topic=resolve_topic(topic).path,
         key=key,

@@ -84,6 +84,7 @@ def repeat_on_conflict(
     """
     can_repeat = context["connection"].get_autocommit()
     attempts = 0
+
     while True:
         try:
             return execute(statement, values, many, context)
@@ -110,6 +111,7 @@ def delete_messages(using: str, ids: list[int]) -> int:
     """Delete in one statement, and return the count. `QuerySet.delete` would open a transaction."""
     if not ids:
         return 0
+
     with connections[using].cursor() as cursor:
         cursor.execute(
             f"DELETE FROM {Message._meta.db_table} WHERE id IN ({', '.join(['%s'] * len(ids))})", ids
@@ -143,6 +145,7 @@ def waiting_topic_rows(using: str) -> models.QuerySet[Topic]:
 def read_backlogs(using: str | None) -> list[Backlog]:
     using = find_database(using)
     errors = dict(Topic.objects.using(using).exclude(error="").values_list("name", "error"))
+
     totals = (
         Message.objects.using(using)
         .values_list("topic")

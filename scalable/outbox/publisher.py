@@ -85,9 +85,11 @@ class Publisher:
         self._topic, self._using, self._url, self._client = topic, using, url, client
         self._label = f"outbox-{Topic.objects.using(using).get_or_create(name=topic)[0].label}"
         self._lease, self._lease_duration = uuid4(), lease
+
         self._producer: Producer[bytes] | None = None
         self._versions: dict[tuple[str, str], Future[int]] = {}
         self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
+
         self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
         self.is_slow = self.is_sending = False
 
@@ -120,6 +122,7 @@ class Publisher:
         try:
             if commit := self._row.get().commit:
                 self._finish(commit)
+
             producer = yield from self._connect(connector)
             while messages := self._read_batch(reserve):
                 yield from self._register_schemas(messages, connector)
@@ -144,6 +147,7 @@ class Publisher:
     def _pause(self, error: Exception) -> None:
         seconds, reason = self._pause_seconds, describe(error)
         logger.warning("Cannot publish to %s. Trying again in %g s. %s", self._topic, seconds, reason)
+
         self._leased_row.update(lease=None, available_at=Now() + timedelta(seconds=seconds), error=reason)
         self.has_failed, self._pause_seconds = True, min(2 * seconds, MAX_PAUSE_SECONDS)
         self._batch_messages = 1  # A whole batch may never fit a quota or a rate limit.
@@ -174,6 +178,7 @@ class Publisher:
         self._versions = {
             key: each for key, each in self._versions.items() if each.done() and not each.exception()
         }
+
         for message in messages:
             if (schema := _read_schema(message)) and schema not in self._versions:
                 registering = self._versions[schema] = connector.submit(self._register, *schema)
@@ -198,6 +203,7 @@ class Publisher:
         self.is_sending = True
         previous_epoch = self._read_epoch() or self._create_label()
         epoch = _next_epoch(previous_epoch)
+
         # Beginning also aborts the transaction of a killed relay, which would block the topic's readers.
         with self._client.transaction(label=self._label, epoch=epoch) as transaction:
             commit = Commit(
@@ -208,6 +214,7 @@ class Publisher:
             )
             if not self._leased_row.update(commit=commit):
                 raise LeaseLost
+
         self._record(commit, is_published=True)
         wanted = len(messages) // 2 if self.is_slow else max(self._batch_messages, 2 * len(messages))
         self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
@@ -227,6 +234,7 @@ class Publisher:
         """Store the messages in the transaction, except those that must be parked. Return their ids."""
         receipts: dict[int, Future[MessageId]] = {}
         parked_keys: set[str] = set()
+
         for message in messages:
             if message.key not in parked_keys:
                 try:
@@ -236,6 +244,8 @@ class Publisher:
                 except (MessageTooLarge, BatchInvalid, SchemaIncompatible, SchemaInvalid) as error:
                     self._park([message.id], describe(error))
                     parked_keys.update([] if message.key is None else [message.key])
+
+        # Keep the thread for a moment. If the receipts take longer, wait for them without it.
         with suppress(SendTimeout):
             producer.flush(PATIENCE_SECONDS)
         yield from self._wait_for(list(receipts.values()))
@@ -271,6 +281,7 @@ class Publisher:
             self.published += delete_messages(self._using, commit["message_ids"])
         elif is_published is None and self.renew_lease():
             self._park(commit["message_ids"], OUTCOME_UNKNOWN)
+
         if not self._leased_row.update(commit=None, error=""):
             raise LeaseLost
 

@@ -61,11 +61,13 @@ class Relay:
     ) -> None:
         self._using, self._url, self._lease = find_database(using), url, timedelta(seconds=lease_seconds)
         self._client = TransactionClient(url)
+
         self._publishers: dict[str, Publisher] = {}
         self._turns: dict[str, Turn] = {}
         self._room_lock = threading.Lock()
         self._pool: Executor | None = None
         """Runs the steps of the turns. `drain` has none, because it must see its caller's transaction."""
+
         self._published = 0
         self._renewed_monotonic = 0.0
         self._is_stopping = False
@@ -99,6 +101,7 @@ class Relay:
                 self._maintain(set(topics))
                 self._start_turns(topics, connector, THREADS)
                 failed.update(self._advance_turns(POLL_SECONDS))
+
         if blocked := [each for each in read_backlogs(self._using) if each.parked or each.topic in failed]:
             raise OutboxBlocked(
                 "\n".join(f"Cannot publish to {each.topic}. {each.error}" for each in blocked)
@@ -108,6 +111,7 @@ class Relay:
     def run(self, *, threads: int = THREADS, poll_seconds: float = POLL_SECONDS) -> None:
         """Publish until `stop` is called, then finish the current batches."""
         waiting_topics(self._using)  # At the start, a wrong or unmigrated database is an error.
+
         with (
             ThreadPoolExecutor(MAX_TURNS, thread_name_prefix="outbox-connect") as connector,
             ThreadPoolExecutor(threads, thread_name_prefix="outbox") as self._pool,
@@ -172,15 +176,18 @@ class Relay:
         slow_bytes = [turn.size_bytes for turn in self._turns.values() if turn.was_slow]
         if is_slow and (len(slow_bytes) >= MAX_TURNS / 2 or sum(slow_bytes) >= MAX_TURN_BYTES / 4):
             return False
+
         size_bytes = ready_messages(self._using, topic).values_list("size_bytes", flat=True).first()
         if size_bytes is None:
             return False
         turn = Turn(
             self._publisher(topic), self._take_turn(topic, connector), is_healthy, is_slow, size_bytes
         )
+
         with self._room_lock:
             if fits := not self._turns or (len(self._turns) < MAX_TURNS and size_bytes <= self._free_bytes):
                 self._turns[topic] = turn
+
         if fits:
             self._resume(turn)
         elif not is_slow:
@@ -206,6 +213,7 @@ class Relay:
             wait(futures, min(poll_seconds, self._renewal_seconds), FIRST_COMPLETED)
         else:
             time.sleep(poll_seconds)
+
         failed = []
         for topic, turn in list(self._turns.items()):
             if not turn.future.done():

@@ -29,11 +29,13 @@ class QueryHold:
     ) -> None:
         self._options, self._subscription, self._checkpoints = options, subscription, checkpoints
         self._min_interval_ms = min_interval_ms
+
         self._is_finished = False
         self._sending = threading.Lock()  # A slow renewal must not undo the report that the run has finished.
         self._triggered_at = time.monotonic()
         self._moved_at = float("-inf")
         self._intervals_seconds: deque[float] = deque(maxlen=REMEMBERED_TRIGGERS)
+
         self._closed = threading.Event()
         threading.Thread(target=self._renew, name="scalable-hold", daemon=True).start()
 
@@ -45,6 +47,7 @@ class QueryHold:
         now = time.monotonic()
         self._intervals_seconds.append(now - self._triggered_at)
         self._triggered_at, self._checkpoints, self._is_finished = now, checkpoints, is_finished
+
         if is_urgent or is_finished or now >= self._moved_at + MOVE_SECONDS:
             self._moved_at = now
             self._send(move=True)
@@ -67,6 +70,7 @@ class QueryHold:
         if len(intervals) < REMEMBERED_TRIGGERS:
             intervals.append(time.monotonic() - self._triggered_at)
         interval_ms = min(MAX_INTERVAL_MS, max(self._min_interval_ms, round(1000 * max(intervals))))
+
         for name, checkpoint in self._checkpoints.items():
             with self._sending, suppress(ReadOnly):  # A read-only server deletes no messages.
                 get_admin(self._options).hold_checkpoint(

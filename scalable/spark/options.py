@@ -137,14 +137,17 @@ def source_options(given: Mapping[str, str]) -> SourceOptions:
     options = _require_known(given, _SOURCE)
     is_list = _one_of(options, "topic", "subscribe") == "subscribe"
     token = _require_token(options)
+
     # Only `subscribe` is split, because a topic's name may contain a comma.
     names = [name.strip() for name in options["subscribe"].split(",")] if is_list else [options["topic"]]
     topics = {resolve_topic(name): name for name in names}
+
     starting = _positions(options, "starting", list(topics), edges=("earliest", "latest"))
     ending = _positions(options, "ending", list(topics), edges=("latest",))
     for start, end in zip(starting.values(), ending.values(), strict=True):
         if isinstance(start, int) and isinstance(end, int) and end < start:
             raise ValueError("endingTimestamp is before startingTimestamp.")
+
     limit = _one_of(options, "maxMessagesPerSegment", "maxOffsetsPerTrigger")
     subscription = options.get(_one_of(options, "subscription", "kafka.group.id"))
     return SourceOptions(
@@ -173,19 +176,23 @@ def sink_options(given: Mapping[str, str], *, named_by_query: bool) -> SinkOptio
     """
     options = _require_known(given, _SINK)
     token = _require_token(options)
+
     compression = options.get(_one_of(options, "compression", "kafka.compression.type"), COMPRESSIONS[0])
     if compression not in COMPRESSIONS:
         raise ValueError(f"compression must be one of {', '.join(COMPRESSIONS)}, not {compression!r}.")
+
     producer = options.get("producer")
     if producer is not None and not PRODUCER_NAME.fullmatch(producer):
         raise ValueError(
             f"Invalid producer name {producer!r}. Use 1 to 100 of the characters a-z A-Z 0-9 . _ : -"
         )
+
     if "epoch" in options and (named_by_query or producer is None):
         raise ValueError("epoch applies only to a batch write that sets producer, as in foreachBatch.")
     epoch = options.get("epoch", "0")
     if not re.fullmatch(r"[0-9]{1,9}", epoch) or int(epoch) > MAX_EPOCH:
         raise ValueError(f"epoch must be an integer from 0 to {MAX_EPOCH}, not {epoch!r}.")
+
     return SinkOptions(
         epoch=int(epoch),
         topic=resolve_topic(options["topic"]),
@@ -241,6 +248,7 @@ def _require_token(options: Mapping[str, str]) -> Token:
         token = TokenFile(options["tokenFile"])
     elif "token" not in options:
         token = environment_token()
+
     if not (_url(options) and (options.get("topic") or options.get("subscribe")) and token):
         raise ValueError(f"The {FORMAT} format needs the options url, topic, and token or tokenFile.")
     return DriverTokenFile(token, token()) if isinstance(token, TokenFile) else token
@@ -253,12 +261,14 @@ def _positions(
     name = _one_of(options, side, f"{side}Offsets", f"{side}Timestamp")
     if name not in options:
         return dict.fromkeys(topics, edges[0])
+
     text = options[name].strip()
     if name.endswith("Timestamp"):
         return dict.fromkeys(topics, _time_ms(name, text))
     for edge in edges:
         if text.lower() == edge:
             return dict.fromkeys(topics, edge)
+
     if not text.startswith("{"):
         raise ValueError(
             f"{name} must be {', '.join(map(str, edges))} or a checkpoint as JSON, not {text!r}."
@@ -273,6 +283,7 @@ def _checkpoints(body: Any, topics: Sequence[TopicName]) -> dict[TopicName, Posi
     """Parse the checkpoint of the only topic, or an object with a checkpoint or offsets for each topic."""
     if len(topics) == 1 and not all(isinstance(value, dict) for value in body.values()):
         return {topics[0]: parse_offset(body)}
+
     named = {resolve_topic(name): value for name, value in body.items()}
     if named.keys() != set(topics):
         raise ValueError(f"it must have one entry for each of {', '.join(map(str, topics))}")

@@ -56,6 +56,7 @@ def to_rows(part: SegmentSlice, batches: Iterable[tuple[int, bytes]]) -> Iterato
                 except BatchInvalid as error:
                     raise error.stored_at(part.segment_id, base_offset) from error
             raise
+
         first, end = (pc.less(rows["offset"], edge).true_count for edge in (part.first, part.end))
         if first < end:
             yield rows[first:end]
@@ -89,10 +90,12 @@ def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.Record
     )
     if pc.greater_equal(positions, per_row(header.count for header in headers)).true_count:
         raise BatchInvalid(problem="a record position is out of range")
+
     has_key = pc.equal(per_row(header.mode for header in headers), Mode.KEYED.value)
     event_times = _timestamps(pc.if_else(pc.equal(times_ms, 0), None, times_ms))
     publish_times = _timestamps(per_row(header.published_at_ms for header in headers))
     properties, is_encrypted = _properties(packed)
+
     columns = {
         "segment_id": pa.repeat(segment_id, len(positions)),
         "offset": pc.add(per_row(base_offset for base_offset, _ in batches), positions),
@@ -108,6 +111,7 @@ def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.Record
         "schema_version": per_row(header.attributes.schema_version for header in headers),
         "encrypted": is_encrypted,
     }
+
     rows = pa.record_batch(columns, schema=ARROW_SCHEMA)
     if any(len(header.buckets) > 1 for header in headers):
         rows = rows.sort_by("offset")
@@ -138,6 +142,7 @@ def _properties(packed: PackedColumns) -> tuple[pa.Array, pa.Array]:
     lengths = _numbers(packed.property_lengths)
     encoded = _binaries(packed.properties, lengths, lengths.is_valid()).dictionary_encode()
     distinct = list(map(unpack_properties, encoded.dictionary.to_pylist()))
+
     maps = pa.array(distinct, ARROW_SCHEMA.field("properties").type)
     is_encrypted = pa.array([reserved.ENCRYPTION in each for each in distinct])
     return maps.take(encoded.indices), is_encrypted.take(encoded.indices)

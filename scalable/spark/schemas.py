@@ -43,10 +43,12 @@ def decode_value(admin: Admin, topic: TopicName | str, *, version: int | None = 
     writers = admin.get_schema_history(topic)["versions"]  # Dead letters and imports can have deleted ones.
     first = next((each["version"] for each in writers if not each["deleted"]), reader["version"])
     written = sf.coalesce("schema_version", sf.lit(first))
+
     decoded = sf.when(sf.isnull("value"), None)
     for writer in writers:
         if writer["type"] == reader["type"]:
             decoded = decoded.when(written == writer["version"], _decode(writer, reader))
+
     problem = (
         "Cannot decode schema version %s of %s. If it is new, restart the query. Otherwise, filter it out."
     )

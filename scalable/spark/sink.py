@@ -149,6 +149,7 @@ class _SchemaVersions:
                 continue
             if key not in self._known:
                 self._known[key] = self._copy(topic, version)
+
             matches = pc.and_(pc.equal(topics, topic), pc.equal(versions, version))
             renumbered = pc.if_else(matches, pa.scalar(self._known[key], versions.type), renumbered)
         return table.set_column(table.column_names.index("schema_version"), "schema_version", renumbered)
@@ -156,6 +157,7 @@ class _SchemaVersions:
     def _copy(self, topic: str | None, version: int) -> int:
         if topic is None:
             raise ValueError(_NO_SCHEMA_TOPIC)
+
         options = self._options
         # An executor need not have the driver's SCALABLE_NAMESPACE.
         source = resolve_topic(topic if "/" in topic else f"{options.namespace}/{topic}")
@@ -172,6 +174,7 @@ class _Writer:
         _require_append(overwrite)
         _require_columns(schema, options.order)
         options = replace(options, order=options.order or _default_order(schema.names))
+
         if repeatable and PART not in schema.names:
             raise ValueError(f"The column {PART} is missing. Call by_key() as the last step before writing.")
         if "key" in schema.names and options.order != ("key",) and PART not in schema.names:
@@ -179,6 +182,7 @@ class _Writer:
                 "A key's rows can be in several tasks, which write at the same time. Call by_key() as the"
                 " last step before writing. If any order will do, set orderBy to key."
             )
+
         self._options, self._repeatable = options, repeatable
         self._attempt_key = uuid4().hex
         is_single = options.transactional and not repeatable
@@ -191,6 +195,7 @@ class _Writer:
         tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
         if (first := next(tables, None)) is None:
             return WriteResult(0)
+
         parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
         part = _task().partitionId()
         keys = _sort_keys(first.column_names, options.order)
@@ -247,6 +252,7 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
         """Publish one partition from an executor and wait until it is stored durably."""
         options = self._options
         result = self._write(str(options.producer), options.epoch, iterator, compare=self._repeatable)
+
         if options.transactional and self._repeatable and _is_micro_batch(options.epoch):
             result.micro_batch = MicroBatch(_property(_QUERY), _property(_EXECUTION))
         return result
@@ -260,6 +266,7 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
                 transactions.record_attempt(options, micro_batch, min(attempts))
             else:
                 transactions.require_replay(options, micro_batch, attempts)
+
         if micro_batch:
             transactions.record_execution(options, micro_batch)
         self._commit(messages)
@@ -311,6 +318,7 @@ def by_key(frame: DataFrame, *, parts: int = DEFAULT_PARTS) -> DataFrame:
         raise ValueError(f"Expected 1 to {MAX_PARTS} parts, got {parts}.")
     if parts > 1 and "event_time" in frame.columns:
         warnings.warn(_TIMES_IN_PARTS, stacklevel=2)
+
     digest = sf.md5(sf.col("value").cast("binary"))
     routing_key = sf.coalesce(sf.col("key"), digest) if "key" in frame.columns else digest
     part = sf.pmod(sf.hash(routing_key), sf.lit(parts))  # The formula that repartition() uses.
@@ -330,9 +338,12 @@ def _require_columns(schema: StructType, order: Sequence[str]) -> None:
             raise ValueError(
                 f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
             )
+
     if "schema_version" in fields and "schema_topic" not in fields:
         raise ValueError(_NO_SCHEMA_TOPIC)
+
     for name, kind in fields.items():
+        # A column that only orders the rows can have any name and type.
         if name in (*order, *SOURCE_ORDER) and name not in COLUMNS:
             continue
         if name not in COLUMNS:
@@ -391,6 +402,7 @@ def _prepare(tables: Iterable[pa.Table], part: int, parts: int) -> Iterator[pa.T
                 )
             if rows > MAX_ROWS:
                 raise ValueError(f"A partition has more than {MAX_ROWS} rows. Increase parts in by_key().")
+
         if "properties" in table.column_names:  # Arrow cannot sort maps.
             texts = [
                 None if pairs is None else str(sorted(pairs)) for pairs in table["properties"].to_pylist()
@@ -470,6 +482,7 @@ async def _open_producer(options: SinkOptions, name: str) -> AsyncIterator[Async
         deduplication_expiry=options.deduplication_expiry,
         send_timeout_seconds=None,
     )
+
     try:
         async with AsyncExitStack() as stack:
             await producer.start(options.timeout_seconds)

@@ -32,6 +32,7 @@ def sorted_tables(
     """Read all tables on entry, and provide their rows in ascending order of the `keys` columns."""
     order = [(key, "ascending") for key in keys]
     chunk_bytes = run_bytes // CHUNKS_PER_RUN
+
     with TemporaryDirectory(prefix="scalable-sort-", dir=local_directory()) as directory:
         runs: list[Iterator[pa.Table]] = []
         buffered: list[pa.Table] = []
@@ -44,9 +45,11 @@ def sorted_tables(
                     _spill(_divide([pa.concat_tables(buffered).sort_by(order)], chunk_bytes), directory)
                 )
                 buffered, size_bytes = [], 0
+
         if buffered:
             runs.append(_divide([pa.concat_tables(buffered).sort_by(order)], chunk_bytes))
             buffered.clear()
+
         while len(runs) > MERGE_WIDTH:
             merged = _spill(_divide(_merge(runs[:MERGE_WIDTH], order), chunk_bytes), directory)
             runs = [*runs[MERGE_WIDTH:], merged]

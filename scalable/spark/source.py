@@ -108,9 +108,11 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def __init__(self, options: SourceOptions) -> None:
         if any(ending != "latest" for ending in options.ending.values()):
             raise ValueError("A stream has no end. Remove the ending option, or read a batch.")
+
         self._options = options
         self._topics = {name: SourceTopic(options, name) for name in options.topics}
         self._pollers = {name: ExtentsPoller() for name in options.topics}
+
         self._target: Extents | None = None
         self._generated_name = f"spark-{uuid4().hex[:12]}"
         self._extents: Extents = {}
@@ -203,8 +205,10 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         """
         is_first = "initial" in end and "initial" not in start
         options, starts = self._options, self._to_checkpoints(end["initial"] if is_first else start)
+
         if options.hold_retention and "subscription" in end:  # A restart replays before its first trigger.
             self._open_hold(options.subscription or end["subscription"], starts)
+
         groups: list[list[SegmentSlice]] = []
         for name, checkpoint in self._to_checkpoints(end).items():
             if slices := slices_between(name, starts.get(name, checkpoint), checkpoint):
@@ -212,6 +216,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
                     slices = [replace(part, from_earliest=True) for part in slices]
                 extents = self._extents.get(name) or SourceTopic(options, name).fetch_extents()
                 groups += group_by_lineage(slices, extents)
+
         largest = max((sum(part.size for part in group) for group in groups), default=0)
         if len(groups) < options.min_partitions or largest > options.max_partition_messages:
             return _divide(options, [part for group in groups for part in group])
@@ -235,6 +240,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         if ("topics" in offset) != self._options.is_list:
             used = "topic" if self._options.is_list else "subscribe"
             raise ValueError(f"This query started with the option {used}. Keep it, or use a new checkpoint.")
+
         if not self._options.is_list:
             return {self._options.first_topic: parse_offset(offset)}
         return {TopicName.resolve(name): parse_offset(each) for name, each in offset["topics"].items()}

@@ -54,6 +54,7 @@ def join_attempt(options: SinkOptions, name: str, epoch: int, attempt_key: str) 
         raise ValueError(
             f"Cannot write epoch {epoch} after epoch {error.committed_epoch}. Use the latest checkpoint."
         ) from None
+
     assert begun.attempt is not None
     return Attempt(begun.transaction_id, begun.attempt)
 
@@ -65,6 +66,7 @@ def commit(options: SinkOptions, transaction_ids: Collection[str]) -> None:
             "The transaction was aborted while tasks were writing, so the write was not committed. "
             "Run it again. If it timed out, increase transactionTimeoutSeconds."
         )
+
     for transaction_id in transaction_ids:
         with _connect(options) as client:
             client.join(transaction_id).commit()
@@ -148,11 +150,13 @@ def require_replay(options: SinkOptions, micro_batch: MicroBatch | None, attempt
         return
     if not is_same_writer and min(attempts) > recorded:  # Version 0.3 commits without a record.
         return
+
     if micro_batch is None:
         raise ValueError(OTHER_ROWS.format(options.producer))
     problem = f"Producer {options.producer} has already committed other rows in epoch {options.epoch}"
     if not is_same_writer:
         raise ValueError(f"{problem}. Give each query, and each new checkpoint, its own producer name.")
+
     path = _execution_file(options, micro_batch)
     if path.exists() and path.read_text() == micro_batch.execution_id:
         raise ValueError(f"{problem}. Give each write of a micro-batch its own producer name.")
@@ -194,9 +198,11 @@ def verify_receipts(options: SinkOptions, receipts: Sequence[Checkpoint]) -> Non
     """Raise DatabaseRolledBack if rows of this write or of the stream's previous epoch were lost."""
     if not receipts:
         return
+
     _verify(options, receipts)
     if options.checkpoint_location is None:
         return
+
     path = f"{options.checkpoint_location.rstrip('/')}/{RECEIPTS_FILE}"
     try:
         previous = [checkpoint_from_text(line) for line in read_bytes(path).decode().splitlines()]
@@ -208,12 +214,14 @@ def verify_receipts(options: SinkOptions, receipts: Sequence[Checkpoint]) -> Non
             raise
         logger.warning("Cannot check earlier epochs for a database rollback: %s", error)
         return
+
     try:
         with suppress(TopicDeleted):  # A stream may continue into a recreated topic.
             _verify(options, previous)
     except DatabaseRolledBack as error:
         error.add_note(f"To continue without the lost rows, delete {path}.")
         raise
+
     try:
         write_bytes(path, "\n".join(receipt.to_text() for receipt in receipts).encode())
     except OSError as error:

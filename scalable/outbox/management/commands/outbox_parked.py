@@ -25,10 +25,12 @@ class Command(BaseCommand):
             parked = parked_messages(find_database(options["database"]), resolve_topic(topic).path)
         except InvalidName as error:
             raise CommandError(error) from error
+
         if ids:
             parked = parked.filter(id__in=ids)
             if missing := sorted(set(ids).difference(parked.values_list("id", flat=True))):
                 raise CommandError(f"{topic} has no parked message {missing[0]}. Use `list` to see them.")
+
         if action == "retry":
             self.stdout.write(f"Messages to send again: {parked.update(parked_because=None)}")
         elif action == "discard":

@@ -23,6 +23,7 @@ class Command(BaseCommand):
         add(
             "--once", action="store_true", help="Exit when the outbox is empty. Fail if messages are blocked."
         )
+
         add("--threads", type=int, default=THREADS, help="Topics to publish at once (default: %(default)s).")
         add(
             "--poll-seconds",
@@ -41,12 +42,14 @@ class Command(BaseCommand):
         for name, (lowest, highest) in LIMITS.items():
             if not lowest <= options[name] <= highest:
                 raise CommandError(f"--{name.replace('_', '-')} must be between {lowest} and {highest}.")
+
         try:
             relay = Relay(
                 using=options["database"], url=options["url"], lease_seconds=options["lease_seconds"]
             )
         except ValueError as error:
             raise CommandError(error) from error
+
         try:
             with relay:
                 if options["once"]:

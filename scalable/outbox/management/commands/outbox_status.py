@@ -54,6 +54,7 @@ def _metrics(backlogs: list[Backlog]) -> Iterator[str]:
             max((each.age_seconds for each in backlogs), default=0),
         ),
     }
+
     for name, (description, value) in gauges.items():
         yield f"# HELP scalable_outbox_{name} {description}"
         yield f"# TYPE scalable_outbox_{name} gauge"
