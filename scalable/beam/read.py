@@ -71,7 +71,7 @@ class ReadFromTopic(beam.PTransform):
         if (subscription is None) == (end is None):
             raise ValueError('Set either subscription, to read a stream, or end, such as end="latest".')
         durations = max_delay_seconds, max_send_delay_seconds, retry_timeout_seconds
-        if not all(0 <= each < inf for each in durations):
+        if not all(0 <= seconds < inf for seconds in durations):
             raise ValueError("The delays and retry_timeout_seconds must be finite and not negative.")
 
         options = ReadOptions(
@@ -85,8 +85,10 @@ class ReadFromTopic(beam.PTransform):
 
         self._start = _to_position("start", start, "earliest", "latest")
         self._end = _to_position("end", "latest" if end is None else end, "latest")
-        if isinstance(start, datetime) and start > (end if isinstance(end, datetime) else datetime.now(UTC)):
-            raise ValueError("start is after end, or in the future. Set an earlier time.")
+        if isinstance(start, datetime):
+            latest_start = end if isinstance(end, datetime) else datetime.now(UTC)
+            if start > latest_start:
+                raise ValueError("start is after end, or in the future. Set an earlier time.")
 
         self._stream = None
         if subscription is not None:
@@ -100,17 +102,18 @@ class ReadFromTopic(beam.PTransform):
             )
 
     def expand(self, begin: Any) -> Any:
-        impulse, stream = begin | beam.Impulse(), self._stream
+        impulse = begin | beam.Impulse()
+        stream = self._stream
         if stream is None:
             slices = impulse | "Plan" >> beam.FlatMap(_plan_range, self._topic, self._start, self._end)
         else:
             slices = impulse | "Plan" >> beam.ParDo(_Plan(stream))
 
         read = beam.FlatMap(_read, self._topic.options).with_outputs(_FINISHED, main="messages")
-        messages, finished = slices | beam.Reshuffle() | "Read" >> read
+        messages, finished_slices = slices | beam.Reshuffle() | "Read" >> read
         if stream is not None:
             # The shuffle passes a slice on only when the bundle that read it has ended.
-            _ = finished | "AwaitBundle" >> beam.Reshuffle() | "Release" >> beam.Map(stream.release)
+            _ = finished_slices | "AwaitBundle" >> beam.Reshuffle() | "Release" >> beam.Map(stream.release)
 
         messages.element_type = TopicMessage
         return messages
@@ -133,17 +136,18 @@ def _read(
     part: SegmentSlice, options: ReadOptions, watermark: Any = beam.DoFn.TimestampParam
 ) -> Iterator[Any]:
     """Yield a slice's messages. The slice's own timestamp is the watermark at which it was planned."""
-    late = 0
+    late_count = 0
     for message in read_messages(options, part):
         timestamp = Timestamp(micros=message.timestamp_ms * 1000)
-        late += timestamp.micros < watermark.micros
+        if timestamp.micros < watermark.micros:
+            late_count += 1
         yield TimestampedValue(message, timestamp)
 
-    if late:
+    if late_count:
         logger.warning(
             "Windows may drop %d late messages of segment %d of %s. Raise max_delay_seconds,"
             " or max_send_delay_seconds if they were sent in time order.",
-            late,
+            late_count,
             part.segment_id,
             part.topic,
         )
@@ -174,8 +178,10 @@ class _Tracker(RestrictionTracker):
     def try_split(self, fraction_of_remainder: float) -> tuple[_Restriction, _Restriction] | None:
         if self._restriction.is_done or fraction_of_remainder:
             return None
-        rest, self._restriction = self._restriction, self._restriction._replace(is_done=True)
-        return self._restriction, rest
+
+        remainder = self._restriction
+        self._restriction = remainder._replace(is_done=True)
+        return self._restriction, remainder
 
     def check_done(self) -> None:
         if not self._restriction.is_done:
@@ -209,7 +215,8 @@ class _Plan(beam.DoFn):
 
     @beam.DoFn.unbounded_per_element()
     def process(self, _: bytes, tracker: Any = _TRACKER, estimator: Any = _WATERMARK) -> Iterator[Any]:
-        slices, progress = self._stream.poll(tracker.current_restriction().progress or self._stream.open())
+        progress = tracker.current_restriction().progress or self._stream.open()
+        slices, progress = self._stream.poll(progress)
         if not tracker.try_claim(progress):
             return
 

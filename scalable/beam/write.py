@@ -47,13 +47,17 @@ class _Write(beam.DoFn):
     def __init__(
         self, url: str | None, topic: TopicName, token: Token | None, schema_topic: TopicName | None
     ) -> None:
-        self._target, self._schema_topic = (url, topic, token), schema_topic
+        self._url = url
+        self._topic = topic
+        self._token = token
+        self._schema_topic = schema_topic
         self._producer: Producer | None = None
 
     def start_bundle(self) -> None:
         self._messages: list[OutgoingMessage[Any]] = []
         self._size_bytes = 0
         self._versions: dict[int, int] = {}
+        """The target's number for each schema version of `schema_topic`."""
 
     def process(self, element: Any) -> None:
         if isinstance(element, tuple) and len(element) == 2:
@@ -87,13 +91,13 @@ class _Write(beam.DoFn):
             )
 
         if version not in self._versions:
-            url, topic, token = self._target
-            with Admin(url, token) as admin:
-                self._versions[version] = copy_schema(admin, self._schema_topic, version, topic)
+            with Admin(self._url, self._token) as admin:
+                self._versions[version] = copy_schema(admin, self._schema_topic, version, self._topic)
         return self._versions[version]
 
     def _send(self) -> None:
         if self._producer is None:
-            self._producer = Producer(*self._target)
+            self._producer = Producer(self._url, self._topic, self._token)
         self._producer.send_batch(self._messages)
-        self._messages, self._size_bytes = [], 0
+        self._messages = []
+        self._size_bytes = 0

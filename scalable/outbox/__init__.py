@@ -105,22 +105,23 @@ def publish(
         value,
         tracing.inject(properties),
         event_time_ms,
-        None,
+        None,  # The sequence id
         deliver_at,
         deliver_after,
         schema_version,
     )
 
-    schema = serializer.schema if isinstance(serializer, TypedSerializer) else None
-    stored = dict(entry.properties or {})
-    if "\0" in "".join([key or "", *stored, *stored.values()]):  # PostgreSQL cannot store it in text.
+    stored_properties = dict(entry.properties or {})
+    texts = [key or "", *stored_properties, *stored_properties.values()]
+    if any("\0" in text for text in texts):  # PostgreSQL cannot store it in text.
         raise BatchInvalid(problem="the key and properties of an outbox message cannot contain NUL")
 
+    schema = serializer.schema if isinstance(serializer, TypedSerializer) else None
     Message.objects.using(using).create(
         topic=resolve_topic(topic).path,
         key=key,
         value=entry.value,
-        properties=stored,
+        properties=stored_properties,
         event_time_ms=entry.event_time_ms,
         deliver_at_ms=entry.deliver_at_ms,
         schema_version=entry.schema_version,

@@ -112,10 +112,9 @@ def delete_messages(using: str, ids: list[int]) -> int:
     if not ids:
         return 0
 
+    placeholders = ", ".join(["%s"] * len(ids))
     with connections[using].cursor() as cursor:
-        cursor.execute(
-            f"DELETE FROM {Message._meta.db_table} WHERE id IN ({', '.join(['%s'] * len(ids))})", ids
-        )
+        cursor.execute(f"DELETE FROM {Message._meta.db_table} WHERE id IN ({placeholders})", ids)
         return int(cursor.rowcount)
 
 
@@ -144,7 +143,7 @@ def waiting_topic_rows(using: str) -> models.QuerySet[Topic]:
 
 def read_backlogs(using: str | None) -> list[Backlog]:
     using = find_database(using)
-    errors = dict(Topic.objects.using(using).exclude(error="").values_list("name", "error"))
+    topic_errors = dict(Topic.objects.using(using).exclude(error="").values_list("name", "error"))
 
     totals = (
         Message.objects.using(using)
@@ -157,7 +156,10 @@ def read_backlogs(using: str | None) -> list[Backlog]:
         )
         .order_by("topic")
     )
-    return [
-        Backlog(topic, count, parked, (timezone.now() - oldest).total_seconds(), errors.get(topic, why or ""))
-        for topic, count, parked, oldest, why in totals
-    ]
+
+    backlogs = []
+    for topic, message_count, parked_count, oldest_created_at, parking_reason in totals:
+        age_seconds = (timezone.now() - oldest_created_at).total_seconds()
+        error = topic_errors.get(topic, parking_reason or "")
+        backlogs.append(Backlog(topic, message_count, parked_count, age_seconds, error))
+    return backlogs

@@ -34,14 +34,16 @@ from scalable.outbox.models import Message, Topic, delete_messages, ready_messag
 
 logger = logging.getLogger("scalable.outbox")
 
-FIRST_BATCH_MESSAGES, BATCH_MESSAGES = 8, 500
+FIRST_BATCH_MESSAGES = 8
 """Batches grow gradually. Under a rate limit, a large one would time out and hold up the topic's readers."""
+BATCH_MESSAGES = 500
 BATCH_BYTES = 1024 * 1024
 PATIENCE_SECONDS = 0.1
 """How long a turn keeps its thread while it waits for the server."""
 SLOW_BATCH_SECONDS = 2.0
 """A slower batch makes the next one smaller, because the topic's readers wait for an open transaction."""
-FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS = 0.5, 10.0
+FIRST_PAUSE_SECONDS = 0.5
+MAX_PAUSE_SECONDS = 10.0
 UNIX_EPOCH = datetime.fromtimestamp(0, UTC)
 OUTCOME_UNKNOWN = (
     "A relay stopped while it committed this message, and the server cannot tell whether it was published. "
@@ -82,15 +84,25 @@ class Publisher:
     def __init__(
         self, topic: str, *, using: str, url: Urls | None, client: TransactionClient, lease: timedelta
     ) -> None:
-        self._topic, self._using, self._url, self._client = topic, using, url, client
-        self._label = f"outbox-{Topic.objects.using(using).get_or_create(name=topic)[0].label}"
-        self._lease, self._lease_duration = uuid4(), lease
+        self._topic = topic
+        self._using = using
+        self._url = url
+        self._client = client
+
+        row, _ = Topic.objects.using(using).get_or_create(name=topic)
+        self._label = f"outbox-{row.label}"
+        self._lease = uuid4()
+        self._lease_duration = lease
 
         self._producer: Producer[bytes] | None = None
         self._versions: dict[tuple[str, str], Future[int]] = {}
-        self._batch_messages, self._pause_seconds = FIRST_BATCH_MESSAGES, FIRST_PAUSE_SECONDS
+        """The registration of each schema, by its type and definition."""
+        self._batch_messages = FIRST_BATCH_MESSAGES
+        self._pause_seconds = FIRST_PAUSE_SECONDS
 
-        self.published, self.has_failed, self.last_turn_monotonic = 0, False, time.monotonic()
+        self.published = 0
+        self.has_failed = False
+        self.last_turn_monotonic = time.monotonic()
         self.is_slow = self.is_sending = False
 
     @property
@@ -107,9 +119,10 @@ class Publisher:
     def take_lease(self, *, skip_pause: bool = False) -> bool:
         """Lease the topic for a turn. Return False if it is leased or paused."""
         self._lease = uuid4()
-        is_free = Q(available_at__lte=Now()) | (Q(lease=None) if skip_pause else Q(available_at=None))
-        until = Now() + self._lease_duration
-        return bool(self._row.filter(is_free).update(lease=self._lease, available_at=until))
+        # A row without a lease, but with a time, is paused.
+        is_unused = Q(lease=None) if skip_pause else Q(available_at=None)
+        free_row = self._row.filter(Q(available_at__lte=Now()) | is_unused)
+        return bool(free_row.update(lease=self._lease, available_at=Now() + self._lease_duration))
 
     def take_turn(
         self, should_continue: Callable[[], bool], reserve: Reserve, connector: Executor
@@ -120,8 +133,8 @@ class Publisher:
         """
         self.has_failed = False
         try:
-            if commit := self._row.get().commit:
-                self._finish(commit)
+            if interrupted_commit := self._row.get().commit:
+                self._finish(interrupted_commit)
 
             producer = yield from self._connect(connector)
             while messages := self._read_batch(reserve):
@@ -138,24 +151,31 @@ class Publisher:
         else:
             self._leased_row.update(lease=None, available_at=None, error="")
         finally:
-            self.is_sending, self.last_turn_monotonic = False, time.monotonic()
+            self.is_sending = False
+            self.last_turn_monotonic = time.monotonic()
 
     def renew_lease(self) -> bool:
         """Extend the lease of a running turn, or return False if it is lost. Any thread may call this."""
         return bool(self._leased_row.update(available_at=Now() + self._lease_duration))
 
     def _pause(self, error: Exception) -> None:
-        seconds, reason = self._pause_seconds, describe(error)
-        logger.warning("Cannot publish to %s. Trying again in %g s. %s", self._topic, seconds, reason)
+        pause_seconds = self._pause_seconds
+        reason = describe(error)
+        logger.warning("Cannot publish to %s. Trying again in %g s. %s", self._topic, pause_seconds, reason)
 
-        self._leased_row.update(lease=None, available_at=Now() + timedelta(seconds=seconds), error=reason)
-        self.has_failed, self._pause_seconds = True, min(2 * seconds, MAX_PAUSE_SECONDS)
+        available_at = Now() + timedelta(seconds=pause_seconds)
+        self._leased_row.update(lease=None, available_at=available_at, error=reason)
+
+        self.has_failed = True
+        self._pause_seconds = min(2 * pause_seconds, MAX_PAUSE_SECONDS)
         self._batch_messages = 1  # A whole batch may never fit a quota or a rate limit.
         self.close()
 
     def close(self) -> None:
         """Disconnect the producer. Its unconfirmed messages are in a transaction that will not commit."""
-        producer, self._producer, self._versions = self._producer, None, {}
+        producer = self._producer
+        self._producer = None
+        self._versions = {}
         if producer is not None:
             with suppress(Exception):  # `close` repeats the error that stopped the producer.
                 producer.close(timeout_seconds=0)
@@ -173,30 +193,40 @@ class Publisher:
         return self._producer
 
     def _register_schemas(self, messages: list[Message], connector: Executor) -> Steps[None]:
-        """Register them in order. A refusal is kept for this batch only, whose messages it parks."""
+        """Register the messages' new schemas in order.
+
+        A refusal is remembered for this batch only, where it parks the messages with that schema.
+        """
         self.is_sending = True
         self._versions = {
-            key: each for key, each in self._versions.items() if each.done() and not each.exception()
+            schema: registration
+            for schema, registration in self._versions.items()
+            if registration.done() and not registration.exception()
         }
 
         for message in messages:
-            if (schema := _read_schema(message)) and schema not in self._versions:
-                registering = self._versions[schema] = connector.submit(self._register, *schema)
-                yield from self._wait_for([registering])
+            schema = _read_schema(message)
+            if schema is not None and schema not in self._versions:
+                registration = connector.submit(self._register, *schema)
+                self._versions[schema] = registration
+                yield from self._wait_for([registration])
 
     def _register(self, schema_type: str, definition: str) -> int:
         with Admin(self._url) as admin:
             return admin.register_schema(self._topic, schema_type, definition)
 
     def _wait_for(self, futures: Sequence[Future[Any]]) -> Steps[None]:
-        started = time.monotonic()
+        """Give up the thread until all futures are done, and record whether that took long."""
+        started_at = time.monotonic()
         try:
-            yield from (future for future in reversed(futures) if not future.done())
+            for future in reversed(futures):
+                if not future.done():
+                    yield future
         except Exception:
             self.close()  # The abort would wait for the receipts.
             raise
         finally:
-            self.is_slow = time.monotonic() - started > SLOW_BATCH_SECONDS
+            self.is_slow = time.monotonic() - started_at > SLOW_BATCH_SECONDS
 
     def _publish_batch(self, producer: Producer[bytes], messages: list[Message]) -> Steps[None]:
         """Publish the messages in one transaction."""
@@ -206,27 +236,34 @@ class Publisher:
 
         # Beginning also aborts the transaction of a killed relay, which would block the topic's readers.
         with self._client.transaction(label=self._label, epoch=epoch) as transaction:
+            message_ids = yield from self._send(producer, messages, transaction)
             commit = Commit(
                 transaction_id=transaction.transaction_id,
                 previous_epoch=previous_epoch,
                 epoch=epoch,
-                message_ids=(yield from self._send(producer, messages, transaction)),
+                message_ids=message_ids,
             )
+            # Record the batch before the commit, so that a later turn can learn the outcome.
             if not self._leased_row.update(commit=commit):
                 raise LeaseLost
 
         self._record(commit, is_published=True)
-        wanted = len(messages) // 2 if self.is_slow else max(self._batch_messages, 2 * len(messages))
-        self._batch_messages = max(1, min(wanted, BATCH_MESSAGES))
+
+        next_size = len(messages) // 2 if self.is_slow else max(self._batch_messages, 2 * len(messages))
+        self._batch_messages = max(1, min(next_size, BATCH_MESSAGES))
         self._pause_seconds = FIRST_PAUSE_SECONDS
 
     def _read_batch(self, reserve: Reserve) -> list[Message]:
-        sizes = dict(
-            ready_messages(self._using, self._topic).values_list("id", "size_bytes")[: self._batch_messages]
-        )
-        totals = list(accumulate(sizes.values()))
-        count = reserve([total for total in totals if total <= BATCH_BYTES] or totals[:1])
-        return list(self._messages(list(sizes)[:count]).order_by("id"))
+        """Return the next messages that fit in a batch and in the relay's room. Read their sizes first."""
+        candidates = ready_messages(self._using, self._topic).values_list("id", "size_bytes")
+        sizes_by_id = dict(candidates[: self._batch_messages])
+
+        running_totals = list(accumulate(sizes_by_id.values()))
+        fitting_totals = [total_bytes for total_bytes in running_totals if total_bytes <= BATCH_BYTES]
+        count = reserve(fitting_totals or running_totals[:1])  # A larger message is a batch of its own.
+
+        ids = list(sizes_by_id)[:count]
+        return list(self._messages(ids).order_by("id"))
 
     def _send(
         self, producer: Producer[bytes], messages: list[Message], transaction: Transaction
@@ -236,14 +273,16 @@ class Publisher:
         parked_keys: set[str] = set()
 
         for message in messages:
-            if message.key not in parked_keys:
-                try:
-                    if schema := _read_schema(message):
-                        message.schema_version = self._versions[schema].result()
-                    receipts[message.id] = _submit(producer, message, transaction)
-                except (MessageTooLarge, BatchInvalid, SchemaIncompatible, SchemaInvalid) as error:
-                    self._park([message.id], describe(error))
-                    parked_keys.update([] if message.key is None else [message.key])
+            if message.key in parked_keys:
+                continue
+            try:
+                if schema := _read_schema(message):
+                    message.schema_version = self._versions[schema].result()
+                receipts[message.id] = _submit(producer, message, transaction)
+            except (MessageTooLarge, BatchInvalid, SchemaIncompatible, SchemaInvalid) as error:
+                self._park([message.id], describe(error))
+                if message.key is not None:
+                    parked_keys.add(message.key)
 
         # Keep the thread for a moment. If the receipts take longer, wait for them without it.
         with suppress(SendTimeout):
@@ -268,8 +307,8 @@ class Publisher:
         except (TransactionAborted, TransactionConflict, TransactionExpired):
             is_published = False
         except TransactionUnknown:  # The server keeps a label much longer than a transaction.
-            outcomes = {commit["epoch"]: True, commit["previous_epoch"]: False}
-            is_published = outcomes.get(self._read_epoch())
+            outcomes_by_epoch = {commit["epoch"]: True, commit["previous_epoch"]: False}
+            is_published = outcomes_by_epoch.get(self._read_epoch())
         self._record(commit, is_published=is_published)
 
     def _record(self, commit: Commit, *, is_published: bool | None) -> None:
@@ -306,7 +345,9 @@ def _next_epoch(previous: int) -> int:
 
 
 def _read_schema(message: Message) -> tuple[str, str] | None:
-    return (message.schema_type, message.schema_definition or "") if message.schema_type else None
+    if not message.schema_type:
+        return None
+    return message.schema_type, message.schema_definition or ""
 
 
 def _submit(producer: Producer[bytes], message: Message, transaction: Transaction) -> Future[MessageId]:

@@ -34,8 +34,9 @@ TURN_SECONDS = 1.0
 IDLE_SECONDS = 60.0
 """How long a topic keeps its producer after its last message."""
 DATABASE_RETRY_SECONDS = 1.0
-MAX_TURNS, MAX_TURN_BYTES = 128, 10 * 1024 * 1024
-"""For all turns together. A node stops reading from a role that has 16 MiB of batches waiting."""
+MAX_TURNS = 128
+MAX_TURN_BYTES = 10 * 1024 * 1024
+"""Both limits are for all turns together. A node stops reading from a role with 16 MiB of batches waiting."""
 
 
 @dataclass
@@ -50,7 +51,9 @@ class Turn:
     """Its share of MAX_TURN_BYTES: the size of its first message, and then of each batch."""
     future: Future[Any] = field(init=False)
     waiting_since: float | None = None
+    """Set while the turn waits for the server, and has no thread."""
     gave_way: bool = False
+    """Whether the relay aborted its batch to make room for other topics."""
 
 
 class Relay:
@@ -59,7 +62,9 @@ class Relay:
     def __init__(
         self, *, using: str | None = None, url: Urls | None = None, lease_seconds: float = LEASE_SECONDS
     ) -> None:
-        self._using, self._url, self._lease = find_database(using), url, timedelta(seconds=lease_seconds)
+        self._using = find_database(using)
+        self._url = url
+        self._lease = timedelta(seconds=lease_seconds)
         self._client = TransactionClient(url)
 
         self._publishers: dict[str, Publisher] = {}
@@ -90,22 +95,28 @@ class Relay:
         return self._publishers[topic]
 
     def _ready_topics(self, *, excluded: set[str]) -> list[str]:
-        waiting = [topic for topic in waiting_topics(self._using) if topic not in excluded]
-        return [topic for topic in waiting if ready_messages(self._using, topic).exists()]
+        topics = [topic for topic in waiting_topics(self._using) if topic not in excluded]
+        return [topic for topic in topics if ready_messages(self._using, topic).exists()]
 
     def drain(self) -> int:
         """Publish in this thread until only blocked messages remain. See `scalable.outbox.drain`."""
-        failed: set[str] = set()
+        failed_topics: set[str] = set()
         with ThreadPoolExecutor(MAX_TURNS, thread_name_prefix="outbox-connect") as connector:
-            while (topics := self._ready_topics(excluded=failed)) or self._turns:
+            while True:
+                topics = self._ready_topics(excluded=failed_topics)
+                if not topics and not self._turns:
+                    break
                 self._maintain(set(topics))
                 self._start_turns(topics, connector, THREADS)
-                failed.update(self._advance_turns(POLL_SECONDS))
+                failed_topics.update(self._advance_turns(POLL_SECONDS))
 
-        if blocked := [each for each in read_backlogs(self._using) if each.parked or each.topic in failed]:
-            raise OutboxBlocked(
-                "\n".join(f"Cannot publish to {each.topic}. {each.error}" for each in blocked)
-            )
+        problems = [
+            f"Cannot publish to {backlog.topic}. {backlog.error}"
+            for backlog in read_backlogs(self._using)
+            if backlog.parked or backlog.topic in failed_topics
+        ]
+        if problems:
+            raise OutboxBlocked("\n".join(problems))
         return self._published + sum(publisher.published for publisher in self._publishers.values())
 
     def run(self, *, threads: int = THREADS, poll_seconds: float = POLL_SECONDS) -> None:
@@ -119,10 +130,10 @@ class Relay:
         ):
             while self._turns or not self._is_stopping:
                 try:
-                    waiting = waiting_topics(self._using)
-                    self._maintain(set(waiting))
-                    if waiting and not self._is_stopping:
-                        self._start_turns(waiting, connector, threads)
+                    topics = waiting_topics(self._using)
+                    self._maintain(set(topics))
+                    if topics and not self._is_stopping:
+                        self._start_turns(topics, connector, threads)
                 except db.Error as error:
                     self._recover(error)
                 self._advance_turns(poll_seconds)
@@ -135,46 +146,61 @@ class Relay:
     def _renewal_seconds(self) -> float:
         return self._lease.total_seconds() / 4
 
-    def _maintain(self, waiting: set[str]) -> None:
+    def _maintain(self, topics_with_messages: set[str]) -> None:
         """Renew the leases of the turns, and close idle producers."""
         now = time.monotonic()
-        if now - self._renewed_monotonic >= self._renewal_seconds:
-            self._renewed_monotonic = now
-            for topic, publisher in list(self._publishers.items()):
-                if topic in self._turns:
-                    publisher.renew_lease()
-                elif now - publisher.last_turn_monotonic > IDLE_SECONDS:
-                    publisher.close()
-                    if topic not in waiting:
-                        self._published += self._publishers.pop(topic).published
+        if now - self._renewed_monotonic < self._renewal_seconds:
+            return
+        self._renewed_monotonic = now
 
-    def _start_turns(self, waiting: list[str], connector: Executor, threads: int) -> None:
+        for topic, publisher in list(self._publishers.items()):
+            if topic in self._turns:
+                publisher.renew_lease()
+            elif now - publisher.last_turn_monotonic > IDLE_SECONDS:
+                publisher.close()
+                if topic not in topics_with_messages:
+                    self._published += self._publishers.pop(topic).published
+
+    def _start_turns(self, topics: list[str], connector: Executor, threads: int) -> None:
         """Fill the free threads, and keep half of them for healthy topics. See docs/design/outbox.md."""
-        rows = waiting_topic_rows(self._using).values_list("name", flat=True)
-        held = rows.filter(available_at__gt=Now())
-        available = set(waiting).difference(self._turns, held if self._pool else held.exclude(lease=None))
-        slow = {topic for topic, publisher in self._publishers.items() if publisher.is_slow}
-        healthy = set(rows.filter(error="")) - slow
+        names = waiting_topic_rows(self._using).values_list("name", flat=True)
+        unavailable_topics = names.filter(available_at__gt=Now())
+        if self._pool is None:  # `drain` respects the leases of other relays, but waits for no pause.
+            unavailable_topics = unavailable_topics.exclude(lease=None)
+        available_topics = set(topics).difference(self._turns, unavailable_topics)
+
+        slow_topics = {topic for topic, publisher in self._publishers.items() if publisher.is_slow}
+        healthy_topics = set(names.filter(error="")) - slow_topics
+
         last_turns = {topic: publisher.last_turn_monotonic for topic, publisher in self._publishers.items()}
-        by_namespace = Counter(map(_namespace, self._turns))
-        by_health = Counter(turn.is_healthy for turn in self._turns.values() if turn.waiting_since is None)
-        for topic in sorted(
-            available, key=lambda each: (by_namespace[_namespace(each)], last_turns.get(each, 0))
-        ):
-            if by_health.total() >= threads:
+        turns_by_namespace = Counter(map(_namespace, self._turns))
+        threads_by_health = Counter(
+            turn.is_healthy for turn in self._turns.values() if turn.waiting_since is None
+        )
+
+        def priority(topic: str) -> tuple[int, float]:
+            return turns_by_namespace[_namespace(topic)], last_turns.get(topic, 0)
+
+        for topic in sorted(available_topics, key=priority):
+            if threads_by_health.total() >= threads:
                 return
-            is_healthy = topic in healthy
-            has_thread = is_healthy or by_health[False] < threads / 2
-            if not has_thread or by_namespace[_namespace(topic)] >= threads:
+
+            namespace = _namespace(topic)
+            is_healthy = topic in healthy_topics
+            has_thread = is_healthy or threads_by_health[False] < threads / 2
+            if not has_thread or turns_by_namespace[namespace] >= threads:
                 continue
-            if self._start_turn(topic, connector, is_healthy=is_healthy, is_slow=topic in slow):
-                by_namespace[_namespace(topic)] += 1
-                by_health[is_healthy] += 1
+
+            if self._start_turn(topic, connector, is_healthy=is_healthy, is_slow=topic in slow_topics):
+                turns_by_namespace[namespace] += 1
+                threads_by_health[is_healthy] += 1
 
     def _start_turn(self, topic: str, connector: Executor, *, is_healthy: bool, is_slow: bool) -> bool:
-        """Return False if the topic has no message, or there is no room for it now."""
-        slow_bytes = [turn.size_bytes for turn in self._turns.values() if turn.was_slow]
-        if is_slow and (len(slow_bytes) >= MAX_TURNS / 2 or sum(slow_bytes) >= MAX_TURN_BYTES / 4):
+        """Start a topic's turn. Return False if the topic has no message, or there is no room for it now."""
+        slow_turns = [turn for turn in self._turns.values() if turn.was_slow]
+        slow_bytes = sum(turn.size_bytes for turn in slow_turns)
+        is_slow_share_full = len(slow_turns) >= MAX_TURNS / 2 or slow_bytes >= MAX_TURN_BYTES / 4
+        if is_slow and is_slow_share_full:
             return False
 
         size_bytes = ready_messages(self._using, topic).values_list("size_bytes", flat=True).first()
@@ -185,7 +211,9 @@ class Relay:
         )
 
         with self._room_lock:
-            if fits := not self._turns or (len(self._turns) < MAX_TURNS and size_bytes <= self._free_bytes):
+            has_room = len(self._turns) < MAX_TURNS and size_bytes <= self._free_bytes
+            fits = has_room or not self._turns  # A lone turn may exceed the limit.
+            if fits:
                 self._turns[topic] = turn
 
         if fits:
@@ -199,13 +227,20 @@ class Relay:
         return max(0, MAX_TURN_BYTES - sum(turn.size_bytes for turn in self._turns.values()))
 
     def _abort_overdue_turn(self) -> None:
-        before = time.monotonic() - SLOW_BATCH_SECONDS
-        sending = (turn for turn in self._turns.values() if turn.publisher.is_sending)
-        if overdue := [turn for turn in sending if turn.waiting_since and turn.waiting_since < before]:
-            largest = max(overdue, key=lambda turn: turn.size_bytes)
-            largest.gave_way = True
-            error = TimeoutError("The batch gave way to other topics. Check the topic's rate limits.")
-            self._resume(largest, error)
+        """Make room by failing the largest batch that has waited too long for the server, if there is one."""
+        overdue_before = time.monotonic() - SLOW_BATCH_SECONDS
+        overdue_turns = [
+            turn
+            for turn in self._turns.values()
+            if turn.publisher.is_sending and turn.waiting_since and turn.waiting_since < overdue_before
+        ]
+        if not overdue_turns:
+            return
+
+        largest_turn = max(overdue_turns, key=lambda turn: turn.size_bytes)
+        largest_turn.gave_way = True
+        error = TimeoutError("The batch gave way to other topics. Check the topic's rate limits.")
+        self._resume(largest_turn, error)
 
     def _advance_turns(self, poll_seconds: float) -> list[str]:
         """Wait until a turn can continue. Return the topics whose turns have ended with their own failure."""
@@ -214,22 +249,24 @@ class Relay:
         else:
             time.sleep(poll_seconds)
 
-        failed = []
+        failed_topics = []
         for topic, turn in list(self._turns.items()):
             if not turn.future.done():
                 continue
-            if turn.waiting_since is not None:
+            if turn.waiting_since is not None:  # The server has answered.
                 self._resume(turn)
-            elif awaited := turn.future.result():
-                turn.future, turn.waiting_since = awaited, time.monotonic()
-            else:
+            elif awaited := turn.future.result():  # A step has ended, and the turn waits for the server.
+                turn.future = awaited
+                turn.waiting_since = time.monotonic()
+            else:  # The turn has ended.
                 with self._room_lock:
                     del self._turns[topic]
                 if turn.publisher.has_failed and not turn.gave_way:
-                    failed.append(topic)
-        return failed
+                    failed_topics.append(topic)
+        return failed_topics
 
     def _resume(self, turn: Turn, failure: Exception | None = None) -> None:
+        """Run the turn's next step, or raise `failure` at the point where the turn waits."""
         turn.waiting_since = None
         if self._pool is None:
             turn.future = Future()
@@ -240,7 +277,8 @@ class Relay:
     # The pool's threads
 
     def _take_turn(self, topic: str, connector: Executor) -> Steps[None]:
-        turn, deadline = self._turns[topic], time.monotonic() + TURN_SECONDS
+        turn = self._turns[topic]
+        deadline = time.monotonic() + TURN_SECONDS
         if turn.publisher.take_lease(skip_pause=self._pool is None):
             yield from turn.publisher.take_turn(
                 lambda: not self._is_stopping and time.monotonic() < deadline,
@@ -249,11 +287,12 @@ class Relay:
             )
 
     def _reserve(self, turn: Turn, totals: list[int]) -> int:
+        """Take room for a turn's next batch in place of its last one. See `Reserve` for the arguments."""
         with self._room_lock:
             room_bytes = turn.size_bytes + self._free_bytes
-            fitting = [total for total in totals if total <= room_bytes]
-            turn.size_bytes = max(fitting, default=0)
-        return len(fitting)
+            fitting_totals = [total for total in totals if total <= room_bytes]
+            turn.size_bytes = max(fitting_totals, default=0)
+        return len(fitting_totals)
 
     def _run_step(self, steps: Steps[None], failure: Exception | None) -> Future[Any] | None:
         try:

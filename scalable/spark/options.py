@@ -148,7 +148,7 @@ def source_options(given: Mapping[str, str]) -> SourceOptions:
         if isinstance(start, int) and isinstance(end, int) and end < start:
             raise ValueError("endingTimestamp is before startingTimestamp.")
 
-    limit = _one_of(options, "maxMessagesPerSegment", "maxOffsetsPerTrigger")
+    limit_option = _one_of(options, "maxMessagesPerSegment", "maxOffsetsPerTrigger")
     subscription = options.get(_one_of(options, "subscription", "kafka.group.id"))
     return SourceOptions(
         topics=topics,
@@ -158,8 +158,8 @@ def source_options(given: Mapping[str, str]) -> SourceOptions:
         retry_timeout_seconds=_positive_int(options, "retryTimeoutSeconds", DEFAULT_RETRY_TIMEOUT_SECONDS),
         starting=starting,
         ending=ending,
-        max_messages=_positive_int(options, limit, 1) if limit in options else None,
-        is_total_limit=limit == "maxOffsetsPerTrigger",
+        max_messages=_positive_int(options, limit_option, 1) if limit_option in options else None,
+        is_total_limit=limit_option == "maxOffsetsPerTrigger",
         max_bytes=_positive_int(options, "maxBytesPerRequest", DEFAULT_MAX_BYTES),
         min_partitions=_positive_int(options, "minPartitions", 1),
         max_partition_messages=_positive_int(options, "maxRecordsPerPartition", 2**63),
@@ -223,19 +223,28 @@ def parse_offset(offset: object) -> Checkpoint:
 def _require_known(given: Mapping[str, str], names: Sequence[str]) -> dict[str, str]:
     """Restore the spelling of the names, which Spark passes in lower case."""
     spellings = {name.lower(): name for name in names}
-    for name in sorted({name.lower() for name in given} - spellings.keys()):
-        similar = [f"Did you mean {spellings[each]}?" for each in get_close_matches(name, spellings, 1, 0.85)]
-        hint = _HINTS.get(name) or "".join(similar) or f"Its options are {', '.join(names)}."
-        raise ValueError(f"The {FORMAT} format has no option {name}. {hint}")
+    unknown_names = {name.lower() for name in given} - spellings.keys()
+    if unknown_names:
+        name = min(unknown_names)
+        raise ValueError(f"The {FORMAT} format has no option {name}. {_hint(name, spellings)}")
     return {spellings[name.lower()]: value for name, value in given.items()}
+
+
+def _hint(unknown_name: str, spellings: Mapping[str, str]) -> str:
+    """Say what to use instead of an unknown option. `spellings` has the known names, by their lower case."""
+    if unknown_name in _HINTS:
+        return _HINTS[unknown_name]
+    if similar_names := get_close_matches(unknown_name, spellings, n=1, cutoff=0.85):
+        return f"Did you mean {spellings[similar_names[0]]}?"
+    return f"Its options are {', '.join(spellings.values())}."
 
 
 def _one_of(options: Mapping[str, str], *names: str) -> str:
     """Return the one of these alternatives that is set, or the first if none is."""
-    found = [name for name in names if name in options]
-    if len(found) > 1:
-        raise ValueError(f"Set only one of {' and '.join(found)}.")
-    return (found or names)[0]
+    given_names = [name for name in names if name in options]
+    if len(given_names) > 1:
+        raise ValueError(f"Set only one of {' and '.join(given_names)}.")
+    return given_names[0] if given_names else names[0]
 
 
 def _url(options: Mapping[str, str]) -> str:
@@ -249,7 +258,8 @@ def _require_token(options: Mapping[str, str]) -> Token:
     elif "token" not in options:
         token = environment_token()
 
-    if not (_url(options) and (options.get("topic") or options.get("subscribe")) and token):
+    has_topic = options.get("topic") or options.get("subscribe")
+    if not (_url(options) and has_topic and token):
         raise ValueError(f"The {FORMAT} format needs the options url, topic, and token or tokenFile.")
     return DriverTokenFile(token, token()) if isinstance(token, TokenFile) else token
 
@@ -284,22 +294,25 @@ def _checkpoints(body: Any, topics: Sequence[TopicName]) -> dict[TopicName, Posi
     if len(topics) == 1 and not all(isinstance(value, dict) for value in body.values()):
         return {topics[0]: parse_offset(body)}
 
-    named = {resolve_topic(name): value for name, value in body.items()}
-    if named.keys() != set(topics):
+    values_by_topic = {resolve_topic(name): value for name, value in body.items()}
+    if values_by_topic.keys() != set(topics):
         raise ValueError(f"it must have one entry for each of {', '.join(map(str, topics))}")
-    return {
-        topic: parse_offset(value)
-        if isinstance(value, dict) and "incarnation" in value
-        else msgspec.convert(value, Offsets, str_keys=True)
-        for topic, value in named.items()
-    }
+
+    positions: dict[TopicName, Position] = {}
+    for topic, value in values_by_topic.items():
+        if isinstance(value, dict) and "incarnation" in value:
+            positions[topic] = parse_offset(value)
+        else:
+            positions[topic] = msgspec.convert(value, Offsets, str_keys=True)
+    return positions
 
 
 def _time_ms(name: str, text: str) -> int:
     if re.fullmatch(r"[0-9]{1,14}", text):
         return int(text)
     with suppress(ValueError):
-        if (time := datetime.fromisoformat(text)).tzinfo is not None:
+        time = datetime.fromisoformat(text)
+        if time.tzinfo is not None:
             return max(0, round(time.timestamp() * 1000))
     raise ValueError(
         f"{name} must be Unix milliseconds or a time with a zone, such as 2026-11-27T08:00Z, not {text!r}."

@@ -57,42 +57,49 @@ def to_rows(part: SegmentSlice, batches: Iterable[tuple[int, bytes]]) -> Iterato
                     raise error.stored_at(part.segment_id, base_offset) from error
             raise
 
-        first, end = (pc.less(rows["offset"], edge).true_count for edge in (part.first, part.end))
+        # The first and the last batch can extend past the slice.
+        first = pc.less(rows["offset"], part.first).true_count
+        end = pc.less(rows["offset"], part.end).true_count
         if first < end:
             yield rows[first:end]
 
 
 def _steps(batches: Iterable[tuple[int, bytes]]) -> Iterator[list[tuple[int, bytes]]]:
     """Decode in steps, because a page of compressed batches can hold more than an executor's memory."""
-    step, size_bytes, count = [], 0, 0
+    step = []
+    size_bytes = count = 0
     for base_offset, data in batches:
         step.append((base_offset, data))
         size_bytes += peek_uncompressed_bytes(data)
         count += peek_count(data)
         if size_bytes >= STEP_BYTES or count >= STEP_ROWS:
             yield step
-            step, size_bytes, count = [], 0, 0
+            step = []
+            size_bytes = count = 0
     if step:
         yield step
 
 
 def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.RecordBatch:
-    packed, headers = PackedColumns(), [decode_header(data) for _, data in batches]
+    headers = [decode_header(data) for _, data in batches]
+    packed = PackedColumns()
     for header, (_, data) in zip(headers, batches, strict=True):
         packed.add(header, data)
-    ends = pa.array(accumulate(header.count for header in headers), pa.int32())
+    batch_ends = pa.array(accumulate(header.count for header in headers), pa.int32())
 
     def per_row(per_batch: Iterable[int | None]) -> pa.Array:
-        return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(ends, pa.array(per_batch, pa.int64())))
+        """Repeat each batch's value for each of its rows."""
+        runs = pa.RunEndEncodedArray.from_arrays(batch_ends, pa.array(per_batch, pa.int64()))
+        return pc.run_end_decode(runs)
 
-    positions, lengths, times_ms = map(
-        _numbers, (packed.positions, packed.value_lengths, packed.event_times_ms)
-    )
+    positions = _numbers(packed.positions)
+    value_lengths = _numbers(packed.value_lengths)
+    event_times_ms = _numbers(packed.event_times_ms)
     if pc.greater_equal(positions, per_row(header.count for header in headers)).true_count:
         raise BatchInvalid(problem="a record position is out of range")
 
     has_key = pc.equal(per_row(header.mode for header in headers), Mode.KEYED.value)
-    event_times = _timestamps(pc.if_else(pc.equal(times_ms, 0), None, times_ms))
+    event_times = _timestamps(pc.if_else(pc.equal(event_times_ms, 0), None, event_times_ms))
     publish_times = _timestamps(per_row(header.published_at_ms for header in headers))
     properties, is_encrypted = _properties(packed)
 
@@ -100,9 +107,9 @@ def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.Record
         "segment_id": pa.repeat(segment_id, len(positions)),
         "offset": pc.add(per_row(base_offset for base_offset, _ in batches), positions),
         "key": _binaries(packed.keys, _numbers(packed.key_lengths), has_key).cast(pa.string()),
-        "value": _binaries(packed.values, lengths, pc.not_equal(lengths, NULL_LENGTH)),
+        "value": _binaries(packed.values, value_lengths, pc.not_equal(value_lengths, NULL_LENGTH)),
         "sequence": pc.add(
-            per_row(each.first_sequence for each in headers), _numbers(packed.sequence_deltas)
+            per_row(header.first_sequence for header in headers), _numbers(packed.sequence_deltas)
         ),
         "event_time": event_times,
         "published_at": publish_times,
@@ -113,7 +120,7 @@ def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.Record
     }
 
     rows = pa.record_batch(columns, schema=ARROW_SCHEMA)
-    if any(len(header.buckets) > 1 for header in headers):
+    if any(len(header.buckets) > 1 for header in headers):  # Such a batch stores its records by bucket.
         rows = rows.sort_by("offset")
     if pc.less_equal(rows["offset"][1:], rows["offset"][:-1]).true_count:
         raise BatchInvalid(problem="the record positions are out of order")
@@ -121,18 +128,23 @@ def _convert(segment_id: int, batches: Sequence[tuple[int, bytes]]) -> pa.Record
 
 
 def _numbers(column: array[int]) -> pa.Array:
+    """Convert a packed column of integers to int64."""
     kind = {"H": pa.uint16(), "I": pa.uint32(), "q": pa.int64()}[column.typecode]
     return pa.Array.from_buffers(kind, len(column), [None, pa.py_buffer(column)]).cast(pa.int64())
 
 
 def _binaries(data: bytearray, lengths: pa.Array, is_valid: pa.Array) -> pa.Array:
-    ends = pc.cumulative_sum(pa.concat_arrays([pa.array([0]), pc.if_else(is_valid, lengths, 0)]))
-    buffers = [is_valid.buffers()[1], ends.cast(pa.int32()).buffers()[1], pa.py_buffer(data)]
+    """Cut concatenated values into an array of binaries, which is null where `is_valid` is false."""
+    offsets = pc.cumulative_sum(pa.concat_arrays([pa.array([0]), pc.if_else(is_valid, lengths, 0)]))
+
+    _, validity_buffer = is_valid.buffers()
+    _, offsets_buffer = offsets.cast(pa.int32()).buffers()
+    buffers = [validity_buffer, offsets_buffer, pa.py_buffer(data)]
     return pa.Array.from_buffers(pa.binary(), len(lengths), buffers)
 
 
 def _timestamps(times_ms: pa.Array) -> pa.Array:
-    """A time beyond Spark's range becomes null. It must not stop the query."""
+    """Convert milliseconds. A time beyond Spark's range becomes null, because it must not stop the query."""
     fits = pc.and_(pc.greater_equal(times_ms, -_MAX_TIME_MS), pc.less_equal(times_ms, _MAX_TIME_MS))
     return pc.multiply(pc.if_else(fits, times_ms, None), 1000).cast(_TIME)
 
@@ -144,5 +156,5 @@ def _properties(packed: PackedColumns) -> tuple[pa.Array, pa.Array]:
     distinct = list(map(unpack_properties, encoded.dictionary.to_pylist()))
 
     maps = pa.array(distinct, ARROW_SCHEMA.field("properties").type)
-    is_encrypted = pa.array([reserved.ENCRYPTION in each for each in distinct])
+    is_encrypted = pa.array([reserved.ENCRYPTION in properties for properties in distinct])
     return maps.take(encoded.indices), is_encrypted.take(encoded.indices)

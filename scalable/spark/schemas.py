@@ -41,29 +41,35 @@ def decode_value(admin: Admin, topic: TopicName | str, *, version: int | None = 
     """
     reader = admin.get_schema(topic, version)
     writers = admin.get_schema_history(topic)["versions"]  # Dead letters and imports can have deleted ones.
-    first = next((each["version"] for each in writers if not each["deleted"]), reader["version"])
-    written = sf.coalesce("schema_version", sf.lit(first))
+
+    # A row without a version was written before the topic had a schema, so the first version applies.
+    live_versions = (writer["version"] for writer in writers if not writer["deleted"])
+    first_version = next(live_versions, reader["version"])
+    row_version = sf.coalesce("schema_version", sf.lit(first_version))
 
     decoded = sf.when(sf.isnull("value"), None)
     for writer in writers:
         if writer["type"] == reader["type"]:
-            decoded = decoded.when(written == writer["version"], _decode(writer, reader))
+            decoded = decoded.when(row_version == writer["version"], _decode(writer, reader))
 
     problem = (
         "Cannot decode schema version %s of %s. If it is new, restart the query. Otherwise, filter it out."
     )
-    return decoded.otherwise(sf.raise_error(sf.format_string(problem, written, sf.lit(str(topic)))))
+    return decoded.otherwise(sf.raise_error(sf.format_string(problem, row_version, sf.lit(str(topic)))))
 
 
 def _decode(writer: SchemaInfo, reader: SchemaInfo) -> Column:
-    """Only Avro needs the writer's schema. JSON and Protobuf values identify their fields."""
+    """Return a column that decodes the values of one schema version.
+
+    Only Avro needs the writer's schema. JSON and Protobuf values identify their fields.
+    """
     value = sf.col("value")
     match reader["type"]:
         case "AVRO":
             return from_avro(value, writer["data"], {"avroSchema": reader["data"]})
         case "JSON":
-            kind = _json_type(json.loads(reader["data"]), {})
-            return sf.from_json(value.cast("string"), kind.json(), {"mode": "FAILFAST"})
+            spark_type = _json_type(json.loads(reader["data"]), {})
+            return sf.from_json(value.cast("string"), spark_type.json(), {"mode": "FAILFAST"})
         case "PROTOBUF_NATIVE":
             definition = json.loads(reader["data"])
             return from_protobuf(
@@ -81,14 +87,15 @@ def _json_type(avro: Any, records: dict[str, st.DataType]) -> st.DataType:
     """Convert the Avro schema of JSON values. Unions, logical types and recursive fields stay text."""
     match avro:
         case str(name):
-            return {**records, **_PRIMITIVES}.get(name.rpartition(".")[2], st.StringType())
+            known_types = {**records, **_PRIMITIVES}
+            return known_types.get(_short_name(name), st.StringType())
         case [only] | ["null", only] | [only, "null"]:
             return _json_type(only, records)
         case {"type": "record", "name": name, "fields": fields}:
             record = st.StructType(
-                [st.StructField(each["name"], _json_type(each["type"], records)) for each in fields]
+                [st.StructField(field["name"], _json_type(field["type"], records)) for field in fields]
             )
-            records[name.rpartition(".")[2]] = record
+            records[_short_name(name)] = record
             return record
         case {"type": "array", "items": items}:
             return st.ArrayType(_json_type(items, records))
@@ -97,3 +104,8 @@ def _json_type(avro: Any, records: dict[str, st.DataType]) -> st.DataType:
         case {"type": kind} if "logicalType" not in avro:
             return _json_type(kind, records)
     return st.StringType()
+
+
+def _short_name(full_name: str) -> str:
+    """Remove the namespace from the name of an Avro type."""
+    return full_name.rpartition(".")[2]

@@ -44,7 +44,7 @@ from pyspark.sql.datasource import (
 )
 from pyspark.sql.types import StructType
 
-from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, OutgoingMessage
+from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, MessageId, OutgoingMessage
 from scalable.client.names import resolve_topic
 from scalable.client.schemas import copy_schema
 from scalable.domain.subscriptions.checkpoint import Checkpoint
@@ -112,15 +112,22 @@ class Fingerprint:
     rows: int = 0
 
     def add(self, table: pa.Table) -> None:
-        columns = (
-            each.cast(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in table.columns
-        )
-        rows = zip(*(each.to_pylist() for each in columns), strict=True)
-        self.digest += sum(map(mmh3.hash128, map(msgspec.msgpack.encode, rows)))
+        columns = []
+        for column in table.columns:
+            if pa.types.is_timestamp(column.type):
+                column = column.cast(pa.int64())
+            columns.append(column.to_pylist())
+
+        # A sum of the rows' hashes does not depend on their order.
+        encoded_rows = map(msgspec.msgpack.encode, zip(*columns, strict=True))
+        self.digest += sum(map(mmh3.hash128, encoded_rows))
         self.rows += table.num_rows
 
     def sequences(self, number: int, size: int) -> range:
-        """Place the rows among the `size` sequence ids that the epoch or attempt with this number has."""
+        """Return the rows' sequence ids. The digest places them in the block of this epoch or attempt.
+
+        Each block has `size` ids, and `number` is that of the epoch or attempt.
+        """
         first = number * size + self.digest % (size - self.rows + 1)
         return range(first, first + self.rows)
 
@@ -138,20 +145,28 @@ class _SchemaVersions:
 
     def __init__(self, options: SinkOptions) -> None:
         self._options = options
-        self._known: dict[tuple[str | None, int], int] = {}
+        self._target_versions: dict[tuple[str | None, int], int] = {}
+        """By source topic and version."""
 
     def renumber(self, table: pa.Table) -> pa.Table:
-        topics, versions = table["schema_topic"], table["schema_version"]
+        """Replace each row's `schema_version` with the target's number for the same schema."""
+        topics = table["schema_topic"]
+        versions = table["schema_version"]
+        distinct_pairs = table.group_by(["schema_topic", "schema_version"]).aggregate([]).to_pylist()
+
         renumbered = versions
-        for pair in table.group_by(["schema_topic", "schema_version"]).aggregate([]).to_pylist():
-            topic, version = key = pair["schema_topic"], pair["schema_version"]
+        for pair in distinct_pairs:
+            topic = pair["schema_topic"]
+            version = pair["schema_version"]
             if version is None:
                 continue
-            if key not in self._known:
-                self._known[key] = self._copy(topic, version)
+            if (topic, version) not in self._target_versions:
+                self._target_versions[topic, version] = self._copy(topic, version)
 
             matches = pc.and_(pc.equal(topics, topic), pc.equal(versions, version))
-            renumbered = pc.if_else(matches, pa.scalar(self._known[key], versions.type), renumbered)
+            target_version = pa.scalar(self._target_versions[topic, version], versions.type)
+            renumbered = pc.if_else(matches, target_version, renumbered)
+
         return table.set_column(table.column_names.index("schema_version"), "schema_version", renumbered)
 
     def _copy(self, topic: str | None, version: int) -> int:
@@ -183,48 +198,65 @@ class _Writer:
                 " last step before writing. If any order will do, set orderBy to key."
             )
 
-        self._options, self._repeatable = options, repeatable
+        self._options = options
+        self._repeatable = repeatable
         self._attempt_key = uuid4().hex
-        is_single = options.transactional and not repeatable
-        self._single_attempt = transactions.begin_single_attempt(options) if is_single else None
+        self._single_attempt = None
+        if options.transactional and not repeatable:
+            self._single_attempt = transactions.begin_single_attempt(options)
 
     def _write(
         self, name: str, epoch: int, batches: Iterator[pa.RecordBatch], *, compare: bool
     ) -> WriteResult:
+        """Sort and publish this task's rows. With `compare`, a repeated write is checked for other rows."""
         options = self._options
         tables = (pa.Table.from_batches([batch]) for batch in batches if batch.num_rows)
-        if (first := next(tables, None)) is None:
+        first_table = next(tables, None)
+        if first_table is None:
             return WriteResult(0)
 
-        parts = first[PART][0]["parts"].as_py() if PART in first.column_names else 0
+        parts = first_table[PART][0]["parts"].as_py() if PART in first_table.column_names else 0
         part = _task().partitionId()
-        keys = _sort_keys(first.column_names, options.order)
-        fingerprint = Fingerprint(name, digest=mmh3.hash128(f"{parts} {keys}")) if compare else None
+        sort_keys = _sort_keys(first_table.column_names, options.order)
+        fingerprint = Fingerprint(name, digest=mmh3.hash128(f"{parts} {sort_keys}")) if compare else None
         versions = _SchemaVersions(options)
 
         def inspect(table: pa.Table) -> pa.Table:
             if fingerprint:
-                fingerprint.add(table.select(keys))
+                fingerprint.add(table.select(sort_keys))
             return versions.renumber(table) if "schema_version" in table.column_names else table
 
-        with sorted_tables(map(inspect, _prepare(chain([first], tables), part, parts)), keys) as rows:
+        prepared_tables = _prepare(chain([first_table], tables), part, parts)
+        with sorted_tables(map(inspect, prepared_tables), sort_keys) as rows:
             if not options.transactional:
                 return self._publish(f"{name}-{part}", epoch, rows, fingerprint)
+
             attempt = self._single_attempt or transactions.join_attempt(
                 options, name, epoch, self._attempt_key
             )
             producer = f"{name}-t{part}"  # The two modes number their rows differently.
-            if attempt is not None:
-                return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
-            if fingerprint:  # The driver checks that this is a replay.
-                last = asyncio.run(_read_last_sequence(options, producer))
-                is_same = last >= 0 and last == fingerprint.sequences(last // MAX_ROWS, MAX_ROWS)[-1]
-                return WriteResult(0, attempt_number=last // MAX_ROWS if is_same else 0)
+            if attempt is None:
+                return self._skip(producer, fingerprint)
+            return asyncio.run(_send(options, producer, epoch, rows, fingerprint, attempt))
+
+    def _skip(self, producer: str, fingerprint: Fingerprint | None) -> WriteResult:
+        """Write nothing in an epoch that has committed, but tell the driver which attempt had these rows.
+
+        The driver then checks that this write is a replay.
+        """
+        if fingerprint is None:
             return WriteResult(0)
+
+        last_sequence = asyncio.run(_read_last_sequence(self._options, producer))
+        last_attempt = last_sequence // MAX_ROWS
+        sequences = fingerprint.sequences(last_attempt, MAX_ROWS)
+        has_same_rows = last_sequence >= 0 and last_sequence == sequences[-1]
+        return WriteResult(0, attempt_number=last_attempt if has_same_rows else 0)
 
     def _publish(
         self, producer: str, epoch: int, rows: Iterator[pa.Table], fingerprint: Fingerprint | None
     ) -> WriteResult:
+        """Send the rows without a transaction. A stream's epoch with other rows gets a new producer name."""
         try:
             return asyncio.run(_send(self._options, producer, epoch, rows, fingerprint))
         except OtherRows as error:
@@ -239,10 +271,12 @@ class _Writer:
         transactions.commit(self._options, self._transaction_ids(messages))
 
     def _transaction_ids(self, messages: Sequence[WriterCommitMessage | None]) -> set[str]:
-        sources = (
-            each for each in (*messages, self._single_attempt) if isinstance(each, WriteResult | Attempt)
-        )
-        return {each.transaction_id for each in sources if each.transaction_id}
+        sources = [
+            source
+            for source in (*messages, self._single_attempt)
+            if isinstance(source, WriteResult | Attempt)
+        ]
+        return {source.transaction_id for source in sources if source.transaction_id}
 
 
 class TopicWriter(_Writer, DataSourceArrowWriter):
@@ -258,13 +292,15 @@ class TopicWriter(_Writer, DataSourceArrowWriter):
         return result
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        options, results = self._options, [each for each in messages if isinstance(each, WriteResult)]
+        options = self._options
+        results = [message for message in messages if isinstance(message, WriteResult)]
         micro_batch = results[0].micro_batch if results else None
-        attempts = {each.attempt_number for each in results if each.attempt_number is not None}
+
+        attempts = {result.attempt_number for result in results if result.attempt_number is not None}
         if self._repeatable and attempts:
             if self._transaction_ids(messages):
                 transactions.record_attempt(options, micro_batch, min(attempts))
-            else:
+            else:  # The epoch had already committed, so every task skipped its rows.
                 transactions.require_replay(options, micro_batch, attempts)
 
         if micro_batch:
@@ -285,7 +321,8 @@ class TopicStreamWriter(_Writer, DataSourceStreamArrowWriter):
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriteResult:
         """Publish one partition of an epoch from an executor and wait until it is stored durably."""
-        name, epoch = self._name(_property(_QUERY)), int(_property(_EPOCH))
+        name = self._name(_property(_QUERY))
+        epoch = int(_property(_EPOCH))
         return self._write(name, epoch, iterator, compare=not self._options.transactional)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
@@ -332,24 +369,26 @@ def _require_append(overwrite: bool) -> None:
 
 
 def _require_columns(schema: StructType, order: Sequence[str]) -> None:
-    fields = {field.name: field.dataType.simpleString() for field in schema.fields}
+    column_types = {field.name: field.dataType.simpleString() for field in schema.fields}
     for name in ("value", *order):
-        if name not in fields:
+        if name not in column_types:
             raise ValueError(
-                f"The column {name} is missing. Available columns: {', '.join(fields) or 'none'}."
+                f"The column {name} is missing. Available columns: {', '.join(column_types) or 'none'}."
             )
 
-    if "schema_version" in fields and "schema_topic" not in fields:
+    if "schema_version" in column_types and "schema_topic" not in column_types:
         raise ValueError(_NO_SCHEMA_TOPIC)
 
-    for name, kind in fields.items():
+    for name, column_type in column_types.items():
         # A column that only orders the rows can have any name and type.
         if name in (*order, *SOURCE_ORDER) and name not in COLUMNS:
             continue
         if name not in COLUMNS:
             raise ValueError(f"The column {name} is not one of {', '.join(COLUMNS)}. Drop or rename it.")
-        if kind not in COLUMNS[name]:
-            raise ValueError(f"The column {name} is {kind}. Cast it to {' or '.join(sorted(COLUMNS[name]))}.")
+        if column_type not in COLUMNS[name]:
+            raise ValueError(
+                f"The column {name} is {column_type}. Cast it to {' or '.join(sorted(COLUMNS[name]))}."
+            )
 
 
 def _default_order(columns: Sequence[str]) -> tuple[str, ...]:
@@ -383,24 +422,26 @@ def _is_micro_batch(epoch: int) -> bool:
 
 
 def _sort_keys(columns: Sequence[str], order: Sequence[str]) -> list[str]:
-    order = [*order, *(name for name in SOURCE_ORDER if name in columns and name not in order)]
-    keys = [*order, *sorted(set(columns) - {PART, *order})]
-    return [_PROPERTIES_TEXT if key == "properties" else key for key in keys]
+    """Return the columns to sort by: those of `orderBy`, the source's position, and then all the others."""
+    leading_keys = [*order, *(name for name in SOURCE_ORDER if name in columns and name not in order)]
+    other_keys = sorted(set(columns) - {PART, *leading_keys})
+    return [_PROPERTIES_TEXT if key == "properties" else key for key in (*leading_keys, *other_keys)]
 
 
 def _prepare(tables: Iterable[pa.Table], part: int, parts: int) -> Iterator[pa.Table]:
     """Make the tables sortable. Raises ValueError if the partition is too large or was reshuffled."""
-    rows = 0
+    row_count = 0
     for table in tables:
-        rows += table.num_rows
+        row_count += table.num_rows
         if parts:
-            fields = table[PART].combine_chunks()
-            found = [pc.unique(fields.field(name)).to_pylist() for name in ("part", "parts")]
-            if found != [[part], [parts]]:
+            markers = table[PART].combine_chunks()
+            part_values = pc.unique(markers.field("part")).to_pylist()
+            parts_values = pc.unique(markers.field("parts")).to_pylist()
+            if part_values != [part] or parts_values != [parts]:
                 raise ValueError(
                     "Rows were repartitioned after by_key(). Call it as the last step before writing."
                 )
-            if rows > MAX_ROWS:
+            if row_count > MAX_ROWS:
                 raise ValueError(f"A partition has more than {MAX_ROWS} rows. Increase parts in by_key().")
 
         if "properties" in table.column_names:  # Arrow cannot sort maps.
@@ -424,45 +465,74 @@ async def _send(
 
     The timeout applies separately to connecting, to each wait for buffer space and to the final flush.
     """
-    number, size = (attempt.number, MAX_ROWS) if attempt else (epoch, EPOCH_SEQUENCES)
-    first_sequence = number * size
-    receipts: deque[asyncio.Future[Any]] = deque()
-    rows, has_duplicates, now = 0, False, asyncio.get_running_loop().time
+    now = asyncio.get_running_loop().time
+    receipts: deque[asyncio.Future[list[MessageId]]] = deque()
+    row_count = 0
+    has_duplicates = False
+
     async with (
         AsyncTransactionClient(options.url, options.token) as client,
         _open_producer(options, name) as producer,
         asyncio.timeout(None) as timeout,
     ):
         transaction = None if attempt is None else client.join(attempt.transaction_id)
-        if fingerprint:
-            if not attempt and (latest := producer.last_sequence // size) > epoch:
-                raise ValueError(
-                    f"Cannot write epoch {epoch} after epoch {latest}. Use the latest checkpoint, or in a"
-                    " batch a higher value of the option epoch."
-                )
-            sequences = fingerprint.sequences(number, size)
-            if producer.last_sequence >= first_sequence and producer.last_sequence not in sequences:
-                raise OtherRows(fingerprint)
-            first_sequence = sequences.start
-        for chunk in (chunk for table in tables for chunk in table.to_batches(ROWS_PER_CHUNK)):
+        first_sequence = _choose_first_sequence(producer.last_sequence, epoch, fingerprint, attempt)
+
+        for chunk in chain.from_iterable(table.to_batches(ROWS_PER_CHUNK) for table in tables):
             timeout.reschedule(now() + options.timeout_seconds)
-            messages = _messages(chunk, first_sequence + rows)
+            messages = _messages(chunk, first_sequence + row_count)
             receipts.append(await producer.submit_batch(messages, transaction=transaction))
-            rows += chunk.num_rows
+            row_count += chunk.num_rows
+
             while receipts and receipts[0].done():
-                has_duplicates |= any(each.duplicate for each in receipts.popleft().result())
+                message_ids = receipts.popleft().result()
+                has_duplicates |= any(message_id.duplicate for message_id in message_ids)
+
         timeout.reschedule(now() + options.timeout_seconds)
         await producer.flush()
-        has_duplicates |= any(each.duplicate for each in chain(*await asyncio.gather(*receipts)))
+        for message_ids in await asyncio.gather(*receipts):
+            has_duplicates |= any(message_id.duplicate for message_id in message_ids)
+
     if attempt:
-        return WriteResult(rows, producer.checkpoint(), attempt.transaction_id, attempt.number)
+        return WriteResult(row_count, producer.checkpoint(), attempt.transaction_id, attempt.number)
+
     # The server takes every id below the last stored one for a duplicate, even if another write stored that.
-    if fingerprint and has_duplicates and await _read_last_sequence(options, name) >= first_sequence + rows:
+    if fingerprint and has_duplicates:
+        last_sequence = await _read_last_sequence(options, name)
+        if last_sequence >= first_sequence + row_count:
+            raise ValueError(
+                f"Another write used producer {fingerprint.producer} at the same time,"
+                " so rows may be missing. Give each query and each data set its own producer name,"
+                " and write again."
+            )
+    return WriteResult(row_count, producer.checkpoint())
+
+
+def _choose_first_sequence(
+    last_sequence: int, epoch: int, fingerprint: Fingerprint | None, attempt: Attempt | None
+) -> int:
+    """Return the sequence id of a task's first row, given the last id that its producer has stored.
+
+    Raises OtherRows if the epoch or attempt was started with other rows, or ValueError after a later epoch.
+    """
+    # Each epoch, or each attempt of a transactional write, has its own block of sequence ids.
+    block_number = epoch if attempt is None else attempt.number
+    block_size = EPOCH_SEQUENCES if attempt is None else MAX_ROWS
+    block_start = block_number * block_size
+    if fingerprint is None:
+        return block_start
+
+    latest_block = last_sequence // block_size
+    if attempt is None and latest_block > epoch:
         raise ValueError(
-            f"Another write used producer {fingerprint.producer} at the same time, so rows may be missing."
-            " Give each query and each data set its own producer name, and write again."
+            f"Cannot write epoch {epoch} after epoch {latest_block}. Use the latest checkpoint, or in a"
+            " batch a higher value of the option epoch."
         )
-    return WriteResult(rows, producer.checkpoint())
+
+    sequences = fingerprint.sequences(block_number, block_size)
+    if last_sequence >= block_start and last_sequence not in sequences:
+        raise OtherRows(fingerprint)
+    return sequences.start
 
 
 async def _read_last_sequence(options: SinkOptions, name: str) -> int:
@@ -506,7 +576,7 @@ def _messages(chunk: pa.RecordBatch, first_sequence: int) -> Iterator[OutgoingMe
         column("event_time", _to_milliseconds, 0),
         range(first_sequence, first_sequence + chunk.num_rows),
         column("deliver_at", lambda times: times.cast(pa.timestamp("us", "UTC")).to_pylist()),
-        repeat(None),
+        repeat(None),  # deliver_after
         column("schema_version", lambda versions: versions.to_pylist()),
     )
 

@@ -41,34 +41,41 @@ def sorted_tables(
             buffered.append(table)
             size_bytes += table.nbytes
             if size_bytes >= run_bytes:
-                runs.append(
-                    _spill(_divide([pa.concat_tables(buffered).sort_by(order)], chunk_bytes), directory)
-                )
-                buffered, size_bytes = [], 0
+                runs.append(_spill(_sort(buffered, order, chunk_bytes), directory))
+                buffered = []
+                size_bytes = 0
 
-        if buffered:
-            runs.append(_divide([pa.concat_tables(buffered).sort_by(order)], chunk_bytes))
+        if buffered:  # The last run stays in memory.
+            runs.append(_sort(buffered, order, chunk_bytes))
             buffered.clear()
 
         while len(runs) > MERGE_WIDTH:
-            merged = _spill(_divide(_merge(runs[:MERGE_WIDTH], order), chunk_bytes), directory)
-            runs = [*runs[MERGE_WIDTH:], merged]
+            merged_chunks = _divide(_merge(runs[:MERGE_WIDTH], order), chunk_bytes)
+            runs = [*runs[MERGE_WIDTH:], _spill(merged_chunks, directory)]
         yield runs[0] if len(runs) == 1 else _merge(runs, order)
 
 
+def _sort(tables: list[pa.Table], order: list[tuple[str, str]], chunk_bytes: int) -> Iterator[pa.Table]:
+    """Sort the rows of the tables now, and return them in chunks."""
+    return _divide([pa.concat_tables(tables).sort_by(order)], chunk_bytes)
+
+
 def _divide(tables: Iterable[pa.Table], chunk_bytes: int) -> Iterator[pa.Table]:
+    """Halve the tables until each has at most `chunk_bytes` or a single row. Empty tables are dropped."""
     for table in tables:
-        if table.nbytes > chunk_bytes and (half := table.num_rows // 2):
-            yield from _divide([table.slice(0, half), table.slice(half)], chunk_bytes)
+        if table.nbytes > chunk_bytes and table.num_rows > 1:
+            middle = table.num_rows // 2
+            yield from _divide([table.slice(0, middle), table.slice(middle)], chunk_bytes)
         elif table.num_rows:
             yield table
 
 
 def _spill(chunks: Iterator[pa.Table], directory: str) -> Iterator[pa.Table]:
     """Write the chunks to a file now, and return an iterator that reads them back."""
-    path, first = Path(directory, uuid4().hex), next(chunks)
-    with pa.OSFile(str(path), "wb") as file, pa.ipc.new_stream(file, first.schema) as writer:
-        for chunk in chain([first], chunks):
+    path = Path(directory, uuid4().hex)
+    first_chunk = next(chunks)
+    with pa.OSFile(str(path), "wb") as file, pa.ipc.new_stream(file, first_chunk.schema) as writer:
+        for chunk in chain([first_chunk], chunks):
             writer.write_table(chunk)
     return _read_once(path)
 
@@ -92,10 +99,15 @@ def _merge(runs: Sequence[Iterator[pa.Table]], order: list[tuple[str, str]]) -> 
         marks = pa.concat_arrays([pa.nulls(chunk.num_rows - 1, pa.int8()), pa.array([run], pa.int8())])
         return [chunk.append_column(_LAST_OF_RUN, marks)]
 
-    held = [chunk for run in range(len(runs)) for chunk in read_chunk(run)]
-    while any(chunk.num_rows for chunk in held):
+    held_chunks = []
+    for run in range(len(runs)):
+        held_chunks += read_chunk(run)
+
+    while any(chunk.num_rows for chunk in held_chunks):
         # The sort is stable, so a marked row stays behind the equal rows of its chunk.
-        rows = pa.concat_tables(held).combine_chunks().sort_by(order)
-        marked = pc.index(rows[_LAST_OF_RUN].is_valid(), True).as_py()
-        yield rows.slice(0, marked + 1).drop_columns(_LAST_OF_RUN)
-        held = [rows.slice(marked + 1), *read_chunk(rows[_LAST_OF_RUN][marked].as_py())]
+        rows = pa.concat_tables(held_chunks).combine_chunks().sort_by(order)
+        first_marked = pc.index(rows[_LAST_OF_RUN].is_valid(), True).as_py()
+        yield rows.slice(0, first_marked + 1).drop_columns(_LAST_OF_RUN)
+
+        exhausted_run = rows[_LAST_OF_RUN][first_marked].as_py()
+        held_chunks = [rows.slice(first_marked + 1), *read_chunk(exhausted_run)]

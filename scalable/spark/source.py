@@ -15,6 +15,7 @@ import time
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 from uuid import uuid4
 
@@ -45,7 +46,8 @@ from scalable.spark.options import FORMAT, SourceOptions, parse_offset, sink_opt
 from scalable.spark.rows import SCHEMA, to_rows
 from scalable.spark.sink import TopicStreamWriter, TopicWriter
 
-MIN_IDLE_SECONDS, MAX_IDLE_SECONDS = 0.01, 0.25
+MIN_IDLE_SECONDS = 0.01
+MAX_IDLE_SECONDS = 0.25
 
 
 @dataclass
@@ -93,9 +95,11 @@ class TopicReader(DataSourceReader):
 
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
-        options, slices = self._options, []
+        options = self._options
+        slices = []
         for name in options.topics:
             slices += plan_range(SourceTopic(options, name), options.starting[name], options.ending[name])
+
         return _divide(options, slices) or [Task([])]  # Spark would add a default partition to an empty list.
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
@@ -114,20 +118,27 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._pollers = {name: ExtentsPoller() for name in options.topics}
 
         self._target: Extents | None = None
-        self._generated_name = f"spark-{uuid4().hex[:12]}"
+        """Where an `availableNow` run stops, or None for any other trigger."""
         self._extents: Extents = {}
-        self._hold: QueryHold | None = None
-        self._initial: dict[str, Any] | None = None
-        self._is_new_query = False
+        """The result of the last poll."""
         self._polled_at = self._idle_seconds = 0.0
+
+        self._initial: dict[str, Any] | None = None
+        """The offset that `initialOffset` has returned, if Spark has asked this reader for it."""
+        self._is_new_query = False
+
+        self._generated_name = f"spark-{uuid4().hex[:12]}"
+        """The subscription's name, unless an option or the previous offset has one."""
+        self._hold: QueryHold | None = None
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the starting option for a new query.
 
         Raises DataLoss, TopicChanged, DatabaseRolledBack, or InvalidParameter if a checkpoint is invalid.
         """
-        extents = self._fetch_extents({})
-        self._initial = self._to_offset({name: self._start(name, each) for name, each in extents.items()})
+        extents_by_topic = self._fetch_extents({})
+        starts = {name: self._start(name, extents) for name, extents in extents_by_topic.items()}
+        self._initial = self._to_offset(starts)
         return self._initial
 
     def _start(self, name: TopicName, extents: TopicExtents) -> Checkpoint:
@@ -147,25 +158,35 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         another micro-batch follows, which would leave a backlog on an idle topic.
         """
         self._back_off()
-        starts = {name: each for name, each in self._to_checkpoints(start).items() if name in self._topics}
+        starts = {
+            name: checkpoint
+            for name, checkpoint in self._to_checkpoints(start).items()
+            if name in self._topics
+        }
         extents = self._target or self._fetch_extents(starts)
+
         # A topic that was added to `subscribe` needs a start in Spark's log, so this micro-batch is empty.
-        added = {name: self._start(name, each) for name, each in extents.items() if name not in starts}
-        ends = starts if added else self._plan(starts, extents, _max_messages(limit))
-        if ends != starts:
+        added_starts = {name: self._start(name, extents[name]) for name in extents if name not in starts}
+        ends = starts if added_starts else self._plan(starts, extents, _max_messages(limit))
+        has_advanced = ends != starts
+        if has_advanced:
             self._idle_seconds = 0.0
-        offset = self._to_offset({**ends, **added})
-        if start == self._initial and ends != starts:
-            offset["initial"], self._is_new_query = start, True
-        elif "initial" in start and ends == starts:  # Any change would start a micro-batch.
+
+        offset = self._to_offset({**ends, **added_starts})
+        if start == self._initial and has_advanced:
+            offset["initial"] = start
+            self._is_new_query = True
+        elif "initial" in start and not has_advanced:  # Any change would start a micro-batch.
             offset["initial"] = start["initial"]
         if not self._options.hold_retention:
             return offset
+
         subscription = self._options.subscription or start.get("subscription", self._generated_name)
         is_pruned = any(starts[name].positions.keys() - extents[name].segments.keys() for name in starts)
-        is_finished = self._target is not None and ends == starts and not added
-        held = {**starts, **added}
-        self._open_hold(subscription, held).on_trigger(held, is_urgent=is_pruned, is_finished=is_finished)
+        is_finished = self._target is not None and not has_advanced and not added_starts
+        all_starts = {**starts, **added_starts}
+        hold = self._open_hold(subscription, all_starts)
+        hold.on_trigger(all_starts, is_urgent=is_pruned, is_finished=is_finished)
         return {**offset, "subscription": subscription}
 
     def _back_off(self) -> None:
@@ -180,14 +201,20 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return plan_step(self._options, starts, extents, max_segment_messages=limit)
 
     def _open_hold(self, subscription: str, checkpoints: Checkpoints) -> QueryHold:
-        if self._hold is None:
-            # The messages that have waited for a scheduled run do not make that run slow.
-            scheduled = {name: each for name, each in checkpoints.items() if name in (self._target or {})}
-            oldest_ms, now_ms = find_oldest_ms(self._options, scheduled) if scheduled else (0, 0)
-            self._hold = QueryHold(
-                self._options, subscription, checkpoints, min_interval_ms=now_ms - oldest_ms
-            )
-            weakref.finalize(self, self._hold.close)
+        """Return the query's hold, and create it on first use."""
+        if self._hold is not None:
+            return self._hold
+
+        # The messages that have waited for a scheduled run do not make that run slow.
+        waited_ms = 0
+        target = self._target or {}
+        scheduled_starts = {name: checkpoint for name, checkpoint in checkpoints.items() if name in target}
+        if scheduled_starts:
+            oldest_ms, now_ms = find_oldest_ms(self._options, scheduled_starts)
+            waited_ms = now_ms - oldest_ms
+
+        self._hold = QueryHold(self._options, subscription, checkpoints, min_interval_ms=waited_ms)
+        weakref.finalize(self, self._hold.close)
         return self._hold
 
     def stop(self) -> None:
@@ -203,24 +230,28 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
         As in Kafka's connector, one task reads all of a key's messages, unless an option asks for more tasks.
         """
+        options = self._options
         is_first = "initial" in end and "initial" not in start
-        options, starts = self._options, self._to_checkpoints(end["initial"] if is_first else start)
+        starts = self._to_checkpoints(end["initial"] if is_first else start)
 
         if options.hold_retention and "subscription" in end:  # A restart replays before its first trigger.
             self._open_hold(options.subscription or end["subscription"], starts)
 
         groups: list[list[SegmentSlice]] = []
         for name, checkpoint in self._to_checkpoints(end).items():
-            if slices := slices_between(name, starts.get(name, checkpoint), checkpoint):
-                if is_first and self._is_new_query and options.starting[name] == "earliest":
-                    slices = [replace(part, from_earliest=True) for part in slices]
-                extents = self._extents.get(name) or SourceTopic(options, name).fetch_extents()
-                groups += group_by_lineage(slices, extents)
+            slices = slices_between(name, starts.get(name, checkpoint), checkpoint)
+            if not slices:
+                continue
+            if is_first and self._is_new_query and options.starting[name] == "earliest":
+                slices = [replace(part, from_earliest=True) for part in slices]
+            extents = self._extents.get(name) or SourceTopic(options, name).fetch_extents()
+            groups += group_by_lineage(slices, extents)
 
-        largest = max((sum(part.size for part in group) for group in groups), default=0)
-        if len(groups) < options.min_partitions or largest > options.max_partition_messages:
-            return _divide(options, [part for group in groups for part in group])
-        return list(map(Task, groups))
+        group_sizes = [sum(part.size for part in group) for group in groups]
+        has_oversized_group = max(group_sizes, default=0) > options.max_partition_messages
+        if has_oversized_group or len(groups) < options.min_partitions:
+            return _divide(options, list(chain.from_iterable(groups)))
+        return [Task(group) for group in groups]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return _read(self._options, partition)
@@ -238,12 +269,16 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def _to_checkpoints(self, offset: Mapping[str, Any]) -> Checkpoints:
         if ("topics" in offset) != self._options.is_list:
-            used = "topic" if self._options.is_list else "subscribe"
-            raise ValueError(f"This query started with the option {used}. Keep it, or use a new checkpoint.")
+            original_option = "topic" if self._options.is_list else "subscribe"
+            raise ValueError(
+                f"This query started with the option {original_option}. Keep it, or use a new checkpoint."
+            )
 
         if not self._options.is_list:
             return {self._options.first_topic: parse_offset(offset)}
-        return {TopicName.resolve(name): parse_offset(each) for name, each in offset["topics"].items()}
+        return {
+            TopicName.resolve(name): parse_offset(position) for name, position in offset["topics"].items()
+        }
 
 
 def _max_messages(limit: ReadLimit) -> int | None:
@@ -264,4 +299,6 @@ def _read(options: SourceOptions, task: InputPartition) -> Iterator[pa.RecordBat
     for part in task.slices:
         spelling = options.topics.get(part.topic, part.topic.path)
         for rows in to_rows(part, read_slice(options, part)):
-            yield rows.append_column("topic", pa.repeat(spelling, len(rows))) if options.is_list else rows
+            if options.is_list:
+                rows = rows.append_column("topic", pa.repeat(spelling, len(rows)))
+            yield rows

@@ -36,8 +36,10 @@ class Attempt(NamedTuple):
 def begin_single_attempt(options: SinkOptions) -> Attempt:
     """Begin the transaction of a write that cannot be repeated, so the server need not remember its label."""
     with _connect(options) as client:
-        begun = client.begin(timeout_seconds=options.transaction_timeout_seconds, label=options.producer)
-    return Attempt(begun.transaction_id, 0)
+        transaction = client.begin(
+            timeout_seconds=options.transaction_timeout_seconds, label=options.producer
+        )
+    return Attempt(transaction.transaction_id, 0)
 
 
 def join_attempt(options: SinkOptions, name: str, epoch: int, attempt_key: str) -> Attempt | None:
@@ -47,7 +49,7 @@ def join_attempt(options: SinkOptions, name: str, epoch: int, attempt_key: str) 
     """
     try:
         with _connect(options) as client:
-            begun = _begin(client, options, name, epoch, attempt_key)
+            transaction = _begin(client, options, name, epoch, attempt_key)
     except TransactionEpochCommitted as error:
         if error.committed_epoch == epoch:
             return None
@@ -55,8 +57,8 @@ def join_attempt(options: SinkOptions, name: str, epoch: int, attempt_key: str) 
             f"Cannot write epoch {epoch} after epoch {error.committed_epoch}. Use the latest checkpoint."
         ) from None
 
-    assert begun.attempt is not None
-    return Attempt(begun.transaction_id, begun.attempt)
+    assert transaction.attempt is not None
+    return Attempt(transaction.transaction_id, transaction.attempt)
 
 
 def commit(options: SinkOptions, transaction_ids: Collection[str]) -> None:
@@ -144,11 +146,11 @@ def require_replay(options: SinkOptions, micro_batch: MicroBatch | None, attempt
 
     `attempts` has the number of the attempt that sent each part's rows before, or 0 for new rows.
     """
-    recorded, writer = divmod(_read_record(options), _WRITER_DIGESTS)
-    is_same_writer = recorded > 0 and writer == _writer_digest(options, micro_batch)
-    if is_same_writer and attempts == {recorded}:
+    recorded_attempt, recorded_digest = divmod(_read_record(options), _WRITER_DIGESTS)
+    is_same_writer = recorded_attempt > 0 and recorded_digest == _writer_digest(options, micro_batch)
+    if is_same_writer and attempts == {recorded_attempt}:
         return
-    if not is_same_writer and min(attempts) > recorded:  # Version 0.3 commits without a record.
+    if not is_same_writer and min(attempts) > recorded_attempt:  # Version 0.3 commits without a record.
         return
 
     if micro_batch is None:
@@ -205,9 +207,9 @@ def verify_receipts(options: SinkOptions, receipts: Sequence[Checkpoint]) -> Non
 
     path = f"{options.checkpoint_location.rstrip('/')}/{RECEIPTS_FILE}"
     try:
-        previous = [checkpoint_from_text(line) for line in read_bytes(path).decode().splitlines()]
+        previous_receipts = [checkpoint_from_text(line) for line in read_bytes(path).decode().splitlines()]
     except FileNotFoundError:
-        previous = []
+        previous_receipts = []
     except OSError as error:
         if is_s3(path):
             error.add_note("The driver needs AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials.")
@@ -217,7 +219,7 @@ def verify_receipts(options: SinkOptions, receipts: Sequence[Checkpoint]) -> Non
 
     try:
         with suppress(TopicDeleted):  # A stream may continue into a recreated topic.
-            _verify(options, previous)
+            _verify(options, previous_receipts)
     except DatabaseRolledBack as error:
         error.add_note(f"To continue without the lost rows, delete {path}.")
         raise

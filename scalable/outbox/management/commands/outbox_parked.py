@@ -28,13 +28,20 @@ class Command(BaseCommand):
 
         if ids:
             parked = parked.filter(id__in=ids)
-            if missing := sorted(set(ids).difference(parked.values_list("id", flat=True))):
-                raise CommandError(f"{topic} has no parked message {missing[0]}. Use `list` to see them.")
+            missing_ids = set(ids).difference(parked.values_list("id", flat=True))
+            if missing_ids:
+                raise CommandError(
+                    f"{topic} has no parked message {min(missing_ids)}. Use `list` to see them."
+                )
 
         if action == "retry":
-            self.stdout.write(f"Messages to send again: {parked.update(parked_because=None)}")
+            retried_count = parked.update(parked_because=None)
+            self.stdout.write(f"Messages to send again: {retried_count}")
         elif action == "discard":
-            self.stdout.write(f"Messages discarded: {parked.delete()[0]}")
+            discarded_count, _ = parked.delete()
+            self.stdout.write(f"Messages discarded: {discarded_count}")
         else:
-            for each in parked.defer("value").iterator():
-                self.stdout.write(f"{each.id}\t{each.created_at:%F %T}\t{each.key!r}\t{each.parked_because}")
+            for message in parked.defer("value").iterator():
+                self.stdout.write(
+                    f"{message.id}\t{message.created_at:%F %T}\t{message.key!r}\t{message.parked_because}"
+                )

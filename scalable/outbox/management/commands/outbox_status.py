@@ -21,15 +21,20 @@ class Command(BaseCommand):
         add("--max-age-seconds", type=float, help="Exit with status 1 if a message has waited longer.")
 
     def handle(self, *args: Any, **options: Any) -> None:
-        backlogs, limit = status(using=options["database"]), options["max_age_seconds"]
+        backlogs = status(using=options["database"])
         if options["format"] == "json":
-            self.stdout.write(json.dumps([asdict(each) for each in backlogs], indent=2))
+            self.stdout.write(json.dumps([asdict(backlog) for backlog in backlogs], indent=2))
         else:
             lines = _metrics(backlogs) if options["format"] == "prometheus" else _text(backlogs)
             self.stdout.write("\n".join(lines))
-        if late := [each.topic for each in backlogs if limit is not None and each.age_seconds > limit]:
+
+        limit_seconds = options["max_age_seconds"]
+        if limit_seconds is None:
+            return
+        late_topics = [backlog.topic for backlog in backlogs if backlog.age_seconds > limit_seconds]
+        if late_topics:
             raise CommandError(
-                f"Messages for {', '.join(late)} have waited more than {limit:g} seconds. "
+                f"Messages for {', '.join(late_topics)} have waited more than {limit_seconds:g} seconds. "
                 "Check that a relay is running, and fix any error above."
             )
 
@@ -37,21 +42,27 @@ class Command(BaseCommand):
 def _text(backlogs: list[Backlog]) -> Iterator[str]:
     if not backlogs:
         yield "The outbox is empty."
-    for each in backlogs:
-        yield f"{each.topic}: {each.messages} waiting, {each.parked} parked, oldest {each.age_seconds:.0f} s"
-        if each.error:
-            yield f"  {each.error}"
+    for backlog in backlogs:
+        yield (
+            f"{backlog.topic}: {backlog.messages} waiting, {backlog.parked} parked, "
+            f"oldest {backlog.age_seconds:.0f} s"
+        )
+        if backlog.error:
+            yield f"  {backlog.error}"
 
 
 def _metrics(backlogs: list[Backlog]) -> Iterator[str]:
     """Report totals, which exist even when the outbox is empty."""
     gauges = {
-        "messages": ("Unpublished messages.", sum(each.messages for each in backlogs)),
-        "parked_messages": ("Messages that wait for an operator.", sum(each.parked for each in backlogs)),
-        "failing_topics": ("Topics with an error.", sum(bool(each.error) for each in backlogs)),
+        "messages": ("Unpublished messages.", sum(backlog.messages for backlog in backlogs)),
+        "parked_messages": (
+            "Messages that wait for an operator.",
+            sum(backlog.parked for backlog in backlogs),
+        ),
+        "failing_topics": ("Topics with an error.", sum(1 for backlog in backlogs if backlog.error)),
         "age_seconds": (
             "Age of the oldest message.",
-            max((each.age_seconds for each in backlogs), default=0),
+            max((backlog.age_seconds for backlog in backlogs), default=0),
         ),
     }
 
