@@ -18,9 +18,11 @@ def main() -> None:
     command = "".join(sys.argv[1:2])
     if command == "report_load":  # Django would load the settings, which the reporter is not given.
         report_load.Command().run_from_argv(sys.argv)
+
     if command not in SERVICES:  # The pool logs each failed attempt, but one error is enough here.
         logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "scalable.settings")
+
     try:
         execute_from_command_line(sys.argv)
     except EnvError as error:

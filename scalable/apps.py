@@ -24,8 +24,10 @@ class ScalableConfig(AppConfig):
         register(checks.check_issuer, Tags.security, deploy=True)
         register(checks.check_encryption, Tags.security, deploy=True)
         register(checks.check_variables, Tags.security)
+
         connection_created.connect(timelines.handle_connection_created)
         events.add_listener(authorization.handle_event)
         events.add_listener(pubsub.publish)
+
         logins.audit_logins()
         login_throttle.audit_failed_logins()

@@ -46,6 +46,7 @@ async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
         logger.warning(
             "Slow-client protection is off. Start the server with --http %s:BoundedHttp", HTTP_PROTOCOL
         )
+
     try:
         await node.start()
         await listener.start()
@@ -53,6 +54,7 @@ async def lifespan(scope: Scope, receive: Receive, send: Send) -> None:
         await send({"type": "lifespan.startup.failed", "message": repr(error)})
         raise
     await send({"type": "lifespan.startup.complete"})
+
     await receive()
     await listener.stop()
     await wait_for_releases()

@@ -75,6 +75,7 @@ def estimate_loads(samples: Samples, *, born_ms: Integers, end_ms: Integers, win
     """
     start_ms = np.maximum(end_ms - window_ms, born_ms)
     span_ms = np.maximum(end_ms - start_ms, 1)
+
     rates = _mean_rates(samples, start_ms, span_ms, parts=1)[0]
     points = _mean_rates(samples, start_ms, span_ms, parts=TREND_POINTS)
     estimates = np.hstack([rates, *_fit_trend(points, rates, span_ms / 1000)])
@@ -99,6 +100,7 @@ def _mean_rates(samples: Samples, start_ms: Integers, span_ms: Integers, *, part
     """Return the rates in equal parts of each segment's span, with the shape (parts, segments, counts)."""
     origin_ms, width_ms = start_ms[samples.segment], span_ms[samples.segment] / parts
     since_ms, until_ms = samples.start_ms - origin_ms, samples.end_ms - origin_ms
+
     totals = np.empty((parts, len(start_ms), samples.counts.shape[1]))
     for part in range(parts):
         overlap_ms = np.minimum(until_ms, (part + 1) * width_ms) - np.maximum(since_ms, part * width_ms)
@@ -131,6 +133,7 @@ def select_changes(reported: Floats, current: Floats, threshold: float = DEFAULT
     new_rates, new_trend = rates_changed(reported, current, threshold), trend_changed(reported, current)
     rates = np.where(new_rates[:, None], current[:, RATES], reported[:, RATES])
     trend = np.where(new_trend[:, None], current[:, TREND], reported[:, TREND])
+
     # The server filters the rates again, against its own record, so it gets the current ones.
     return Changes(new_rates | new_trend, np.hstack([current[:, RATES], trend]), np.hstack([rates, trend]))
 
@@ -158,6 +161,7 @@ def trend_changed(reported: Floats, current: Floats) -> Mask:
 
 def node_share_changed(reported: Floats, current: Floats) -> Mask:
     """Return whether each segment's share of a node has moved, or has become known."""
+    # The comparison is negated, so that a reported NaN counts as a change.
     changed: Mask = ~np.isnan(current) & ~(np.abs(current - reported) <= NODE_SHARE_CHANGE)
     return changed
 

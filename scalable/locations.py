@@ -36,6 +36,7 @@ def storage_location(environment: Mapping[str, str]) -> str:
     text = environment.get(STORAGE_SETTING) or f"{environment.get('SCALABLE_DATA_DIR') or '.data'}/spark"
     if match := _S3_STORAGE.fullmatch(text):
         return f"s3a://{match[1]}"
+
     if re.match(r"\w+:", text):  # The message omits the value, which may contain a secret.
         raise ValueError(
             f"{STORAGE_SETTING} must be a folder or s3://BUCKET/PREFIX, without credentials or options."
@@ -92,6 +93,7 @@ def read_bytes(location: str) -> bytes:
     if files.get_file_info(path).is_file:
         with files.open_input_stream(path, compression=None) as stream:
             return bytes(stream.read())
+
     if parts := [name for name in list_names(location) if name.startswith("part-")]:
         return b"".join(read_bytes(f"{location}/{name}") for name in parts)
     raise FileNotFoundError(f"{location} does not exist.")
@@ -102,6 +104,7 @@ def write_bytes(location: str, content: bytes) -> None:
     files, path = resolve_location(location)
     written = path if is_s3(location) else f"{path}.partial"
     make_parent(files, path)
+
     with files.open_output_stream(written, compression=None) as stream:
         stream.write(content)
     if written != path:

@@ -114,9 +114,11 @@ class PeerTopic:
 
     def _request(self, suffix: str, content: bytes, content_type: str, shape: type[T]) -> T:
         connection.close()  # A slow peer must not keep a database connection from the other links.
+
         path = topic_path(self.name, "replication", suffix)
         # An iterator, because httpx keeps a request in a reference cycle, and with it a body of bytes.
         headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
+
         try:
             with _http_client(self._peer).stream(
                 "POST", path, content=_split_body(content), headers=headers
@@ -130,6 +132,7 @@ class PeerTopic:
         except msgspec.DecodeError as error:
             problem = f"{self._peer.url} returned HTTP {response.status_code} with an unexpected body."
             raise PeerUnreachable(problem) from error
+
         if response.status_code in TRANSIENT_STATUSES:
             raise PeerUnreachable(f"The peer returned HTTP {response.status_code}. {rejection.reason}")
         raise error_from_json(msgspec.structs.asdict(rejection))
@@ -202,6 +205,7 @@ class LinkStatus:
             self._rates = {"msg_rate": self._messages / seconds, "byte_rate": self._size_bytes / seconds}
             self._window_started_at += seconds
             self._messages = self._size_bytes = 0
+
         reason = reason[:MAX_REASON_LENGTH]
         status = {
             "state": state,
@@ -209,8 +213,10 @@ class LinkStatus:
             "rejected": [each.fields for each in rejected],
             **self._rates,
         }
+
         if status == self._written:
             return
+
         lease = self._lease
         lease.update(**status)
         if state != self._written.get("state"):
@@ -341,6 +347,7 @@ class LinkReplicator:
         except Exception:
             logger.exception("Replication of topic #%d failed", self.lease.incarnation)
             return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
+
         self._state, self._conflicts = state, 0
         if self._exchange.has_subscriptions:
             return min(delay_seconds, max(MIN_DELAY_SECONDS, self._exchange_at - time.monotonic()))
@@ -354,6 +361,7 @@ class LinkReplicator:
         replica = peer.open(
             describe_replica(topic, registered, recreate=is_new, link_age_seconds=age_seconds)
         )
+
         sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
         state = PeerState(
@@ -366,6 +374,7 @@ class LinkReplicator:
             time.monotonic(),
             registered.lineage_id,
         )
+
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
@@ -412,12 +421,15 @@ class LinkReplicator:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.
             self._rejected[error.segment_id] = error
             return 0.0
+
         confirmed = Confirmed(state.replica.created_at_ms, outbound.reached)
         run_on_timeline(
             timeline, lambda: state.cursors.confirm(confirmed, cursors, messages=outbound.messages)
         )
+
         self._report(outbound)
         state.resize(outbound, time.monotonic() - started_at)
+
         if has_advanced:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
@@ -450,11 +462,14 @@ class LinkReplicator:
         incarnation, reached = self.lease.incarnation, state.source.progress
         layout = topics.read_unfinished(incarnation, reached.finished, only_readable=True).layout
         cursors = state.cursors.read(layout.segments)
+
+        # Forget a rejection once the cursor has passed its message, which was then skipped or deleted.
         self._rejected = {
             key: error
             for key, error in self._rejected.items()
             if key in cursors and cursors[key].next_offset <= error.offset
         }
+
         outbound = read_outbound(
             incarnation,
             layout,
@@ -464,6 +479,7 @@ class LinkReplicator:
             max_request_bytes=state.replica.max_request_bytes,
             scale=state.scale,
         )
+
         if state.replica.supports(FULL_PROTOCOL_VERSION):
             outbound.completeness = measure_completeness(
                 incarnation, layout, outbound.reached, cursors, read_at_ms=read_at_ms
@@ -483,6 +499,7 @@ class LinkReplicator:
         if isinstance(error, ReplicationConflict) and self._conflicts < MAX_CONFLICTS:
             self._conflicts += 1
             return 0.0
+
         if isinstance(error, TopicDeleted):
             reason = TOPIC_DELETED
         elif isinstance(error, MalformedBody | UnknownField):
@@ -517,6 +534,7 @@ class Replicator:
         self._is_start_recorded = False
         # `migrate` reads the build from the leases.
         self._name = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}@{BUILD}"
+
         self._links: dict[LinkLease, LinkReplicator] = {}
         self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""
@@ -532,12 +550,14 @@ class Replicator:
         """Replicate until stopped. Requests in flight are abandoned, because the next owner fences them."""
         logger.info("Replicator %s started", self._name)
         poll_at = 0.0
+
         while True:
             if time.monotonic() >= poll_at:
                 self._poll()
                 poll_at = time.monotonic() + min(
                     POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4
                 )
+
             wake_at = min(poll_at, self._start_due_steps())
             try:
                 result = self._finished.get(timeout=max(0.0, wake_at - time.monotonic()))
@@ -545,10 +565,12 @@ class Replicator:
                 continue
             if result is None:
                 break
+
             link, delay_seconds = result
             self._running[link.lease.peer] -= 1
             if self._links.get(link.lease) is link:
                 self._due_at[link.lease] = time.monotonic() + delay_seconds
+
         if self._is_start_recorded and not self._is_failing:
             with suppress(DatabaseError):
                 links.release_leases(self._name)
@@ -558,6 +580,7 @@ class Replicator:
         """Update the leases, and wake the links that have new work."""
         if not settings.SCALABLE_TOPICS_ENABLED:
             return
+
         try:
             if not self._is_start_recorded:
                 cluster.record_start("replicator", self._process_name)
@@ -572,14 +595,17 @@ class Replicator:
             self._is_failing = True
             drop(connections["default"])
             return
+
         self._is_failing, now = False, time.monotonic()
         for lease in self._links.keys() - owned:
             del self._links[lease]
             self._due_at.pop(lease, None)
+
         for lease in owned:
             if lease not in self._links:
                 self._links[lease], self._due_at[lease] = LinkReplicator(lease), now
             elif lease in busy and lease in self._due_at and self._links[lease].is_connected:
+                # A link that has failed keeps its backoff.
                 self._due_at[lease] = min(now, self._due_at[lease])
 
     def _start_due_steps(self) -> float:

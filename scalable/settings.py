@@ -71,6 +71,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     # An explicit value hides the one in PGOPTIONS or the service file, so include that.
     effective = read_libpq_defaults(parameters.get("service")) | parameters
     session_options = effective.get("options", "")
+
     wanted = session_settings.list_settings(
         lock_timeout_ms=_lock_timeout_ms, idle_timeout_ms=_idle_timeout_ms
     )
@@ -80,11 +81,13 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
             f"The options of DATABASE_URL must not set {' or '.join(timeouts_ms)}."
             " Set SCALABLE_LOCK_TIMEOUT_MS or SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS instead."
         )
+
     keys = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password", "NAME": "dbname"}
     config = {key: parameters.pop(name, "") for key, name in keys.items()}
     defaults = {**TCP_KEEPALIVE_OPTIONS, "connect_timeout": 5, "application_name": "scalable"}
     options: dict[str, Any] = {name: effective.get(name, value) for name, value in defaults.items()}
     options |= parameters
+
     # The ORM binds parameters on the client, so its queries are never prepared.
     options["prepare_threshold"] = 5 if _prepares_statements else None
     if not _uses_pooler:  # A pooler refuses these options. The engine checks the settings in either case.
@@ -92,6 +95,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         options["options"] = " ".join(filter(None, [startup_options, session_options]))
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
+
     return {
         **config,
         "ENGINE": "scalable.metadata.engine",

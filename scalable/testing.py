@@ -90,14 +90,17 @@ def scalable_server(
     """A Scalable Topics server without Spark. It starts on first use and stops after the last test."""
     if sys.platform == "win32":
         pytest.fail("The Scalable Topics server does not run on Windows. Use WSL.", pytrace=False)
+
     base = tmp_path_factory.getbasetemp()
     home = (base.parent if hasattr(request.config, "workerinput") else base) / "scalable-topics"
     home.mkdir(exist_ok=True)
+
     with (home / "users").open("w") as users:
         try:
             with _locked(home / "turn"):
                 fcntl.flock(users, fcntl.LOCK_SH)  # This waits for a server that is stopping.
                 _start_unless_running(home, scalable_server_settings)
+
             data = (home / "data").resolve()
             url = json.loads((data / "services.json").read_text())["url"]
             yield Server(url, (data / "admin-token").read_text().strip(), data / "logs")
@@ -119,6 +122,7 @@ def scalable_namespace(scalable_server: Server, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("SCALABLE_URL", scalable_server.url)
     monkeypatch.setenv("SCALABLE_TOKEN", scalable_server.token)
     monkeypatch.setenv("SCALABLE_NAMESPACE", name)
+
     with Admin(scalable_server.url, scalable_server.token) as admin:
         admin.create_namespace(name)
         yield Namespace(name, admin)
@@ -145,10 +149,12 @@ def _start_unless_running(home: Path, settings: Mapping[str, str]) -> None:
     with (home / "server").open("w") as lock:
         if not _try_lock(lock):
             return
+
         run = Path(tempfile.mkdtemp(prefix="run-", dir=home))
         log, data = run / "output.log", run / "data"
         (home / "data").unlink(missing_ok=True)
         (home / "data").symlink_to(data)
+
         command, directory = _find_command()
         environment = {
             name: value for name, value in os.environ.items() if not name.startswith(APPLICATION_PREFIXES)
@@ -164,6 +170,8 @@ def _start_unless_running(home: Path, settings: Mapping[str, str]) -> None:
                 pass_fds=[lock.fileno()],
                 start_new_session=True,  # Ctrl-C must reach only pytest, whose teardown needs the server.
             )
+
+    # This reaps the process, and sets its `returncode`.
     threading.Thread(target=process.wait, name="scalable-topics-dev", daemon=True).start()
     deadline = time.monotonic() + START_TIMEOUT_SECONDS
     try:

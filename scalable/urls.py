@@ -50,9 +50,11 @@ def readyz(request: HttpRequest) -> HttpResponse:
     parts = {"database": reason, "pubsub": pubsub.status.error}
     if node.usage.is_disk_full:
         parts["disk"] = "full"
+
     lines = ["ready" if reason is None else f"not ready: {reason}"]
     lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
     body = "\n".join(lines) + "\n"
+
     if reason is None:
         return HttpResponse(body, content_type="text/plain")
     headers = {"Retry-After": str(errors.RETRY_AFTER_SECONDS)}

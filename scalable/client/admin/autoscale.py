@@ -116,6 +116,7 @@ class AutoscaleAdmin(RestClient):
             "durationSeconds": duration_seconds,
             "minSegments": min_segments,
         }
+
         params = {} if replaces is None else {"replaces": replaces}
         self._call("POST", scope_path(scope, "scalingWindows"), params=params, json=body)
 
@@ -153,6 +154,7 @@ class AutoscaleAdmin(RestClient):
             params["toMs"] = to_ms
         if kind:
             params["kind"] = kind
+
         return page_items(self._json("GET", "/admin/v2/scalable-decisions", params=params), "decisions")
 
     def search_operations(

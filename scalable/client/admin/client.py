@@ -377,6 +377,7 @@ class Admin(
         params |= epoch_params(expected_epoch)
         headers = {} if wait else {"Prefer": "respond-async"}
         response = self._call("POST", path, params=params, json=body, headers=headers)
+
         if response.status_code != 202:
             return None
         operation: rest.Operation = decode_body(response)
@@ -514,6 +515,7 @@ class Admin(
         pinned = {} if incarnation is None else {"incarnation": incarnation}
         params = {"offset": offset, "maxBytes": max_bytes, **pinned}
         response = self._call("GET", topic_path(topic, "segments", segment_id, "batches"), params=params)
+
         headers = response.headers
         return BatchPage(
             batches=tuple(_split_batches(response.content)),

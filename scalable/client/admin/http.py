@@ -73,6 +73,7 @@ class RestClient:
         self._retry_timeout_seconds = retry_timeout_seconds
         self._timeout_seconds = timeout_seconds
         self._authorization: dict[str, str] | None = None
+
         http = self._http = PerProcess(partial(_create_pool, self._address))
         urls = self._address.urls
         self._monitors = PerProcess(lambda: {each: NodeMonitor(each, http.get()) for each in urls})
@@ -113,6 +114,7 @@ class RestClient:
         """Retry idempotent requests after transient failures, for up to `retry_timeout_seconds`."""
         deadline = time.monotonic() + (self._retry_timeout_seconds if _is_idempotent(method, path) else 0)
         delay = MIN_BACKOFF_SECONDS
+
         while True:
             try:
                 response = self._send_idempotently(method, path, request)
@@ -132,6 +134,7 @@ class RestClient:
         If the server cannot store more keys, send the request once without one.
         """
         key, busy_left = _idempotency_header(method, path), MAX_BUSY_POLLS
+
         while True:
             keyed = {**request, "headers": {**(request.get("headers") or {}), **key}}
             response = self._send_with_failover(method, path, keyed)
@@ -149,6 +152,7 @@ class RestClient:
         repeatable = _is_idempotent(method, path) or KEY_HEADER in request["headers"]
         nodes_left = len(self._address.urls)
         retries_left = max(MIN_RETRIES, nodes_left - 1) if repeatable else 0
+
         while True:
             url = self._address.url
             try:
@@ -157,6 +161,7 @@ class RestClient:
                 self._address.mark_failed(url)
                 if isinstance(error, httpx.ConnectTimeout):
                     silent_nodes.add(url)
+
                 if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
                     nodes_left -= 1
                 else:
@@ -184,6 +189,7 @@ class RestClient:
         body, monitor = bytearray(), self._monitors.get()[url]
         connect_seconds = min(self._timeout_seconds, silent_nodes.open_timeout_seconds(url))
         request.setdefault("timeout", httpx.Timeout(self._timeout_seconds, connect=connect_seconds))
+
         with (
             monitor.probing() if len(self._address.urls) > 1 else nullcontext(),
             self._http.get().stream(
@@ -201,6 +207,7 @@ class RestClient:
                     )
                 if time.monotonic() > deadline + response.num_bytes_downloaded / MIN_BYTES_PER_SECOND:
                     raise httpx.ReadTimeout("timed out")
+
         response.headers.pop("Content-Encoding", None)  # The body is already decoded.
         return httpx.Response(
             response.status_code, headers=response.headers, content=bytes(body), request=response.request

@@ -124,6 +124,7 @@ class MessageAdmin(RestClient):
             "maxValueBytes": max_value_bytes,
             "decode": "true" if decode else None,
         }
+
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)
 
@@ -185,6 +186,7 @@ class MessageAdmin(RestClient):
             "maxValueBytes": max_value_bytes,
             "decode": "true" if decode else None,
         }
+
         params = {name: value for name, value in options.items() if value is not None}
         return self._result(rest.KeyTrace, "GET", topic_path(topic, "trace"), params=params)
 

@@ -117,11 +117,13 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
+
         # A node of 0.4 rejects these parameters, even if they are empty.
         if name:
             params["name"] = name
         if properties:
             params["property"] = [f"{key}={value}" for key, value in properties.items()]
+
         return self._result(rest.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)
 
     def list_applications(

@@ -67,6 +67,7 @@ class SubscriptionAdmin(RestClient):
         if roles:
             params["role"] = list(roles)
         params |= _timestamp_params(initial_position)
+
         self._call("PUT", _path(topic, subscription), params=params, json=_checkpoint_body(initial_position))
 
     def set_subscription_roles(
@@ -465,8 +466,10 @@ class SubscriptionAdmin(RestClient):
             with _refusing_older_nodes():
                 path = _path(topic, subscription, "redrive")
                 result = self._result(rest.Redrive, "POST", path, params=params)
+
             result["redriven"] = redriven = redriven + result["redriven"]
             result["skipped"] = skipped = skipped + result["skipped"]
+
             if on_progress is not None:
                 on_progress(result)
             if not result["remaining"] or redriven == max_messages:
@@ -549,9 +552,11 @@ class SubscriptionAdmin(RestClient):
 
         while True:
             result = self._result(rest.ReasonRedrive, "POST", path, params=params)
+
             result["redriven"] = redriven = redriven + result["redriven"]
             result["skipped"] = skipped = skipped + result["skipped"]
             result["scanned"] = scanned = scanned + result["scanned"]
+
             if on_progress is not None:
                 on_progress(result)
             if not result["remaining"]:

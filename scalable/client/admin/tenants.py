@@ -153,6 +153,7 @@ class TenantAdmin(RestClient):
         }
         if state is not None:
             params["state"] = state
+
         if namespace is None:
             return self._result(rest.TopicSummaryPage, "GET", COLLECTION_ROOT, params=params)
         tenant, _, name = namespace.partition("/")
