@@ -15,7 +15,7 @@ SERVICES = frozenset({"serve", "runserver", "worker", "beat", "replicate"})
 
 
 def main() -> None:
-    command = "".join(sys.argv[1:2])
+    command = sys.argv[1] if len(sys.argv) > 1 else ""
     if command == "report_load":  # Django would load the settings, which the reporter is not given.
         report_load.Command().run_from_argv(sys.argv)
 

@@ -9,7 +9,7 @@ from django.core.checks import Warning as CheckWarning
 
 def check_secrets(app_configs: Any, **options: Any) -> list[CheckMessage]:
     """Warn about missing secrets. Processes would reject each other's tokens and sessions."""
-    names = {
+    is_configured_by_name = {
         "SCALABLE_SECRET_KEY": settings.SCALABLE_SECRET_KEY_CONFIGURED,
         "SCALABLE_TOKEN_SECRET": settings.SCALABLE_TOKEN_SECRET_CONFIGURED,
     }
@@ -19,17 +19,17 @@ def check_secrets(app_configs: Any, **options: Any) -> list[CheckMessage]:
             hint=f"Set {name} or {name}_FILE to the same value for all processes.",
             id=f"scalable.W00{number}",
         )
-        for number, (name, configured) in enumerate(names.items(), start=1)
-        if not configured
+        for number, (name, is_configured) in enumerate(is_configured_by_name.items(), start=1)
+        if not is_configured
     ]
 
 
 def check_issuer(app_configs: Any, **options: Any) -> list[CheckMessage]:
     """Warn if a token that the same key signed for another service would be accepted."""
-    if not settings.SCALABLE_TOKEN_PUBLIC_KEY or (
-        settings.SCALABLE_TOKEN_ISSUER and settings.SCALABLE_TOKEN_AUDIENCE
-    ):
+    has_both_claims = settings.SCALABLE_TOKEN_ISSUER and settings.SCALABLE_TOKEN_AUDIENCE
+    if not settings.SCALABLE_TOKEN_PUBLIC_KEY or has_both_claims:
         return []
+
     message = "The issuer or the audience of the tokens that SCALABLE_TOKEN_PUBLIC_KEY verifies is not set."
     return [
         CheckWarning(

@@ -21,7 +21,10 @@ Integers = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
 ESTIMATE_WIDTH = 12
-RATES, TREND_RATES, TREND_SLOPES, TREND = slice(0, 4), slice(4, 8), slice(8, 12), slice(4, 12)
+RATES = slice(0, 4)
+TREND_RATES = slice(4, 8)
+TREND_SLOPES = slice(8, 12)
+TREND = slice(4, 12)
 
 KNOWN_AFTER_SHARE = 0.5
 """The share of its window for which a segment must be observed before its load is known."""
@@ -78,8 +81,11 @@ def estimate_loads(samples: Samples, *, born_ms: Integers, end_ms: Integers, win
 
     rates = _mean_rates(samples, start_ms, span_ms, parts=1)[0]
     points = _mean_rates(samples, start_ms, span_ms, parts=TREND_POINTS)
-    estimates = np.hstack([rates, *_fit_trend(points, rates, span_ms / 1000)])
-    estimates[end_ms - start_ms < np.maximum(window_ms * KNOWN_AFTER_SHARE, 1)] = np.nan
+    trend_rates, trend_slopes = _fit_trend(points, rates, span_ms / 1000)
+    estimates = np.hstack([rates, trend_rates, trend_slopes])
+
+    is_too_young = end_ms - start_ms < np.maximum(window_ms * KNOWN_AFTER_SHARE, 1)
+    estimates[is_too_young] = np.nan
     return estimates
 
 
@@ -93,21 +99,25 @@ def estimate_node_shares(
     """
     start_ms = np.maximum(end_ms - window_ms // 2, born_ms)
     node_seconds = samples._replace(counts=node_us[:, None] / 1e6)
-    return _mean_rates(node_seconds, start_ms, np.maximum(end_ms - start_ms, 1), parts=1)[0, :, 0]
+    span_ms = np.maximum(end_ms - start_ms, 1)
+    return _mean_rates(node_seconds, start_ms, span_ms, parts=1)[0, :, 0]
 
 
 def _mean_rates(samples: Samples, start_ms: Integers, span_ms: Integers, *, parts: int) -> Floats:
     """Return the rates in equal parts of each segment's span, with the shape (parts, segments, counts)."""
-    origin_ms, width_ms = start_ms[samples.segment], span_ms[samples.segment] / parts
-    since_ms, until_ms = samples.start_ms - origin_ms, samples.end_ms - origin_ms
+    origin_ms = start_ms[samples.segment]
+    width_ms = span_ms[samples.segment] / parts
+    since_ms = samples.start_ms - origin_ms
+    until_ms = samples.end_ms - origin_ms
 
     totals = np.empty((parts, len(start_ms), samples.counts.shape[1]))
     for part in range(parts):
         overlap_ms = np.minimum(until_ms, (part + 1) * width_ms) - np.maximum(since_ms, part * width_ms)
         inside = np.flatnonzero(overlap_ms > 0)
-        segments, shares = samples.segment[inside], overlap_ms[inside] / (until_ms - since_ms)[inside]
+        segments = samples.segment[inside]
+        overlap_shares = overlap_ms[inside] / (until_ms - since_ms)[inside]
         for metric, counts in enumerate(samples.counts[inside].T):
-            totals[part, :, metric] = np.bincount(segments, counts * shares, len(start_ms))
+            totals[part, :, metric] = np.bincount(segments, counts * overlap_shares, len(start_ms))
     return totals * (1000 * parts) / span_ms[:, None]
 
 
@@ -117,12 +127,20 @@ def _fit_trend(points: Floats, means: Floats, span_seconds: Floats) -> tuple[Flo
     A slope is extrapolated over minutes, so it is damped by how well the line fits. A steady ramp keeps
     its whole slope. Noise, a single outlier or a step keeps little of it.
     """
+    # The middle of each part, in spans from the middle of the span. `rise` is then the change over one span.
     times = (np.arange(TREND_POINTS) + 0.5) / TREND_POINTS - 0.5
     deviations = points - means
     rise = (times[:, None, None] * deviations).sum(axis=0) / np.sum(times**2)
-    explained, total = rise**2 * np.sum(times**2), np.sum(deviations**2, axis=0)
-    r_squared = np.divide(explained, total, out=np.zeros_like(total), where=total > 0)
-    return np.maximum(means + rise / 2, 0), rise * r_squared**2 / span_seconds[:, None]
+
+    explained_squares = rise**2 * np.sum(times**2)
+    total_squares = np.sum(deviations**2, axis=0)
+    r_squared = np.divide(
+        explained_squares, total_squares, out=np.zeros_like(total_squares), where=total_squares > 0
+    )
+
+    end_rates = np.maximum(means + rise / 2, 0)
+    slopes = rise * r_squared**2 / span_seconds[:, None]
+    return end_rates, slopes
 
 
 def select_changes(reported: Floats, current: Floats, threshold: float = DEFAULT_CHANGE_THRESHOLD) -> Changes:
@@ -130,12 +148,14 @@ def select_changes(reported: Floats, current: Floats, threshold: float = DEFAULT
 
     Rates and trends are filtered independently, so a changed trend never restarts PIP-483's merge window.
     """
-    new_rates, new_trend = rates_changed(reported, current, threshold), trend_changed(reported, current)
-    rates = np.where(new_rates[:, None], current[:, RATES], reported[:, RATES])
-    trend = np.where(new_trend[:, None], current[:, TREND], reported[:, TREND])
+    has_new_rates = rates_changed(reported, current, threshold)
+    has_new_trend = trend_changed(reported, current)
+    rates = np.where(has_new_rates[:, None], current[:, RATES], reported[:, RATES])
+    trend = np.where(has_new_trend[:, None], current[:, TREND], reported[:, TREND])
 
     # The server filters the rates again, against its own record, so it gets the current ones.
-    return Changes(new_rates | new_trend, np.hstack([current[:, RATES], trend]), np.hstack([rates, trend]))
+    outgoing = np.hstack([current[:, RATES], trend])
+    return Changes(has_new_rates | has_new_trend, outgoing, reported=np.hstack([rates, trend]))
 
 
 def is_known(estimates: Floats) -> Mask:
@@ -152,11 +172,12 @@ def rates_changed(reported: Floats, current: Floats, threshold: float) -> Mask:
 
 def trend_changed(reported: Floats, current: Floats) -> Mask:
     """Return whether each segment's trend changed materially."""
-    now, ahead = (
-        exceeds_change(forecast(reported, seconds), forecast(current, seconds), TREND_CHANGE_THRESHOLD)
-        for seconds in (0, TREND_CHANGE_SECONDS)
-    )
-    return _new_or_moved(reported, current, now | ahead)
+    moved_now = exceeds_change(forecast(reported, 0), forecast(current, 0), TREND_CHANGE_THRESHOLD)
+
+    reported_ahead = forecast(reported, TREND_CHANGE_SECONDS)
+    current_ahead = forecast(current, TREND_CHANGE_SECONDS)
+    moved_ahead = exceeds_change(reported_ahead, current_ahead, TREND_CHANGE_THRESHOLD)
+    return _new_or_moved(reported, current, moved_now | moved_ahead)
 
 
 def node_share_changed(reported: Floats, current: Floats) -> Mask:

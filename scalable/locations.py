@@ -33,7 +33,8 @@ _S3_STORAGE = re.compile(r"s3a?://([a-z0-9][a-z0-9.-]+(?:/[\w=-][\w.=-]*)*)/?")
 
 def storage_location(environment: Mapping[str, str]) -> str:
     """Return the storage of the Spark jobs, in a form that Hadoop accepts. Raises ValueError."""
-    text = environment.get(STORAGE_SETTING) or f"{environment.get('SCALABLE_DATA_DIR') or '.data'}/spark"
+    data_directory = environment.get("SCALABLE_DATA_DIR") or ".data"
+    text = environment.get(STORAGE_SETTING) or f"{data_directory}/spark"
     if match := _S3_STORAGE.fullmatch(text):
         return f"s3a://{match[1]}"
 
@@ -65,7 +66,8 @@ def resolve_location(location: str) -> tuple[FileSystem, str]:
 
     try:
         if is_s3(location):
-            return _connect(s3_endpoint(), s3_region()), location.partition("://")[2].rstrip("/")
+            _, _, bucket_and_key = location.partition("://")
+            return _connect(s3_endpoint(), s3_region()), bucket_and_key.rstrip("/")
         if re.match(r"\w+:/", location):
             files, path = fs.FileSystem.from_uri(location)
             return files, path
@@ -102,19 +104,20 @@ def read_bytes(location: str) -> bytes:
 def write_bytes(location: str, content: bytes) -> None:
     """Create or replace a file. Readers never see a part of it."""
     files, path = resolve_location(location)
-    written = path if is_s3(location) else f"{path}.partial"
+    written_path = path if is_s3(location) else f"{path}.partial"
     make_parent(files, path)
 
-    with files.open_output_stream(written, compression=None) as stream:
+    with files.open_output_stream(written_path, compression=None) as stream:
         stream.write(content)
-    if written != path:
-        files.move(written, path)
+    if written_path != path:
+        files.move(written_path, path)
 
 
 def make_parent(files: FileSystem, path: str) -> None:
     """Create a file's directory, unless the file system needs none."""
     if files.type_name != "s3":
-        files.create_dir(path.rpartition("/")[0] or ".")
+        directory, _, _ = path.rpartition("/")
+        files.create_dir(directory or ".")
 
 
 def list_names(location: str) -> list[str]:
@@ -144,7 +147,8 @@ def check_storage(location: str) -> None:
         read_bytes(probe)
         delete_tree(probe)
     except OSError as error:
-        others = ", AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials" if is_s3(location) else ""
+        other_settings = ", AWS_ENDPOINT_URL, AWS_REGION and the AWS credentials" if is_s3(location) else ""
+        problem = str(error).rstrip(".")
         raise OSError(
-            f"Cannot use the storage {location}: {str(error).rstrip('.')}. Check {STORAGE_SETTING}{others}."
+            f"Cannot use the storage {location}: {problem}. Check {STORAGE_SETTING}{other_settings}."
         ) from None

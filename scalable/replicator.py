@@ -116,7 +116,8 @@ class PeerTopic:
         connection.close()  # A slow peer must not keep a database connection from the other links.
 
         path = topic_path(self.name, "replication", suffix)
-        # An iterator, because httpx keeps a request in a reference cycle, and with it a body of bytes.
+        # The body goes as an iterator, because httpx keeps a request in a reference cycle, and with it a body
+        # of bytes. An iterator has no length, so the header states it.
         headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
 
         try:
@@ -162,10 +163,13 @@ def _split_body(content: bytes) -> Iterator[bytes]:
 
 
 def _read_body(response: httpx.Response) -> bytearray:
-    body, deadline = bytearray(), time.monotonic() + SILENCE_TIMEOUT_SECONDS
+    body = bytearray()
+    deadline = time.monotonic() + SILENCE_TIMEOUT_SECONDS
+
     for chunk in response.iter_bytes():
         body += chunk
-        if len(body) > MAX_RESPONSE_BYTES or time.monotonic() > deadline + len(body) / MIN_BYTES_PER_SECOND:
+        is_too_slow = time.monotonic() > deadline + len(body) / MIN_BYTES_PER_SECOND
+        if len(body) > MAX_RESPONSE_BYTES or is_too_slow:
             raise httpx.ReadError("the response is too large or too slow")
     return body
 
@@ -177,7 +181,7 @@ MAX_REASON_LENGTH = 2_000
 
 
 class LinkStatus:
-    """Writes only changes, so an idle link updates nothing."""
+    """Stores a link's state and rates. It writes only changes, so an idle link updates nothing."""
 
     def __init__(self, lease: LinkLease) -> None:
         self._lease = lease
@@ -201,16 +205,20 @@ class LinkStatus:
         self, state: LinkState, reason: str = "", rejected: Sequence[ReplicationRejected] = ()
     ) -> None:
         """Store the status if it has changed. Raises LeaseLost."""
-        if (seconds := time.monotonic() - self._window_started_at) >= RATE_WINDOW_SECONDS:
-            self._rates = {"msg_rate": self._messages / seconds, "byte_rate": self._size_bytes / seconds}
-            self._window_started_at += seconds
+        window_seconds = time.monotonic() - self._window_started_at
+        if window_seconds >= RATE_WINDOW_SECONDS:
+            self._rates = {
+                "msg_rate": self._messages / window_seconds,
+                "byte_rate": self._size_bytes / window_seconds,
+            }
+            self._window_started_at += window_seconds
             self._messages = self._size_bytes = 0
 
         reason = reason[:MAX_REASON_LENGTH]
         status = {
             "state": state,
             "reason": reason,
-            "rejected": [each.fields for each in rejected],
+            "rejected": [error.fields for error in rejected],
             **self._rates,
         }
 
@@ -266,10 +274,13 @@ class PeerState:
     opened_at: float
     peer_lineage_id: str
     scale: int = 1
+    """The factor by which a shipment may exceed the smallest size."""
     checked_at: float | None = None
     """When the link last shipped the result of a read, even an empty one."""
     description: TopicDescription | None = None
-    describe_at: float = 0.0
+    """The description of the topic that the peer has."""
+    describe_at: float | None = None
+    """When to look for changes to the description, or None to look at once."""
 
     @property
     def is_outdated(self) -> bool:
@@ -303,9 +314,11 @@ class PeerState:
         self.description = description or self.description
 
     def resize(self, shipped: Outbound, seconds: float) -> None:
-        """Choose the size of the next shipment. Only a full one proves that a larger one can fit."""
-        fitting = self.scale * SHIPMENT_SECONDS / seconds
-        self.scale = int(max(1, min(fitting, MAX_SCALE if shipped.has_more else self.scale)))
+        """Choose the size of the next shipment from the `seconds` that the last one took."""
+        fitting_scale = self.scale * SHIPMENT_SECONDS / seconds
+        # Only a full shipment proves that a larger one can fit.
+        highest_scale = MAX_SCALE if shipped.has_more else self.scale
+        self.scale = int(max(1, min(fitting_scale, highest_scale)))
 
 
 class LinkReplicator:
@@ -314,10 +327,12 @@ class LinkReplicator:
     def __init__(self, lease: LinkLease) -> None:
         self.lease = lease
         self._status = LinkStatus(lease)
+        self._state: PeerState | None = None
         self._exchange = ProgressExchange(lease.incarnation)
         self._exchange_at = 0.0
-        self._state: PeerState | None = None
+
         self._rejected: dict[int, ReplicationRejected] = {}
+        """The message that the peer has refused, for each segment that stops there."""
         self._delay_seconds = 0.0
         self._conflicts = 0
 
@@ -330,7 +345,10 @@ class LinkReplicator:
 
         Raises LeaseLost or a database error.
         """
-        state, self._state = self._state, None
+        # The state is put back only after a success, so that any error makes the link open again.
+        state = self._state
+        self._state = None
+
         try:
             if state is None or state.is_outdated:
                 state = self._open()
@@ -348,31 +366,37 @@ class LinkReplicator:
             logger.exception("Replication of topic #%d failed", self.lease.incarnation)
             return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
 
-        self._state, self._conflicts = state, 0
+        self._state = state
+        self._conflicts = 0
         if self._exchange.has_subscriptions:
-            return min(delay_seconds, max(MIN_DELAY_SECONDS, self._exchange_at - time.monotonic()))
+            seconds_until_exchange = self._exchange_at - time.monotonic()
+            return min(delay_seconds, max(MIN_DELAY_SECONDS, seconds_until_exchange))
         return delay_seconds
 
     def _open(self) -> PeerState:
-        link, topic = self.lease.read(), topics.read_incarnation(self.lease.incarnation)
-        lineage_id, registered = get_installation().lineage_id, peers.read(self.lease.peer)
-        peer = PeerTopic(PeerConnection.from_peer(registered), topic.name)
-        is_new, age_seconds = link.confirmed is None, links.read_lease_age_seconds(self.lease)
-        replica = peer.open(
-            describe_replica(topic, registered, recreate=is_new, link_age_seconds=age_seconds)
-        )
+        """Ask the peer what it has of this topic, and make the link continue from there."""
+        link = self.lease.read()
+        topic = topics.read_incarnation(self.lease.incarnation)
+        lineage_id = get_installation().lineage_id
+        registered_peer = peers.read(self.lease.peer)
 
-        sign = partial(outbound.sign, read_signing_key(), registered.lineage_id)
+        peer = PeerTopic(PeerConnection.from_peer(registered_peer), topic.name)
+        is_new = link.confirmed is None
+        age_seconds = links.read_lease_age_seconds(self.lease)
+        request = describe_replica(topic, registered_peer, recreate=is_new, link_age_seconds=age_seconds)
+        replica = peer.open(request)
+
+        sign = partial(outbound.sign, read_signing_key(), registered_peer.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
         state = PeerState(
-            peer,
-            lineage_id,
-            replica,
-            source,
-            sign,
-            LinkCursors(self.lease),
-            time.monotonic(),
-            registered.lineage_id,
+            peer=peer,
+            lineage_id=lineage_id,
+            replica=replica,
+            source=source,
+            sign=sign,
+            cursors=LinkCursors(self.lease),
+            opened_at=time.monotonic(),
+            peer_lineage_id=registered_peer.lineage_id,
         )
 
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
@@ -388,8 +412,10 @@ class LinkReplicator:
 
     def _find_new_description(self, state: PeerState) -> TopicDescription | None:
         """Return the topic's description if it is due for a check, and the peer has another one."""
-        if time.monotonic() < state.describe_at or not state.replica.supports(FULL_PROTOCOL_VERSION):
+        is_due = state.describe_at is None or time.monotonic() >= state.describe_at
+        if not is_due or not state.replica.supports(FULL_PROTOCOL_VERSION):
             return None
+
         state.describe_at = time.monotonic() + DESCRIBE_SECONDS
         description = describe_topic(self.lease)
         return None if description == state.description else description
@@ -404,13 +430,15 @@ class LinkReplicator:
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
     def _send(self, state: PeerState) -> float:
-        timeline, started_at = state.source.timeline, time.monotonic()
+        """Ship the next batches and move the link's cursors. Return the seconds until the next step."""
+        timeline = state.source.timeline
+        started_at = time.monotonic()
         try:
             cursors, outbound = run_on_timeline(timeline, lambda: self._read(state))
             has_advanced = outbound.reached != state.source.progress
             if outbound.has_gap_after(state.source.progress):
                 # The peer must learn of the gap before it counts as complete.
-                state.describe_at = 0.0
+                state.describe_at = None
                 self._describe(state)
 
             if has_advanced or not state.seconds_until_check:
@@ -438,15 +466,16 @@ class LinkReplicator:
 
     def _adapt_targets(self, state: PeerState, outbound: Outbound) -> None:
         """Send redriven batches without their targets, unless the peer can store those."""
-        if state.replica.supports(FULL_PROTOCOL_VERSION) or not any(
-            batch.target for batch in outbound.batches
-        ):
+        if state.replica.supports(FULL_PROTOCOL_VERSION):
+            return
+        if not any(batch.target for batch in outbound.batches):
             return
 
         # The peer may have finished its upgrade since the link was opened.
-        topic, registered = topics.read_incarnation(self.lease.incarnation), peers.read(self.lease.peer)
-        current = state.peer.open(describe_replica(topic, registered, recreate=False))
-        state.replica = replace(state.replica, server_version=current.server_version)
+        topic = topics.read_incarnation(self.lease.incarnation)
+        registered_peer = peers.read(self.lease.peer)
+        current_replica = state.peer.open(describe_replica(topic, registered_peer, recreate=False))
+        state.replica = replace(state.replica, server_version=current_replica.server_version)
 
         if not state.replica.supports("0.5.0"):
             logger.warning(
@@ -457,17 +486,20 @@ class LinkReplicator:
             outbound.batches = [replace(batch, target=None) for batch in outbound.batches]
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
+        """Return the link's cursors by segment id, and the content of the next shipment."""
         read_at_ms = milliseconds(database_now())
+        incarnation = self.lease.incarnation
+        reached = state.source.progress
+
         # Read the layout first. The end offset of a segment that it shows as sealed is then final.
-        incarnation, reached = self.lease.incarnation, state.source.progress
         layout = topics.read_unfinished(incarnation, reached.finished, only_readable=True).layout
         cursors = state.cursors.read(layout.segments)
 
         # Forget a rejection once the cursor has passed its message, which was then skipped or deleted.
         self._rejected = {
-            key: error
-            for key, error in self._rejected.items()
-            if key in cursors and cursors[key].next_offset <= error.offset
+            segment_id: error
+            for segment_id, error in self._rejected.items()
+            if segment_id in cursors and cursors[segment_id].next_offset <= error.offset
         }
 
         outbound = read_outbound(
@@ -475,7 +507,7 @@ class LinkReplicator:
             layout,
             reached,
             cursors,
-            stops={key: error.offset for key, error in self._rejected.items()},
+            stops={segment_id: error.offset for segment_id, error in self._rejected.items()},
             max_request_bytes=state.replica.max_request_bytes,
             scale=state.scale,
         )
@@ -488,18 +520,27 @@ class LinkReplicator:
 
     def _report(self, outbound: Outbound) -> None:
         self._status.count(messages=outbound.messages, size_bytes=outbound.size_bytes)
+
+        # A segment has stopped only when everything before its rejected message has been shipped.
         offsets = outbound.reached.offsets
-        if stopped := [error for key, error in self._rejected.items() if offsets.get(key, 0) >= error.offset]:
-            self._status.report(LinkState.STOPPED, f"{stopped[0].reason} {stopped[0].hint}", stopped)
+        reached_rejections = [
+            error
+            for segment_id, error in self._rejected.items()
+            if offsets.get(segment_id, 0) >= error.offset
+        ]
+        if reached_rejections:
+            first = reached_rejections[0]
+            self._status.report(LinkState.STOPPED, f"{first.reason} {first.hint}", reached_rejections)
         else:
             self._status.report(LinkState.REPLICATING)
 
     def _handle_rejection(self, error: ScalableError) -> float:
-        reason = f"{error.reason} {error.hint}"
+        """Report an error that concerns the whole link. Return the seconds until the next step."""
         if isinstance(error, ReplicationConflict) and self._conflicts < MAX_CONFLICTS:
             self._conflicts += 1
             return 0.0
 
+        reason = f"{error.reason} {error.hint}"
         if isinstance(error, TopicDeleted):
             reason = TOPIC_DELETED
         elif isinstance(error, MalformedBody | UnknownField):
@@ -539,7 +580,9 @@ class Replicator:
         self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""
         self._running: Counter[str] = Counter()
+        """The number of running steps, by peer."""
         self._finished: SimpleQueue[tuple[LinkReplicator, float] | None] = SimpleQueue()
+        """Each link whose step has ended, with the seconds until its next one. None stops the loop."""
         self._is_failing = False
 
     def stop(self) -> None:
@@ -554,9 +597,8 @@ class Replicator:
         while True:
             if time.monotonic() >= poll_at:
                 self._poll()
-                poll_at = time.monotonic() + min(
-                    POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4
-                )
+                poll_seconds = min(POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4)
+                poll_at = time.monotonic() + poll_seconds
 
             wake_at = min(poll_at, self._start_due_steps())
             try:
@@ -568,7 +610,7 @@ class Replicator:
 
             link, delay_seconds = result
             self._running[link.lease.peer] -= 1
-            if self._links.get(link.lease) is link:
+            if self._links.get(link.lease) is link:  # The lease may have been lost during the step.
                 self._due_at[link.lease] = time.monotonic() + delay_seconds
 
         if self._is_start_recorded and not self._is_failing:
@@ -585,10 +627,10 @@ class Replicator:
             if not self._is_start_recorded:
                 cluster.record_start("replicator", self._process_name)
                 self._is_start_recorded = True
-            owned = links.acquire_leases(
+            owned_leases = links.acquire_leases(
                 self._name, lease_seconds=settings.SCALABLE_REPLICATION_LEASE_SECONDS
             )
-            busy = find_busy_links(owned) if owned else set()
+            busy_leases = find_busy_links(owned_leases) if owned_leases else set()
         except DatabaseError as error:
             if not self._is_failing:
                 logger.warning("Cannot renew the replication leases (%s). Retrying", error)
@@ -596,15 +638,17 @@ class Replicator:
             drop(connections["default"])
             return
 
-        self._is_failing, now = False, time.monotonic()
-        for lease in self._links.keys() - owned:
+        self._is_failing = False
+        now = time.monotonic()
+        for lease in self._links.keys() - owned_leases:
             del self._links[lease]
             self._due_at.pop(lease, None)
 
-        for lease in owned:
+        for lease in owned_leases:
             if lease not in self._links:
-                self._links[lease], self._due_at[lease] = LinkReplicator(lease), now
-            elif lease in busy and lease in self._due_at and self._links[lease].is_connected:
+                self._links[lease] = LinkReplicator(lease)
+                self._due_at[lease] = now
+            elif lease in busy_leases and lease in self._due_at and self._links[lease].is_connected:
                 # A link that has failed keeps its backoff.
                 self._due_at[lease] = min(now, self._due_at[lease])
 
@@ -635,13 +679,16 @@ class Replicator:
             connections.close_all()
 
 
-def find_busy_links(owned: Collection[LinkLease]) -> set[LinkLease]:
+def find_busy_links(owned_leases: Collection[LinkLease]) -> set[LinkLease]:
     """Return the links that have messages to send or replicated subscriptions."""
-    incarnations = list({lease.incarnation for lease in owned})
-    lags, subscribed = get_storage().lags(incarnations=incarnations), progress.filter_topics(incarnations)
-    behind = {(lag.incarnation, lag.subscription) for lag in lags if lag.backlog}
+    incarnations = list({lease.incarnation for lease in owned_leases})
+    lags = get_storage().lags(incarnations=incarnations)
+    with_backlog = {(lag.incarnation, lag.subscription) for lag in lags if lag.backlog}
+    with_replicated_subscriptions = progress.filter_topics(incarnations)
+
     return {
         lease
-        for lease in owned
-        if (lease.incarnation, subscription_name(lease.peer)) in behind or lease.incarnation in subscribed
+        for lease in owned_leases
+        if (lease.incarnation, subscription_name(lease.peer)) in with_backlog
+        or lease.incarnation in with_replicated_subscriptions
     }

@@ -72,7 +72,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     effective = read_libpq_defaults(parameters.get("service")) | parameters
     session_options = effective.get("options", "")
 
-    wanted = session_settings.list_settings(
+    required_settings = session_settings.list_settings(
         lock_timeout_ms=_lock_timeout_ms, idle_timeout_ms=_idle_timeout_ms
     )
     timeouts_ms = {"lock_timeout": _lock_timeout_ms, "idle_in_transaction_session_timeout": _idle_timeout_ms}
@@ -82,8 +82,8 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
             " Set SCALABLE_LOCK_TIMEOUT_MS or SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS instead."
         )
 
-    keys = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password", "NAME": "dbname"}
-    config = {key: parameters.pop(name, "") for key, name in keys.items()}
+    libpq_names = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password", "NAME": "dbname"}
+    config = {key: parameters.pop(name, "") for key, name in libpq_names.items()}
     defaults = {**TCP_KEEPALIVE_OPTIONS, "connect_timeout": 5, "application_name": "scalable"}
     options: dict[str, Any] = {name: effective.get(name, value) for name, value in defaults.items()}
     options |= parameters
@@ -91,7 +91,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     # The ORM binds parameters on the client, so its queries are never prepared.
     options["prepare_threshold"] = 5 if _prepares_statements else None
     if not _uses_pooler:  # A pooler refuses these options. The engine checks the settings in either case.
-        startup_options = session_settings.format_startup_options(wanted)
+        startup_options = session_settings.format_startup_options(required_settings)
         options["options"] = " ".join(filter(None, [startup_options, session_options]))
     if pool_size:
         options["pool"] = {"min_size": 1, "max_size": pool_size, "max_idle": 60}
@@ -104,7 +104,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
         "DISABLE_SERVER_SIDE_CURSORS": _uses_pooler,  # Each transaction may run in another session.
         "OPTIONS": options,
         "TIMEOUTS_MS": timeouts_ms,
-        "SESSION_SETTINGS": wanted,
+        "SESSION_SETTINGS": required_settings,
     }
 
 

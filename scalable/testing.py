@@ -92,7 +92,8 @@ def scalable_server(
         pytest.fail("The Scalable Topics server does not run on Windows. Use WSL.", pytrace=False)
 
     base = tmp_path_factory.getbasetemp()
-    home = (base.parent if hasattr(request.config, "workerinput") else base) / "scalable-topics"
+    is_xdist_worker = hasattr(request.config, "workerinput")
+    home = (base.parent if is_xdist_worker else base) / "scalable-topics"
     home.mkdir(exist_ok=True)
 
     with (home / "users").open("w") as users:
@@ -146,12 +147,14 @@ def _try_lock(file: IO[str]) -> bool:
 
 
 def _start_unless_running(home: Path, settings: Mapping[str, str]) -> None:
+    """Start the server and wait until it is ready. It inherits the `server` lock, and holds it for life."""
     with (home / "server").open("w") as lock:
         if not _try_lock(lock):
             return
 
-        run = Path(tempfile.mkdtemp(prefix="run-", dir=home))
-        log, data = run / "output.log", run / "data"
+        run_directory = Path(tempfile.mkdtemp(prefix="run-", dir=home))
+        log = run_directory / "output.log"
+        data = run_directory / "data"
         (home / "data").unlink(missing_ok=True)
         (home / "data").symlink_to(data)
 

@@ -24,11 +24,9 @@ def probe(view: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest]
     @csrf_exempt
     @functools.wraps(view)
     def wrapper(request: HttpRequest) -> HttpResponse:
-        return (
-            view(request)
-            if request.method in SAFE_METHODS
-            else errors.method_not_allowed(str(request.method), SAFE_METHODS)
-        )
+        if request.method not in SAFE_METHODS:
+            return errors.method_not_allowed(str(request.method), SAFE_METHODS)
+        return view(request)
 
     return wrapper
 
@@ -47,12 +45,12 @@ def readyz(request: HttpRequest) -> HttpResponse:
     polling. Neither does a full disk, because consumers must still reach the node.
     """
     reason = node.not_ready_reason
-    parts = {"database": reason, "pubsub": pubsub.status.error}
+    problems = {"database": reason, "pubsub": pubsub.status.error}
     if node.usage.is_disk_full:
-        parts["disk"] = "full"
+        problems["disk"] = "full"
 
     lines = ["ready" if reason is None else f"not ready: {reason}"]
-    lines += [f"{part}: {state or 'ok'}" for part, state in parts.items()]
+    lines += [f"{part}: {problem or 'ok'}" for part, problem in problems.items()]
     body = "\n".join(lines) + "\n"
 
     if reason is None:

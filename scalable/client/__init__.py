@@ -90,7 +90,8 @@ else:
     def __getattr__(name: str) -> object:
         if name in __all__:
             for module in _LAZY_MODULES:
-                if name in (members := vars(import_module(f"{__name__}.{module}"))):
+                members = vars(import_module(f"{__name__}.{module}"))
+                if name in members:
                     return globals().setdefault(name, members[name])
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

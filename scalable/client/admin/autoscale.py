@@ -47,10 +47,8 @@ class AutoscaleAdmin(RestClient):
             PolicyInvalid: The policy's values are out of range or inconsistent.
             InvalidParameter: The window is out of range, or takes too long to simulate.
         """
-        path, params = (
-            topic_path(topic, "autoScalePolicy", "simulate"),
-            time_range_params(window_seconds, to_ms),
-        )
+        path = topic_path(topic, "autoScalePolicy", "simulate")
+        params = time_range_params(window_seconds, to_ms)
         response = self._call("POST", path, params=params, json=dict(override))
         result: rest.Simulation | None = decode_body(response) if response.content else None
         return result

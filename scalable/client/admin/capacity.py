@@ -96,8 +96,13 @@ class CapacityAdmin(RestClient):
 
 
 def _select(scope: TopicName | str | None) -> Json:
+    """Return the filter for a `tenant`, a `tenant/namespace` or a topic."""
     path = str(scope or "")
-    return {{0: "tenant", 1: "namespace"}.get(path.count("/"), "topic"): path}
+    if "/" not in path:
+        return {"tenant": path}
+    if path.count("/") == 1:
+        return {"namespace": path}
+    return {"topic": path}
 
 
 def _select_usage(

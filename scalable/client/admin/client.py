@@ -396,7 +396,9 @@ class Admin(
             offset: The number of results to skip.
             unfinished: Include only operations that are still in progress.
         """
-        params: Json = {"limit": limit, "offset": offset, **({"unfinished": "true"} if unfinished else {})}
+        params: Json = {"limit": limit, "offset": offset}
+        if unfinished:
+            params["unfinished"] = "true"
         return page_items(self._json("GET", topic_path(topic, "operations"), params=params), "operations")
 
     def get_operation(self, topic: TopicName | str, operation_id: str) -> rest.Operation:
@@ -428,7 +430,9 @@ class Admin(
             offset: The number of results to skip.
             before_id: Include only entries older than the one with this id.
         """
-        params = {"limit": limit, "offset": offset} | ({} if before_id is None else {"beforeId": before_id})
+        params = {"limit": limit, "offset": offset}
+        if before_id is not None:
+            params["beforeId"] = before_id
         return page_items(self._json("GET", topic_path(topic, "decisions"), params=params), "decisions")
 
     def preview_decision(
@@ -481,11 +485,9 @@ class Admin(
             finished: The ids of segments that the result may leave out, which keeps a reader's polls cheap.
         """
         path = topic_path(topic, "positions")
-        if ranges := merge_ranges((key, key + 1) for key in finished):
-            longest = sorted(ranges, key=lambda each: each[0] - each[1])[:MAX_FINISHED_RANGES]
-            text = ",".join(f"{first}-{end - 1}" for first, end in longest)
+        if finished_text := _format_id_ranges(finished):
             with suppress(UnknownField):  # During an upgrade, any request can reach a node of version 0.3.
-                return self._result(rest.TopicPositions, "GET", path, params={"finished": text})
+                return self._result(rest.TopicPositions, "GET", path, params={"finished": finished_text})
         return self._result(rest.TopicPositions, "GET", path)
 
     def read_batches(
@@ -512,8 +514,9 @@ class Admin(
         Raises:
             TopicDeleted: The topic's incarnation differs from `incarnation`.
         """
-        pinned = {} if incarnation is None else {"incarnation": incarnation}
-        params = {"offset": offset, "maxBytes": max_bytes, **pinned}
+        params = {"offset": offset, "maxBytes": max_bytes}
+        if incarnation is not None:
+            params["incarnation"] = incarnation
         response = self._call("GET", topic_path(topic, "segments", segment_id, "batches"), params=params)
 
         headers = response.headers
@@ -658,6 +661,18 @@ class Admin(
     def release_reporter_lease(self, holder: str) -> None:
         """Let the load reporter's lease expire now, if `holder` has it. Requires the system role."""
         self._call("POST", f"{LOAD_ROOT}/lease/release", json={"holder": holder})
+
+
+def _format_id_ranges(segment_ids: Iterable[int]) -> str:
+    """Write segment ids as ranges, such as `0-4,7-7`. If there are too many ranges, keep the longest."""
+    ranges = merge_ranges((segment_id, segment_id + 1) for segment_id in segment_ids)
+
+    def length(id_range: tuple[int, int]) -> int:
+        first, end = id_range
+        return end - first
+
+    longest_ranges = sorted(ranges, key=length, reverse=True)[:MAX_FINISHED_RANGES]
+    return ",".join(f"{first}-{end - 1}" for first, end in longest_ranges)
 
 
 def _bulk_body(body: Json) -> Json:

@@ -76,7 +76,7 @@ class RestClient:
 
         http = self._http = PerProcess(partial(_create_pool, self._address))
         urls = self._address.urls
-        self._monitors = PerProcess(lambda: {each: NodeMonitor(each, http.get()) for each in urls})
+        self._monitors = PerProcess(lambda: {node: NodeMonitor(node, http.get()) for node in urls})
 
     def __enter__(self) -> Self:
         return self
@@ -103,55 +103,64 @@ class RestClient:
     def _call(self, method: str, path: str, **request: Any) -> httpx.Response:
         """Send a request. Repeat it while it is throttled, if the limit will have room within the timeout."""
         deadline = time.monotonic() + max(self._timeout_seconds, self._retry_timeout_seconds)
-        while (response := self._send_with_backoff(method, path, request)).is_error:
+        while True:
+            response = self._send_with_backoff(method, path, request)
+            if not response.is_error:
+                return response
+
             error = _to_exception(response)
             if not isinstance(error, Throttled) or time.monotonic() + error.retry_after_seconds > deadline:
                 raise error
             time.sleep(min(max(error.retry_after_seconds, MIN_BACKOFF_SECONDS), MAX_BACKOFF_SECONDS))
-        return response
 
     def _send_with_backoff(self, method: str, path: str, request: Json) -> httpx.Response:
         """Retry idempotent requests after transient failures, for up to `retry_timeout_seconds`."""
-        deadline = time.monotonic() + (self._retry_timeout_seconds if _is_idempotent(method, path) else 0)
-        delay = MIN_BACKOFF_SECONDS
+        retry_seconds = self._retry_timeout_seconds if _is_idempotent(method, path) else 0
+        deadline = time.monotonic() + retry_seconds
+        delay_seconds = MIN_BACKOFF_SECONDS
 
         while True:
             try:
                 response = self._send_idempotently(method, path, request)
             except ConnectionLost:
-                if time.monotonic() + delay > deadline:
+                if time.monotonic() + delay_seconds > deadline:
                     raise
             else:
-                if response.status_code not in TRANSIENT_STATUSES or time.monotonic() + delay > deadline:
+                is_transient = response.status_code in TRANSIENT_STATUSES
+                if not is_transient or time.monotonic() + delay_seconds > deadline:
                     return response
                 self._address.mark_failed(self._address.url)
-            time.sleep(delay)
-            delay = min(2 * delay, MAX_BACKOFF_SECONDS)
+
+            time.sleep(delay_seconds)
+            delay_seconds = min(2 * delay_seconds, MAX_BACKOFF_SECONDS)
 
     def _send_idempotently(self, method: str, path: str, request: Json) -> httpx.Response:
         """Send a request, using an idempotency key to make writes safe to retry.
 
         If the server cannot store more keys, send the request once without one.
         """
-        key, busy_left = _idempotency_header(method, path), MAX_BUSY_POLLS
+        key_header = _idempotency_header(method, path)
+        polls_left = MAX_BUSY_POLLS
 
         while True:
-            keyed = {**request, "headers": {**(request.get("headers") or {}), **key}}
-            response = self._send_with_failover(method, path, keyed)
-            code = _error_code(response) if key else ""
+            headers = {**(request.get("headers") or {}), **key_header}
+            response = self._send_with_failover(method, path, {**request, "headers": headers})
+
+            code = _error_code(response) if key_header else ""
             if code == IdempotencyKeysFull.code:
-                key = {}
-            elif code == IdempotencyKeyBusy.code and busy_left:
+                key_header = {}
+            elif code == IdempotencyKeyBusy.code and polls_left:
                 # An earlier attempt, whose response was lost, is still running.
-                busy_left -= 1
+                polls_left -= 1
                 time.sleep(POLL_INTERVAL_SECONDS)
             else:
                 return response
 
     def _send_with_failover(self, method: str, path: str, request: Json) -> httpx.Response:
-        repeatable = _is_idempotent(method, path) or KEY_HEADER in request["headers"]
+        """Try the next node after a network error. A request that may have arrived must be safe to repeat."""
+        is_repeatable = _is_idempotent(method, path) or KEY_HEADER in request["headers"]
         nodes_left = len(self._address.urls)
-        retries_left = max(MIN_RETRIES, nodes_left - 1) if repeatable else 0
+        retries_left = max(MIN_RETRIES, nodes_left - 1) if is_repeatable else 0
 
         while True:
             url = self._address.url
@@ -162,7 +171,7 @@ class RestClient:
                 if isinstance(error, httpx.ConnectTimeout):
                     silent_nodes.add(url)
 
-                if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+                if isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):  # Nothing was sent.
                     nodes_left -= 1
                 else:
                     retries_left -= 1
@@ -183,15 +192,20 @@ class RestClient:
     def _send_once(
         self, method: str, url: str, path: str, request: Json, authorization: dict[str, str]
     ) -> httpx.Response:
-        """Require a minimum rate and a maximum size. The timeout of httpx applies to each read separately."""
+        """Send a request and read its response, which must keep a minimum rate and a maximum size.
+
+        The timeout of httpx would not do, because it applies to each read separately.
+        """
         deadline = time.monotonic() + self._timeout_seconds
         request = {**request, "headers": {**request["headers"], **authorization}}
-        body, monitor = bytearray(), self._monitors.get()[url]
         connect_seconds = min(self._timeout_seconds, silent_nodes.open_timeout_seconds(url))
         request.setdefault("timeout", httpx.Timeout(self._timeout_seconds, connect=connect_seconds))
 
+        monitor = self._monitors.get()[url]
+        can_fail_over = len(self._address.urls) > 1
+        body = bytearray()
         with (
-            monitor.probing() if len(self._address.urls) > 1 else nullcontext(),
+            monitor.probing() if can_fail_over else nullcontext(),
             self._http.get().stream(
                 method, url + path, extensions={"trace": monitor.trace}, **request
             ) as response,
@@ -306,7 +320,10 @@ def epoch_params(epoch: int | None) -> dict[str, int]:
 
 
 def time_range_params(window_seconds: int, to_ms: int | None) -> Json:
-    return {"windowSeconds": window_seconds} | ({} if to_ms is None else {"toMs": to_ms})
+    params: Json = {"windowSeconds": window_seconds}
+    if to_ms is not None:
+        params["toMs"] = to_ms
+    return params
 
 
 def page_items(body: Any, key: str) -> list[Any]:

@@ -26,21 +26,26 @@ class NodeMonitor:
     """Ends a client's connections to one node if the node goes silent."""
 
     def __init__(self, url: str, http: httpx.Client) -> None:
-        self._url, self._http = url, http
+        self._url = url
+        self._http = http
         self._sockets: set[socket.socket] = set()
         self.received_bytes = 0
 
     def trace(self, event: str, info: dict[str, Any]) -> None:
         """Adopt each new connection. This is the `trace` extension of httpx."""
-        if event.endswith((".connect_tcp.complete", ".start_tls.complete")):
-            opened = info["return_value"].get_extra_info("socket")
-            self._sockets -= {each for each in self._sockets.copy() if each.fileno() < 0}
-            self._sockets.add(opened)
-            for name, value in TCP_OPTIONS.items():
-                with suppress(AttributeError, OSError):  # Not every system has every option.
-                    opened.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-            with suppress(OSError):  # The request reports a connection that is already reset.
-                opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if not event.endswith((".connect_tcp.complete", ".start_tls.complete")):
+            return
+
+        new_socket = info["return_value"].get_extra_info("socket")
+        closed_sockets = {old_socket for old_socket in self._sockets.copy() if old_socket.fileno() < 0}
+        self._sockets -= closed_sockets
+        self._sockets.add(new_socket)
+
+        for name, value in TCP_OPTIONS.items():
+            with suppress(AttributeError, OSError):  # Not every system has every option.
+                new_socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+        with suppress(OSError):  # The request reports a connection that is already reset.
+            new_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
     @contextmanager
     def probing(self) -> Iterator[None]:
@@ -60,24 +65,41 @@ class NodeMonitor:
             has_moved = self._watch_traffic()
             if self._is_silent() and not has_moved() and not finished.is_set():
                 silent_nodes.add(self._url)
-                for each in self._sockets.copy():
-                    # The duplicate leaves the TLS state to the thread that is using it.
-                    with suppress(OSError), socket.fromfd(each.fileno(), each.family, each.type) as duplicate:
-                        duplicate.shutdown(socket.SHUT_RDWR)
+                self._shut_down_sockets()
+
+    def _shut_down_sockets(self) -> None:
+        for original in self._sockets.copy():
+            # The duplicate leaves the TLS state to the thread that is using it.
+            with (
+                suppress(OSError),
+                socket.fromfd(original.fileno(), original.family, original.type) as duplicate,
+            ):
+                duplicate.shutdown(socket.SHUT_RDWR)
 
     def _watch_traffic(self) -> Callable[[], bool]:
-        """A large transfer on a slow link can delay the probe."""
+        """Return a function that tells whether any data has moved since this call.
+
+        A large transfer on a slow link can delay the probe, which must not count as silence.
+        """
         received_bytes = self.received_bytes
-        senders = [SendMonitor(each.fileno()) for each in self._sockets.copy()]
-        for sender in senders:
-            sender.has_advanced()
-        return lambda: self.received_bytes > received_bytes or any(each.has_advanced() for each in senders)
+        monitors = [SendMonitor(open_socket.fileno()) for open_socket in self._sockets.copy()]
+        for monitor in monitors:
+            monitor.has_advanced()  # The first call only takes the reading to compare with.
+
+        def has_moved() -> bool:
+            return self.received_bytes > received_bytes or any(monitor.has_advanced() for monitor in monitors)
+
+        return has_moved
 
     def _is_silent(self) -> bool:
-        """A refusal is an answer too, because a node that is stopping still finishes its requests."""
-        url, seconds = f"{self._url}/livez", SILENCE_SECONDS - PING_SECONDS
+        """Return whether a probe times out.
+
+        A refusal is an answer too, because a node that is stopping still finishes its requests.
+        """
+        url = f"{self._url}/livez"
+        timeout_seconds = SILENCE_SECONDS - PING_SECONDS
         try:
-            with self._http.stream("GET", url, timeout=seconds, extensions={"trace": self.trace}):
+            with self._http.stream("GET", url, timeout=timeout_seconds, extensions={"trace": self.trace}):
                 return False
         except (httpx.HTTPError, RuntimeError) as error:  # A closed client raises RuntimeError.
             return isinstance(error, httpx.ConnectTimeout | httpx.ReadTimeout)

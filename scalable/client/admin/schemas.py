@@ -111,13 +111,14 @@ class SchemaAdmin(RestClient):
         Raises:
             SchemasInUse: The topic has connected producers.
         """
-        body: object = {}
+        path = _path(topic, "prune")
+        previous_step: object = {}
         while True:
-            body = step = self._result(
-                rest.SchemaPruning, "POST", _path(topic, "prune"), json=body, params={"force": force}
-            )
+            # The server continues from its own last response.
+            step = self._result(rest.SchemaPruning, "POST", path, json=previous_step, params={"force": force})
             if step["done"]:
                 return step["versions"]
+            previous_step = step
 
     def get_schema_strategy(self, scope: SettingScope | str) -> str:
         """Return the schema compatibility strategy in effect for a topic or namespace."""

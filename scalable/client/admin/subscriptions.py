@@ -226,11 +226,14 @@ class SubscriptionAdmin(RestClient):
         except ValueError as error:
             problem = "it must be the text that the export returned"
             raise InvalidParameter(parameter="exported", value=exported[:100], problem=problem) from error
-        while not (body := self._json("POST", topic_path(topic, "importCheckpoint"), json=request))[
-            "complete"
-        ]:
-            request["start"] = body["checkpoint"]
-        return checkpoint_from_json(body["checkpoint"])
+
+        # A large import takes several requests, each of which continues from the previous result.
+        path = topic_path(topic, "importCheckpoint")
+        while True:
+            response = self._json("POST", path, json=request)
+            if response["complete"]:
+                return checkpoint_from_json(response["checkpoint"])
+            request["start"] = response["checkpoint"]
 
     def pause_subscription(
         self, topic: TopicName | str, subscription: str, *, until_ms: int | None = None, preview: bool = False
@@ -377,7 +380,8 @@ class SubscriptionAdmin(RestClient):
         Returns:
             A page of keys, the failing ones first. To skip a key's oldest `message`, pass it to `skip`.
         """
-        path, params = _path(topic, subscription, "blockedKeys"), {"limit": limit, "offset": offset}
+        path = _path(topic, subscription, "blockedKeys")
+        params = {"limit": limit, "offset": offset}
         return cast("rest.BlockedKeyPage", self._json("GET", path, params=params))
 
     def retry_blocked_keys(
@@ -458,17 +462,20 @@ class SubscriptionAdmin(RestClient):
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
             UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
+        path = _path(topic, subscription, "redrive")
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         redriven = skipped = 0
+
         while True:
             if max_messages is not None:
                 params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
             with _refusing_older_nodes():
-                path = _path(topic, subscription, "redrive")
                 result = self._result(rest.Redrive, "POST", path, params=params)
 
-            result["redriven"] = redriven = redriven + result["redriven"]
-            result["skipped"] = skipped = skipped + result["skipped"]
+            # Each response counts one page, but the caller gets the totals.
+            redriven += result["redriven"]
+            skipped += result["skipped"]
+            result.update({"redriven": redriven, "skipped": skipped})
 
             if on_progress is not None:
                 on_progress(result)
@@ -505,9 +512,12 @@ class SubscriptionAdmin(RestClient):
             UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
-        names = ("segmentId", "offset", "edited")
-        body = {"messages": [{name: each[name] for name in names if name in each} for each in messages]}
-        path, redriven = _path(topic, subscription, "redriveSelected"), 0
+        fields = ("segmentId", "offset", "edited")
+        selection = [{field: message[field] for field in fields if field in message} for message in messages]
+        body = {"messages": selection}
+        path = _path(topic, subscription, "redriveSelected")
+
+        redriven = 0
         while True:
             with _refusing_older_nodes():
                 result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
@@ -553,9 +563,11 @@ class SubscriptionAdmin(RestClient):
         while True:
             result = self._result(rest.ReasonRedrive, "POST", path, params=params)
 
-            result["redriven"] = redriven = redriven + result["redriven"]
-            result["skipped"] = skipped = skipped + result["skipped"]
-            result["scanned"] = scanned = scanned + result["scanned"]
+            # Each response counts one page, but the caller gets the totals.
+            redriven += result["redriven"]
+            skipped += result["skipped"]
+            scanned += result["scanned"]
+            result.update({"redriven": redriven, "skipped": skipped, "scanned": scanned})
 
             if on_progress is not None:
                 on_progress(result)
@@ -580,7 +592,8 @@ class SubscriptionAdmin(RestClient):
         preview: bool,
         body: Json | None = None,
     ) -> rest.SeekPreview | None:
-        params = {**params, **({"preview": "true"} if preview else {})}
+        if preview:
+            params = {**params, "preview": "true"}
         response = self._call("POST", _path(topic, subscription, action), params=params, json=body)
         return cast("rest.SeekPreview", decode_body(response)) if preview else None
 

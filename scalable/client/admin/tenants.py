@@ -86,7 +86,8 @@ class TenantAdmin(RestClient):
             limit: The page size.
             offset: The number of results to skip.
         """
-        path, params = f"{NAMESPACE_ROOT}/{join_path(tenant)}", {"limit": limit, "offset": offset}
+        path = f"{NAMESPACE_ROOT}/{join_path(tenant)}"
+        params = {"limit": limit, "offset": offset}
         names: list[str] = self._json("GET", path, params=params)
         return names
 
@@ -181,7 +182,8 @@ class TenantAdmin(RestClient):
         Raises:
             NodeNotFound: The node does not exist.
         """
-        path, params = f"{NODE_ROOT}/{join_path(node_id, 'topics')}", {"limit": limit, "offset": offset}
+        path = f"{NODE_ROOT}/{join_path(node_id, 'topics')}"
+        params = {"limit": limit, "offset": offset}
         return page_items(self._json("GET", path, params=params), "topics")
 
     def get_metrics(self) -> str:
