@@ -352,13 +352,13 @@ class MessageAccumulator:
         ids. So do all entries of a topic with one segment, which keeps them in one order.
         """
         starts = self._starts
-        # Saves routing each entry. The key is the entry's position in `starts`.
+        # A cache that saves routing every entry. Its key is the position of the entry's hash in `starts`.
         keyed_queues: dict[int, list[Entry]] = {}
 
         for entry in entries:
             if isinstance(entry, Run):
                 self._add_run(entry)
-                # The next entry must first expand this run, so that it cannot overtake the run's messages.
+                # Make the next entry expand this run first, or the entry would overtake the run's messages.
                 keyed_queues.clear()
             elif entry.key is None and not entry.explicit_sequence and len(starts) > 1:
                 entry.hash16 = self._keyless.choose_hash(entry.size, self._limits)
@@ -449,16 +449,22 @@ class MessageAccumulator:
         queue = stream.ready_queue(now, self._flushed_at, self._limits)
         if queue is None:
             return None
-
         if isinstance(queue, deque):
-            runs = take_runs(queue, self._limits)
-            for run in runs:
-                run.sequence = self._next_sequence
-                self._next_sequence += len(run.keys)
-            return Batch(stream.segment_id, [], runs)
+            return self._batch_runs(stream, queue)
+        return self._batch_entries(stream, queue)
 
-        entries = queue[: batch_length(queue, self._limits)]
-        del queue[: len(entries)]
+    def _batch_runs(self, stream: SegmentStream, queue: deque[Run]) -> Batch:
+        runs = take_runs(queue, self._limits)
+        for run in runs:
+            run.sequence = self._next_sequence
+            self._next_sequence += len(run.keys)
+        return Batch(stream.segment_id, [], runs)
+
+    def _batch_entries(self, stream: SegmentStream, queue: list[Entry]) -> Batch:
+        length = batch_length(queue, self._limits)
+        entries = queue[:length]
+        del queue[:length]
+
         if not entries[0].explicit_sequence:
             for sequence, entry in enumerate(entries, start=self._next_sequence):
                 entry.sequence = sequence

@@ -80,9 +80,12 @@ class Channel(ABC):
         self.is_open = False
         self.error: Exception | None = None
         self._connection: SharedConnection | None = None
+
         self._answered = asyncio.Event()
+        """Set when the session has opened, or has failed."""
         self._failed = asyncio.Event()
         self._closed = asyncio.Event()
+        """Set when the node no longer has the session, which can be later than its failure here."""
 
     @abstractmethod
     def on_opened(self, welcome: Welcome, opened: ProducerOpened) -> None: ...

@@ -100,23 +100,28 @@ class Sender:
                     raise session.error from None
             raise
         finally:
-            for session in self._sessions.values():
-                session.fail(ConnectionLost(1000, "the producer is reconnecting"))
-            for task in self._connectors.values():
-                task.cancel()
-            self._sessions = {}
-            self._connectors = {}
-            self._watched = None
-
-            # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
-            self._left_batches_in_flight |= self.accumulator.in_flight_count > 0
-            self.accumulator.on_connection_lost()
+            self._end_sessions()
 
             # A final close lets the server delete this producer's deduplication state.
             is_final = is_closing() and not self.buffer.used_messages and not self._left_batches_in_flight
             await home.close(final=is_final)
             if self._tasks:
                 await asyncio.wait(self._tasks)
+
+    def _end_sessions(self) -> None:
+        """Stop sending on all nodes, and queue the batches that were in flight for a retry."""
+        for session in self._sessions.values():
+            session.fail(ConnectionLost(1000, "the producer is reconnecting"))
+        for task in self._connectors.values():
+            task.cancel()
+        self._sessions = {}
+        self._connectors = {}
+        self._watched = None
+
+        # A stalled node may still store such a batch. The server must then recognize it as a duplicate.
+        if self.accumulator.in_flight_count > 0:
+            self._left_batches_in_flight = True
+        self.accumulator.on_connection_lost()
 
     def wake(self) -> None:
         for session in self._sessions.values():

@@ -256,6 +256,7 @@ def _to_extents(positions: TopicPositions) -> TopicExtents:
         )
         for segment_id, segment in positions["segments"].items()
     }
+
     pinned_ids = frozenset(
         int(segment_id)
         for segment_id, segment in positions["segments"].items()

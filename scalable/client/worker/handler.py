@@ -229,7 +229,7 @@ class Handler:
             failure = report_failure(message, error)
             await call.wait_for_jobs()
         else:
-            if call.was_cancelled:
+            if call.was_cancelled:  # The handler has swallowed the cancellation, but still counts as failed.
                 await call.wait_for_jobs()
         finally:
             self._timed.discard(call)

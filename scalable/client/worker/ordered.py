@@ -434,13 +434,22 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
                 return
             failure = report_failure(entry.message, transaction.failure)
 
-        key.retry = _plan_retry(key.retry, failure)
+        is_in_doubt = transaction is not None and transaction.state != "ABORTED"
+        self._on_failure(key, entry, failure, is_in_doubt=is_in_doubt)
+
+    def _on_failure(self, key: _Key, entry: Entry, failure: Failure, *, is_in_doubt: bool) -> None:
+        """Count a failed attempt, and then give the message back or dead-letter it.
+
+        `is_in_doubt` means that the handler's transaction may have committed, or still can. Only the next
+        delivery then proves the failure, so the message is not dead-lettered yet.
+        """
+        retry = _plan_retry(key.retry, failure)
+        key.retry = retry
         key.queue.add(entry, first=True)
 
-        # If the transaction may have committed, or still can, only the next delivery proves the failure.
-        is_in_doubt = transaction is not None and transaction.state != "ABORTED"
-        if is_in_doubt or not self._give_up_if_exhausted(key):
-            self._retry_later(key, key.retry)
+        if not is_in_doubt and self._give_up_if_exhausted(key):
+            return
+        self._retry_later(key, retry)
 
     async def _call(self, message: Message) -> Failure | None:
         try:

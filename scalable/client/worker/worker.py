@@ -223,26 +223,30 @@ class Worker:
                 await race(self._wait_for_handlers(), _wait(self._impatient))
         finally:
             supervisor.cancel()
+            # Take note of the running calls first, because a cancelled task forgets its call.
             stuck = set(self._handler.stuck)
             is_running = self._handler.watch_calls()
-            # If a stuck message's failure is not stored, it takes down the next worker too.
-            close_seconds = CLOSE_SECONDS
-            if stuck:
-                close_seconds += self._shutdown_timeout_seconds
 
             unfinished_count = self._dispatcher.cancel()
             self._handler.stop()
-            self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
-
-            async with AsyncExitStack() as closing:
-                closing.push_async_callback(self._dispatcher.close)
-                closing.push_async_callback(self._consumer.close, close_seconds)
-                try:
-                    async with time_limit(close_seconds):
-                        await self._hand_over(stuck, is_running)
-                except TimeoutError:
-                    logger.warning("The worker could not record its unfinished attempts")
+            await self._close(stuck, is_running)
         return unfinished_count
+
+    async def _close(self, stuck: Collection[Hashable], is_running: Callable[[], bool]) -> None:
+        """Record the unfinished attempts, and close the consumer and the dispatcher even if that fails."""
+        close_seconds = CLOSE_SECONDS
+        if stuck:  # If a stuck message's failure is not stored, it takes down the next worker too.
+            close_seconds += self._shutdown_timeout_seconds
+        self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
+
+        async with AsyncExitStack() as closing:
+            closing.push_async_callback(self._dispatcher.close)
+            closing.push_async_callback(self._consumer.close, close_seconds)
+            try:
+                async with time_limit(close_seconds):
+                    await self._hand_over(stuck, is_running)
+            except TimeoutError:
+                logger.warning("The worker could not record its unfinished attempts")
 
     async def _hand_over(self, stuck: Collection[Hashable], is_running: Callable[[], bool]) -> None:
         """Keep other workers from the unfinished messages for as long as their handlers can run."""
