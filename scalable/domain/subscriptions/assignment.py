@@ -41,6 +41,7 @@ def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
         parent_ids = layout.segments[segment_id].parent_ids
         if all(parent_id in open_ids and parent_id in finished for parent_id in parent_ids):
             open_ids.add(segment_id)
+
     ranges = {segment_id: layout.segments[segment_id].hash_range for segment_id in open_ids - finished}
     return tuple(sorted(ranges, key=lambda segment_id: (ranges[segment_id], segment_id)))
 
@@ -81,18 +82,21 @@ def assign(
     names = sorted(set(consumers))
     if not names:
         return {}
+
     known = frozenset(names)
     preferences = {key: name for key, name in (preferred or {}).items() if name in known}
     owned = _keys_by_owner(keys, names, current, preferred or {})
     preferred_keys = [key for key in keys if key in preferences] if preferences else []
     preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in known)
     quota = _quotas(len(keys), names, owned, preferred_counts)
+
     result = {key: name for name in names for key in owned[name][: quota[name]]}
     free_slots = {name: quota[name] - min(quota[name], len(owned[name])) for name in names}
     for key in preferred_keys:
         if key not in result and free_slots[preferences[key]]:
             result[key] = preferences[key]
             free_slots[preferences[key]] -= 1
+
     result.update(_round_robin([key for key in keys if key not in result], free_slots))
     return result
 
@@ -111,6 +115,7 @@ def _keys_by_owner(
             is_foreign = names[index * len(names) // len(keys)] != owner
             target = preferred.get(key, owner)
             ranked[owner].append((target != owner and target in ranked, target != owner, is_foreign, index))
+
     return {name: [keys[index] for *_, index in sorted(ranks)] for name, ranks in ranked.items()}
 
 
@@ -229,6 +234,7 @@ def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: 
         raise GenerationSuperseded(
             segment_id=key.segment_id, generation=generation, current_generation=lowest
         )
+
     # A part that has drained before the others keeps its generation, but has no owner.
     parts = [part for part in parts if owned[part].generation == generation and owned[part].owner]
     owners = {owned[part].owner for part in parts}
@@ -258,6 +264,7 @@ def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
     totals: Counter[str] = Counter()
     for members in counts.values():
         totals.update(members)
+
     transfers = []
     for subscription_id, members in sorted(counts.items()):
         ranks = [(count, totals[name], name) for name, count in members.items()]

@@ -67,6 +67,7 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
         total -= weights.pop((key, hash16))
         hot[key].append(hash16)
         shares.append([KeyRange(key.segment_id, (hash16, hash16))])
+
     starts = _find_share_starts(weights, count - len(shares), total)
     others: dict[int, list[KeyRange]] = {}
     for key in sorted(work):
@@ -102,6 +103,7 @@ def _find_share_starts(
 def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, list[str]]:
     """Give each idle consumer to the busy one that would otherwise have the largest share."""
     helpers: dict[str, list[str]] = {}
+
     largest = sorted((-load, name) for name, load in loads.items() if load)
     for helper in idle if largest else ():
         name = largest[0][1]
@@ -169,6 +171,7 @@ class AssignmentPlan:
             or (parts[1:] and len(parts) - 1 > self._count_spare_divisions())
         ):
             return False
+
         self.spare_divisions -= len(parts) - 1
         self.owned |= dict.fromkeys(parts, self.owned.pop(key))
         return True
@@ -195,6 +198,7 @@ class AssignmentPlan:
         parts = key.divide(names)
         if parts[1:] and not (len(parts) - 1 <= self._count_room(key.segment_id) and self.divide(key, parts)):
             return False
+
         for part in parts:
             self.move(part, names[part.hashes[0]])
         return True
@@ -217,10 +221,12 @@ class AssignmentPlan:
         shares = divide_work(work, kept + min(len(helpers), room + len(work) - 1))
         if running:
             shares.sort(key=lambda share: not any(map(running.overlaps, share)))
+
         # There can be fewer shares than requested. The owner keeps at least one, but not all of several.
         own_count = max(1, len(shares) - len(helpers), min(kept, len(shares) - 1))
         names = [*[owner] * own_count, *helpers]
         targets = {part: name for share, name in zip(shares, names, strict=False) for part in share}
+
         for key in work:
             self._distribute(key, {part: name for part, name in targets.items() if key.contains(part)})
 
@@ -238,11 +244,13 @@ class AssignmentPlan:
         self.drained.update(keys)
         undrained = self.owned.keys() - self.drained
         blocked = find_blocked_hashes(self.layout, undrained)
+
         shareable = {
             segment_id
             for segment_id, rest in by_segment(undrained).items()
             if sum(key.size for key in rest) > MAX_STRAGGLING_HASHES
         }
+
         for key in sorted(undrained):
             parts = key.divide(edge for span in blocked[key.segment_id] for edge in span)
             if (
@@ -268,13 +276,16 @@ class AssignmentPlan:
         owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
         next_owners = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
         already_owned = sorted(key for key, name in owners.items() if name in self.consumers)
+
         self._cancel_impossible_handovers()
         if self.shares_segments:
             self._inherit()
+
         readable = self.list_readable()
         for key in self.owned.keys() - set(readable):
             each = self.owned[key]
             self.owned[key] = each.vacated() if key in self.drained else each.withdrawn()
+
         absent = self.consumers.difference(self.connected)
         movable = [
             key
@@ -284,6 +295,7 @@ class AssignmentPlan:
         if not self.connected:
             self.owned |= {key: self.owned[key].vacated() for key in movable}
             return
+
         # A sharing subscription may have uneven counts on purpose, because its segments differ in load.
         is_settled = (
             self.shares_segments
@@ -294,6 +306,7 @@ class AssignmentPlan:
             self._balance_counts(movable, owners, next_owners)
         else:
             self._assign_unowned(movable)
+
         # A multi-topic consumer probably has other topics, and a rejoin gives the keys back.
         is_rejoining = any(self.owned[key].target == NOBODY for key in readable)
         if self.shares_segments and not self.multi_topic and not is_rejoining:
@@ -302,6 +315,7 @@ class AssignmentPlan:
             self._share_with_idle(
                 [key for key in sealed if not find_overlapping(already_owned, key)] if sealed else movable
             )
+
         for key, each in self.owned.items():
             # An owner that has only just been chosen has nothing to finish.
             if each.next_owner and not find_overlapping(already_owned, key):
@@ -323,6 +337,7 @@ class AssignmentPlan:
         heirs = {key: name for name, keys in self.group_by_target(self.drained).items() for key in keys}
         if not heirs:
             return
+
         finished, readable = by_segment(heirs), self.list_readable()
         widths = {name: self.measure_width(keys) for name, keys in self.group_by_target(readable).items()}
         for key in [key for key in readable if self.owned[key].target is None]:
@@ -345,6 +360,7 @@ class AssignmentPlan:
         current = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
             current |= {key: name for key, name in next_owners.items() if name in self.connected}
+
         preferred = parent_owners(self.layout, keys, owners) | dict(next_owners)
         for key, target in assign(keys, self.connected, current, preferred).items():
             self.move(key, target)
@@ -354,6 +370,7 @@ class AssignmentPlan:
         groups = self.group_by_target(keys)
         # Among equals, the oldest member goes first: the newest may be a replica that keeps crashing.
         loads = sorted((self.measure_width(groups[name]), rank, name) for rank, name in enumerate(groups))
+
         unowned = [key for key in keys if self.owned[key].owner not in groups]
         for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
             if (name := self.owned[key].target) not in groups:
@@ -411,6 +428,7 @@ class Pace:
         self._readings.append(reading)
         while reading.at_seconds - self._readings[1].at_seconds >= WINDOW_SECONDS:
             self._readings.popleft()
+
         if has_moved:
             # A new owner passes the offsets of other ranges even before its application starts.
             self.needs_help = self.is_known and self.is_behind

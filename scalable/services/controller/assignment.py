@@ -204,11 +204,13 @@ def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Re
         # A range outside the window has no owner. Its generation decides which error that is.
         stored = subscriptions.ownerships(subscription.subscription_id, [release.key.segment_id])
         owned = {key: each.vacated() for key, each in stored.owned.items()}
+
     try:
         parts = find_owned_parts(owned, release.key, consumer=release.consumer, generation=release.generation)
         _save_position(subscription, release)
     except (SegmentNotOwned, GenerationSuperseded, PositionInvalid, SegmentStoreMissing) as error:
         return error
+
     plan.owned |= {part: plan.owned[part].restarted() for part in parts}
     return None
 
@@ -320,6 +322,7 @@ def membership(*, subscription_id: int) -> Membership:
         )
         ownerships = subscriptions.ownerships(subscription_id)
         consumers = tuple(subscriptions.consumer_records(subscription_id))
+
     return Membership(
         term=lease.term,
         leader_url=lease.url if lease.alive else None,

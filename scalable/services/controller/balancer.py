@@ -164,6 +164,7 @@ class Balancer:
         for key, (stored, cursors, due_keys) in zip(by_id, self._store.read(records), strict=True):
             tracked = self._tracked.setdefault(key, _Subscription(self._store))
             tracked.observe(by_id[key], stored, cursors, due_keys, connected[key], now_seconds=now_seconds)
+
         deadline = monotonic() + WORK_SECONDS
         for key in [key for key in self._tracked if key in by_id]:
             self._tracked[key] = tracked = self._tracked.pop(key)  # It goes last in the next run.
@@ -184,6 +185,7 @@ class Balancer:
             if (key := record.subscription_id) in self._tracked
             and self._tracked[key].is_settled(record, connected[key])
         }
+
         if not (logs := list({log for each in ends.values() for log in each})):
             return []
         current = self._store.read_ends(logs)
@@ -246,6 +248,7 @@ class _Subscription:
                     paces[key].sampled_at = -inf  # A cancelled handover or a joiner need not wait.
             else:
                 paces[key] = Pace(reading)
+
         if self._connected != frozenset(connected):
             self._connected, self._backoff = frozenset(connected), 1
         if record.exclusive != self._was_exclusive:
@@ -254,6 +257,7 @@ class _Subscription:
         self._segment_ids = {each.segment_id for each in cursors}
         self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
         self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
+
         self._ranges_by_consumer: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
         for key in paces:
             if (target := stored.owned[key].target) in self._ranges_by_consumer:
@@ -264,10 +268,12 @@ class _Subscription:
         if self._joining or self._list_awaiting_rejoin(self._stored.owned):
             self._finish_rejoin()
             return
+
         if self._record.shares_segments:
             self._share_backlog(saturated)
         if self._now >= self._retry_at:
             self._start_rejoin()
+
         if self._now >= self._retry_at and all(map(self._is_quiet, self._cursors)):
             self.log_ends = {
                 SegmentKey(self._record.incarnation, key.segment_id): cursor.stable_offset
@@ -303,8 +309,10 @@ class _Subscription:
             (name for name in busy if not busy[name] and name not in saturated),
             key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]),
         )
+
         if not idle or self._share_old_backlog(idle):
             return
+
         behind = {name: shareable for name, keys in busy.items() if (shareable := self._list_shareable(keys))}
         if overloaded := {
             name: keys
@@ -316,6 +324,7 @@ class _Subscription:
             idle = [
                 name for name in idle if not self._ranges_by_consumer[name] and not self._record.multi_topic
             ]
+
         sealed = {
             name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
@@ -334,6 +343,7 @@ class _Subscription:
         The shares are normally equal. A saturated worker keeps the one that it is working on. An owner that
         lags only a little gives a quarter to a helper that already has ranges.
         """
+
         cpu_seconds = SAMPLE_CPU_SECONDS / sum(map(len, behind.values()))
         samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
         due = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
@@ -341,6 +351,7 @@ class _Subscription:
             name: {key: self._weigh(key, samples[key], due[key]) for key in keys}
             for name, keys in behind.items()
         }
+
         with self._store.change(self._record) as plan:
             if plan.consumers.difference(plan.connected).intersection([*behind, *idle]):
                 for key in samples:  # A consumer has just reconnected, and the next sweep stores that.
@@ -381,9 +392,11 @@ class _Subscription:
             for each in self._unfinished
             if not find_overlapping(self._previously_owned, each.key_range)
         }
+
         opened = [key for keys in self._ranges_by_consumer.values() for key in keys if key in unread]
         if not opened or len(opened) == len(unread):
             return False
+
         with self._store.change(self._record) as plan:
             layout = self._store.read_layout(self._record, self._segment_ids)
             groups = plan.group_by_target(key for key in opened if self._is_unchanged(plan, [key]))
@@ -395,6 +408,7 @@ class _Subscription:
                         each for each in unread if each.segment_id in later and each.has_hash(key.hashes[0])
                     )
                     loads[name] += key.size * sum(unread[each] for each in waiting)
+
             matches = match_helpers(loads, filter(groups.__contains__, idle))
             for name, helpers in matches.items():
                 for key in groups[name]:  # With the same cuts in siblings, all can go on after a merge.
@@ -430,6 +444,7 @@ class _Subscription:
         scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
         unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen) if unseen else {}
+
         return weights | {each: sample.counts[each] * scale + due[each] for each in sample.counts + due}
 
     # Rejoining
@@ -439,9 +454,11 @@ class _Subscription:
         runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
+
         self._retry_at = self._now + RETRY_SECONDS
         if self._record.exclusive:
             self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
+
         with self._store.change(self._record, {key.segment_id for key in runs}) as plan:
             self._joining = {
                 key: {part: self._stored.owned[part].owner for part in parts}
@@ -464,6 +481,7 @@ class _Subscription:
         """
         quiet = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
         runs = find_runs(quiet & self._stored.drained_ranges)
+
         active_by_consumer = [
             {key for key in keys if not self._cursors[key].terminated}
             for keys in self._ranges_by_consumer.values()
@@ -476,10 +494,12 @@ class _Subscription:
         resets = {
             key: parts for key, parts in find_runs(active & quiet).items() if costly.intersection(parts)
         }
+
         seconds = RESET_SECONDS * self._backoff
         if any(all(self._has_caught_up(key, seconds) for key in parts) for parts in resets.values()):
             self._back_off()
             return runs | resets
+
         for keys in active_by_consumer:
             runs |= find_runs(keys & quiet)
         return runs
@@ -489,6 +509,7 @@ class _Subscription:
         segments, consumers = by_segment(active), len(self._ranges_by_consumer)
         if self._record.multi_topic or len(active) > MAX_RANGES_PER_CONSUMER * max(consumers, len(segments)):
             return active
+
         crowded = (MAX_RANGES_PER_CONSUMER - 1) * consumers
         return [
             key
@@ -509,6 +530,7 @@ class _Subscription:
         """Join the released ranges once all are released or the time is up. Return the others."""
         owned = sorted(key for key, each in self._stored.owned.items() if each.owner is not None)
         released = [key for key in self._joining if not find_overlapping(owned, key)]
+
         if len(released) < len(self._joining):
             # The owners of an exclusive subscription wait for acknowledgements, and it must become whole.
             wait_seconds = RELEASE_SECONDS * (self._backoff if self._record.exclusive else 1)
@@ -522,6 +544,7 @@ class _Subscription:
             # Joining drained ranges with others blocks descendants, so an exclusive one joins all or none.
             if self._record.exclusive:
                 released = []
+
         joining, self._joining = self._joining, {}
         try:
             self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})

@@ -55,6 +55,7 @@ def describe_keys(record: SubscriptionRecord, keys: Sequence[PendingKey]) -> lis
         subscription=record.name,
         scans=[KeyScan(each.key_id, None, limit) for each in keys],
     )
+
     counted = ((each, *found.get(each.key_id, (None, 0))) for each in keys)
     return [BlockedKey(key, oldest, count, count < limit) for key, oldest, count in counted]
 
@@ -88,10 +89,12 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     """Return the consumers whose acknowledgements hold up keys, handovers or later segments."""
     if record.type is not SubscriptionType.STREAM:
         return []
+
     subscription_id, ranges = record.subscription_id, defaultdict(list)
     owned = subscriptions.current_ownerships(subscription_id).owned
     layout = subscriptions.read_layout(record.incarnation, {key.segment_id for key in owned})
     finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
+
     counts = Counter[tuple[str, WaitReason]]()
     for key, each in owned.items():
         if each.owner and key.segment_id in layout.segments:
@@ -101,6 +104,7 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     if backlog.set_aside:
         for holder, count in pending.count_awaited(subscription_id, layout, ranges).items():
             counts[holder, "keys"] = count
+
     return sorted(Wait(*key, count) for key, count in counts.items())
 
 

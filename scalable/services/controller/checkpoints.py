@@ -90,15 +90,18 @@ def report_end(
     with transaction.atomic():
         require_leader(leader)
         locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
+
         known = subscriptions.ownerships(subscription_id, [segment_id])
         owned = known.owned.get(KeyRange(segment_id), Ownership())
         if segment_id in known.drained and owned.generation == generation:
             return
         _require_owner(owned, consumer=consumer, segment_id=segment_id, generation=generation)
+
         stats = validate_position(SegmentKey(locked.incarnation, segment_id), position)
         if not stats.terminated or position < stats.end_offset:
             problem = f"the segment must be sealed and read up to its end offset {stats.end_offset}"
             raise PositionInvalid(segment_id=segment_id, position=position, problem=problem)
+
         subscriptions.write_checkpoint_position(subscription_id, segment_id, stats.end_offset)
         reconcile_locked(locked, ended={segment_id})
 
@@ -125,6 +128,7 @@ def commit(
             raise CheckpointSuperseded(
                 restored=locked.restored_generation, checkpoint_restored=checkpoint.restored
             )
+
         moves = {key: position for key, position in targets.items() if not preview and position > floors[key]}
         move_cursors(_moves(locked, moves))
         result = Checkpoint(locked.incarnation, floors | moves, locked.restored_generation)
@@ -143,6 +147,7 @@ def restore(
         locked = _lock_group(leader, subscription_id, checkpoint, session)
         resumption = _resume(checkpoint)
         _move_group(locked, resumption)
+
         generation = subscriptions.record_restore(subscription_id)
         events.publish(events.AssignmentChanged(subscription_id, locked.incarnation))
         result = Checkpoint(locked.incarnation, resumption.positions, generation)
@@ -176,13 +181,16 @@ def join(
             subscription_id=subscription_id,
             subject=subject,
         )
+
         locked = subscriptions.lock(group.subscription_id)
         if subscription_id is not None:
             verify_session(subscription_id, consumer, session_id)
+
         alone = not set(subscriptions.consumers(locked.subscription_id)) - {consumer}
         result = None
         if alone:
             result = restore(leader=leader, subscription_id=locked.subscription_id, checkpoint=checkpoint)
+
         register_consumer(
             leader=leader, subscription_id=locked.subscription_id, consumer=consumer, session_id=session_id
         )
@@ -216,6 +224,7 @@ def hold(
         incarnation=checkpoint.incarnation,
         positions=checkpoint.positions,
     )
+
     move = read_from is None or not (read_from or subscriptions.find(incarnation, subscription))
     group = find_or_create(
         name=name,
@@ -224,12 +233,14 @@ def hold(
         incarnation=checkpoint.incarnation,
         subject=subject,
     )
+
     locked = subscriptions.lock(group.subscription_id)
     if engine and locked.pause:  # A job reads without its subscription, so only this can stop it.
         raise SubscriptionPaused(subscription=subscription)
     if subscriptions.consumers(locked.subscription_id):
         problem = "it has consumers, so close them or choose another name"
         raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)
+
     floors, targets, skipped = _compare(locked, checkpoint, _find_movable if move else lambda *_: ())
     moves = targets if move else {}
     move_cursors(_moves(locked, moves))
@@ -243,6 +254,7 @@ def hold(
         for key in released:
             if (first := max(read_from[key], floors[key])) < (end := checkpoint.positions.get(key, 0)):
                 moves[key] = _release(locked, key, first, end)
+
     subscriptions.record_hold(locked.subscription_id, engine, interval_ms, finished=finished)
     if moves:
         schedule_measurement_on_commit(incarnation)
@@ -270,6 +282,7 @@ def _lock_group(
         incarnation=leader.incarnation,
         positions=checkpoint.positions,
     )
+
     require_leader(leader)
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     if session is not None:
@@ -288,6 +301,7 @@ def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
     move_cursors(
         _moves(locked, {key: at for key, at in resumption.positions.items() if key not in unchanged})
     )
+
     subscriptions.clear_checkpoint_positions(locked.subscription_id)
     with change_assignment(locked, everything=True) as plan:
         ended = set(map(KeyRange, resumption.ended))
@@ -333,15 +347,18 @@ def _compare(
         # They count as read if a descendant has an entry, and the path to that leads through higher ids.
         between = range(min(absent), max(entries, default=0) + 1)
         examined.update(absent, (key for key in floors if key in between))
+
     pruned: Mapping[int, PrunedExtent] = {}
     if subscriptions.has_pruned_after(incarnation, gone):
         pruned = subscriptions.pruned_extents(incarnation)
     successors = {key for each in pruned.values() for key in each.child_ids if key in floors}
     layout = subscriptions.read_layout(incarnation, examined | successors)
+
     part = Checkpoint(incarnation, gone | {key: entries[key] for key in layout.segments if key in entries})
     resumption = resume(
         part, read_segment_extents(incarnation, layout), pruned, next_segment_id=layout.next_segment_id
     )
+
     targets = {key: at for key, at in resumption.positions.items() if key in examined and at != floors[key]}
     # A segment missing from this checkpoint belongs to another member, so it was not skipped.
     skipped = tuple(each for each in resumption.skipped if each.segment_id in entries)

@@ -124,6 +124,7 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
         subscriptions.get_incarnation(name)  # If the topic has just been deleted, report that instead.
         # This node's own heartbeat has expired. It can lead again after the next one.
         raise NoLeader(topic=str(name))
+
     if revision is not None:
         events.publish(events.TopicChanged(incarnation, str(name), revision))
     return Leadership(incarnation, lease.term, lease.url or "", lease.node_id == node_id)
@@ -195,6 +196,7 @@ def find_or_create(
             incarnation=incarnation,
             subscription_id=subscription_id,
         )
+
     roles.require(subject, name, found)
     if exclusive and found.shares_segments:
         raise SubscriptionNotExclusive(subscription=subscription)
@@ -227,6 +229,7 @@ def register_consumers(
         known, _, has_sole = subscriptions.read_sessions(subscription_id, names)
         if not has_sole and all(known.get(each.consumer) == each.session_id for each in sessions):
             return [None] * len(sessions)
+
     with transaction.atomic():
         # Both locks travel with the read, whose snapshot is taken once they are held.
         require_term = _lock_lease(leader)
@@ -276,17 +279,21 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
     """
     if key_ranges.list_divided(subscription_id) and not subscriptions.consumers(subscription_id):
         key_ranges.make_whole(subscriptions.get(subscription_id))
+
     with transaction.atomic():
         require_leader(leader)
         locked = subscriptions.lock(subscription_id)
         _check_joinable(locked)
+
         former = subscriptions.consumers(subscription_id)
         is_shared = former and subscriptions.sole_consumer(subscription_id) is None
         if is_shared or key_ranges.list_divided(subscription_id):
             raise ConsumerBusy(subscription=locked.name)
+
         subscriptions.remove_consumers(subscription_id, former)
         locked = pending.restore_order(locked)
         subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)
+
         reconcile_locked(locked, replaced=former)
         _request_evaluation(locked.incarnation)
 

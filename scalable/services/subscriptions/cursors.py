@@ -185,6 +185,7 @@ def find_oldest_unread(*, name: TopicName, checkpoint: Checkpoint) -> int | None
     incarnation, storage = get_incarnation(name), get_storage()
     if incarnation != checkpoint.incarnation:
         raise TopicDeleted(topic=str(name))
+
     unfinished = storage.list_unfinished_at(incarnation=incarnation, positions=checkpoint.positions)
     positions = {key: checkpoint.positions.get(key, 0) for key in unfinished}
     unread = storage.list_batches(incarnation=incarnation, positions=positions, backward=False, limit=1)
@@ -198,6 +199,7 @@ def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
     """
     if (oldest_ms := find_oldest_unread(name=name, checkpoint=checkpoint)) is None:
         return checkpoint
+
     limits = get_storage().offsets_at(incarnation=checkpoint.incarnation, time_ms=oldest_ms + 1)
     aligned = {key: min(offset, limits.get(key, offset)) for key, offset in checkpoint.positions.items()}
     return replace(checkpoint, positions=aligned)
@@ -213,9 +215,11 @@ def _check_positions(topic: TopicRecord, extents: Mapping[int, Extent], start: A
     if start.incarnation not in {None, topic.incarnation}:
         problem = f"the topic's current incarnation is {topic.incarnation}"
         raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)
+
     timelines.verify_positions(
         name=topic.name, timeline=start.timeline, incarnation=topic.incarnation, positions=start.positions
     )
+
     for segment_id, position in sorted(start.positions.items()):
         if segment_id not in extents:
             raise SegmentNotFound(segment_id=segment_id)

@@ -25,6 +25,7 @@ def group_by_range(record: SubscriptionRecord, owned: Owned, keys: Sequence[Pend
     """Group a result of `list_due`, without the keys that wait for another holder."""
     if not keys:
         return {}
+
     ranges = by_segment(sorted(key for key, each in owned.items() if each.owner))
     layout, groups = subscriptions.read_layout(record.incarnation, ranges.keys()), defaultdict(list)
     for segment_id in sorted(ranges.keys() & layout.segments.keys()):
@@ -45,6 +46,7 @@ def count_messages(record: SubscriptionRecord, due: DueKeys) -> dict[KeyRange, C
         subscription=record.name,
         scans=[KeyScan(key_id, None, COUNTED_MESSAGES // len(places)) for key_id in places],
     )
+
     counts = {key: Counter[int]() for key in due}
     for key_id, (_, count) in found.items():
         key, hash16 = places[key_id]

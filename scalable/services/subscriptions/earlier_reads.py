@@ -20,9 +20,11 @@ def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[
     generations = {key: each.generation for key, each in stored.owned.items() if each.owner == consumer}
     if not generations:
         return []
+
     segment_ids = {key.segment_id for key in generations}
     layout = subscriptions.read_layout(subscription.incarnation, segment_ids)
     read_whole = subscriptions.list_delivered(subscription.subscription_id, segment_ids)
+
     return [
         EarlierRead(
             layout.get(key.segment_id),

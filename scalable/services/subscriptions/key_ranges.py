@@ -61,6 +61,7 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
     store = SegmentKey(subscription.incarnation, key.segment_id)
     cursors = get_storage().cursors(store, subscription=subscription.name, within=key.hashes, for_owner=True)
     waiting = next((each.unacknowledged for each in cursors if each.hashes == key.hashes), ())
+
     found: list[tuple[int, int]] = []
     offsets = 0
     for (first, end), hashes in _read_hashes(store, waiting, scan):
@@ -68,6 +69,7 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
         found += [(hash16, offset) for offset, hash16 in enumerate(hashes, first) if key.has_hash(hash16)]
         if len(found) >= SAMPLE_MESSAGES:
             break
+
     return Sample(Counter(hash16 for hash16, _ in found), dict(reversed(found)), offsets)
 
 
@@ -160,8 +162,10 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     """Join all the ranges or none. Raises KeyRangesApart if one is owned, reserved or changed."""
     locked = subscriptions.lock(subscription.subscription_id)
     joined = {join.key.segment_id for join in joins}
+
     stored = subscriptions.ownerships(locked.subscription_id, joined)
     undoes_drain = any(_is_partly_drained(stored, join.key) for join in joins)
+
     # The new assignment can also fence the owners of other segments, so lock all those cursors together.
     # The window has the segments that it can change. After an undone drain, that can be any descendant.
     (window,) = subscriptions.read_windows(
@@ -171,11 +175,14 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     get_storage().lock_cursors(
         incarnation=locked.incarnation, segment_ids=segment_ids, subscription=locked.name
     )
+
     for join in joins:
         if not _try_to_join(locked, stored, join):
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
+
     # A joined cursor can have many partly acknowledged batches. A later Pulsar consumer must know that.
     subscriptions.mark_shared(locked.subscription_id)
+
     with change_assignment(locked, everything=undoes_drain) as plan:
         for join in joins:
             if join.key in plan.owned:  # Otherwise it is drained, or waits for an ancestor.
@@ -198,12 +205,14 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     parts = {part: each for part, each in stored.owned.items() if key.contains(part) and each.owner is None}
     if sum(part.size for part in parts) != key.size or _read_cursors(locked, key) != join.cursors:
         return False
+
     generation = max(each.generation for each in parts.values()) + 1
     subscriptions.delete_ownerships(locked.subscription_id, key)
     drained = frozenset([key] if stored.drained_ranges.issuperset(parts) else [])
     subscriptions.write_ownerships(
         {locked.subscription_id: Ownerships({key: Ownership(generation=generation)}, drained)}
     )
+
     return get_storage().join_cursors(
         SegmentKey(locked.incarnation, key.segment_id),
         subscription=locked.name,
@@ -237,10 +246,12 @@ def set_exclusive(
     found = find_subscription(
         name=name, subscription=subscription, kind=SubscriptionType.STREAM, subject=subject
     )
+
     if exclusive and subscriptions.consumers(found.subscription_id):
         plan_joins(found, list_divided(found.subscription_id))  # Refuse what the leader could not do.
     elif exclusive:
         make_whole(found)
+
     return write_exclusive(name=name, subscription_id=found.subscription_id, exclusive=exclusive)
 
 

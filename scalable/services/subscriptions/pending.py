@@ -86,18 +86,22 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
     with transaction.atomic():
         locked = subscriptions.lock(subscription_id)
         subscriptions.check_type(locked, SubscriptionType.STREAM)
+
         member = pending.read_member(subscription_id, consumer)
         if member is None or member.epoch != request.member_epoch or member.request_id > request.request_id:
             return SyncResult(SyncResponse(request_id=request.request_id, is_fenced=True))
+
         work, positions = _Sync(locked, consumer, request, member.now_ms), dict[int, int]()
         if member.request_id < request.request_id:  # Otherwise it is repeated, and already stored.
             if lost := work.find_lost():
                 return SyncResult(SyncResponse(request_id=request.request_id, lost=lost))
             pending.write_request_id(subscription_id, consumer, request.request_id)
             positions.update(work.store())
+
         result = work.respond()
         if request.has_changes:
             pending.raise_floor(subscription_id, member.now_ms)
+
     # A range that has reached the end of a sealed segment may be drained, which lets its children start.
     if positions and get_storage().find_ended(incarnation=locked.incarnation, positions=positions):
         reconcile_subscription(subscription_id=subscription_id)
@@ -115,8 +119,10 @@ class _Sync:
             *(each.location[0] for each in request.records),
             *(location[0] for _, location in request.acknowledged),
         }
+
         self._owned = subscriptions.ownerships(self._id, self._segment_ids).owned
         self._ranges = sorted(self._owned)
+
         runs = accumulate((1 + len(each.ranges)) * len(self._list_parts(each)) for each in request.ranges)
         if any(total > MAX_PROGRESS_RUNS for total in runs):
             raise FrameInvalid(problem="the request acknowledges too many runs of offsets")
@@ -133,6 +139,7 @@ class _Sync:
         """Return the current range whose cursor has a message."""
         if (whole := KeyRange(location[0])) in self._owned:
             return whole
+
         hash16 = bucket_hash(key_id)
         return next(iter(find_overlapping(self._ranges, KeyRange(location[0], (hash16, hash16)))), None)
 
@@ -226,6 +233,7 @@ class _Sync:
         for progress in self._request.ranges:
             for part in self._list_own_parts(progress) if progress.position or progress.ranges else ():
                 changes[part].passed += [(0, progress.position), *progress.ranges]
+
         for record in self._request.records:
             if key := self._find_range(record.key_id, record.location):
                 changes[key].set_aside[record.location[1]] = record.key_id
@@ -255,11 +263,13 @@ class _Sync:
         # claiming a key or by finding one empty. Keys that wait for transactions would cause a busy loop.
         if is_page_full and (claims or not all(each.has_waiting for each in due)):
             wait_ms = 0
+
         generation = self._locked.generation
         if request.has_changes or claims:
             # A client that has seen this generation can then tell if the database is rolled back.
             subscriptions.increment_generations([self._id])
             generation += 1
+
         response = SyncResponse(
             request_id=request.request_id,
             generation=generation,
@@ -276,6 +286,7 @@ class _Sync:
         staying = [part for part in parts if not self._owned[part].in_hand_over]
         if not ((staying or request.keeps_keys) and request.max_messages):
             return []
+
         return pending.list_claimable(
             self._id,
             self._consumer,
@@ -321,6 +332,7 @@ class _Sync:
         """Return the blocked keys of the request's ranges, and any bound at which those must stop."""
         ranges = {part for each in self._request.ranges for part in self._list_parts(each)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
+
         if (keys.waiting or keys.foreign) and not keys.bound:
             total = get_storage().total_set_aside(
                 incarnation=self._locked.incarnation, subscription=self._locked.name
@@ -338,6 +350,7 @@ def is_mostly_delayed(subscription: SubscriptionRecord) -> bool:
     """
     if not subscription.has_deferred:
         return False
+
     undelayed = get_storage().count_undelayed(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
@@ -381,16 +394,20 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
     """
     if not names or locked.type is not SubscriptionType.STREAM:
         return
+
     pending.release_keys(locked.subscription_id, names, vanished=vanished)
+
     if vanished:
         owned = subscriptions.current_ownerships(locked.subscription_id).owned
         lost = {key for key, each in owned.items() if each.owner in names}
+
         cursors = get_storage().backlogs(
             incarnation=locked.incarnation,
             subscription=locked.name,
             segment_ids={key.segment_id for key in lost},
             exact=False,
         )
+
         ends = {
             cursor.segment_id: cursor.end_offset
             for cursor in cursors

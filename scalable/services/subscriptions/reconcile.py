@@ -131,6 +131,7 @@ def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPl
     owned = {key: each for key, each in stored.owned.items() if key.segment_id in window.segment_ids}
     missing = window.segment_ids - {key.segment_id for key in owned}
     owned |= dict.fromkeys(map(KeyRange, missing), unowned(subscription))
+
     return AssignmentPlan(
         layout=window.layout,
         consumers=frozenset(consumers),
@@ -297,6 +298,7 @@ def _start_handover(transfer: Transfer, generation: int) -> bool:
     consumers = subscription_metadata.consumers(transfer.subscription_id)
     if not locked or locked[0].generation != generation or transfer.target not in consumers:
         return False
+
     with change_assignment(locked[0]) as plan:
         keys = plan.group_by_target(plan.owned).get(transfer.source)
         if keys:  # Unless retention has pruned the segment.

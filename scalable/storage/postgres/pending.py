@@ -190,6 +190,7 @@ class PendingStore(PostgresBase):
             "segment_ids": segment_ids,
             "offsets": [multirange(offsets) for _, offsets in wanted],
         }
+
         plans: list[list[ReservationRequest]] = [[] for _ in wanted]
         for number, first, last, generation, found in prepared.execute(_LOCATE, parameters, prepare=False):
             request = ReservationRequest(
