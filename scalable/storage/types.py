@@ -385,7 +385,13 @@ class CursorBacklog:
 
 @dataclass(slots=True)
 class CursorChange:
-    """The offsets that an owner has `passed`, and the key ids by offset of new and old pending messages."""
+    """A change to the cursor of one key range.
+
+    Attributes:
+        passed: The offsets [first, end) that the owner has finished, or that belong to other ranges.
+        set_aside: The messages that become pending, as key ids by offset.
+        finished: The pending messages that their holder acknowledges, as key ids by offset.
+    """
 
     passed: list[tuple[int, int]] = field(default_factory=list)
     set_aside: dict[int, int] = field(default_factory=dict)
@@ -453,9 +459,14 @@ class CursorUsage(NamedTuple):
 
     def estimate_bytes(self, messages: int, *, end_offset: int) -> int:
         """Return the size of a backlog with this many messages, in a store that ends at `end_offset`."""
-        unacknowledged, stored = min(messages, self.unacknowledged), max(1, end_offset - self.first_offset)
-        ahead_bytes = self.bytes_ahead * min(messages - unacknowledged, stored) // stored
-        return self.unacknowledged_bytes * unacknowledged // max(1, self.unacknowledged) + ahead_bytes
+        # The oldest messages of the backlog are the unacknowledged ones below the frontier.
+        messages_behind = min(messages, self.unacknowledged)
+        bytes_behind = self.unacknowledged_bytes * messages_behind // max(1, self.unacknowledged)
+
+        # The others are assumed to have the average size of the messages stored from `first_offset` on.
+        stored_ahead = max(1, end_offset - self.first_offset)
+        messages_ahead = min(messages - messages_behind, stored_ahead)
+        return bytes_behind + self.bytes_ahead * messages_ahead // stored_ahead
 
 
 class Head(NamedTuple):

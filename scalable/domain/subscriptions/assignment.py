@@ -35,15 +35,19 @@ def assignable(layout: Layout, drained: Collection[int]) -> tuple[int, ...]:
     Active segments in `drained` are ignored. Parents have lower IDs than their children, so one pass in ID
     order is enough.
     """
-    finished = _finished(layout, drained)
-    open_ids: set[int] = set()
+    finished_ids = _finished(layout, drained)
+
+    # The segments whose ancestors are all drained, whether or not they are drained themselves.
+    reached_ids: set[int] = set()
     for segment_id in sorted(layout.segments):
         parent_ids = layout.segments[segment_id].parent_ids
-        if all(parent_id in open_ids and parent_id in finished for parent_id in parent_ids):
-            open_ids.add(segment_id)
+        if all(parent_id in reached_ids and parent_id in finished_ids for parent_id in parent_ids):
+            reached_ids.add(segment_id)
 
-    ranges = {segment_id: layout.segments[segment_id].hash_range for segment_id in open_ids - finished}
-    return tuple(sorted(ranges, key=lambda segment_id: (ranges[segment_id], segment_id)))
+    readable_ids = reached_ids - finished_ids
+    return tuple(
+        sorted(readable_ids, key=lambda segment_id: (layout.segments[segment_id].hash_range, segment_id))
+    )
 
 
 def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
@@ -58,13 +62,15 @@ def parent_owners(
     layout: Layout, keys: Iterable[KeyRange], owners: Mapping[KeyRange, str]
 ) -> dict[KeyRange, str]:
     """Map each key range to a consumer that owns a part of its first parent with an owner."""
-    by_id = {key.segment_id: owner for key, owner in sorted(owners.items())}
-    return {
-        key: by_id[parent_id]
-        for key in keys
-        for parent_id in reversed(layout.get(key.segment_id).parent_ids)
-        if parent_id in by_id
-    }
+    owners_by_segment = {key.segment_id: owner for key, owner in sorted(owners.items())}
+
+    inherited_owners = {}
+    for key in keys:
+        for parent_id in layout.get(key.segment_id).parent_ids:
+            if parent_id in owners_by_segment:
+                inherited_owners[key] = owners_by_segment[parent_id]
+                break
+    return inherited_owners
 
 
 def assign(
@@ -83,22 +89,30 @@ def assign(
     if not names:
         return {}
 
-    known = frozenset(names)
-    preferences = {key: name for key, name in (preferred or {}).items() if name in known}
-    owned = _keys_by_owner(keys, names, current, preferred or {})
+    members = frozenset(names)
+    preferences = {key: name for key, name in (preferred or {}).items() if name in members}
     preferred_keys = [key for key in keys if key in preferences] if preferences else []
-    preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in known)
-    quota = _quotas(len(keys), names, owned, preferred_counts)
+    preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in members)
 
-    result = {key: name for name in names for key in owned[name][: quota[name]]}
-    free_slots = {name: quota[name] - min(quota[name], len(owned[name])) for name in names}
+    owned_keys = _keys_by_owner(keys, names, current, preferred or {})
+    quotas = _quotas(len(keys), names, owned_keys, preferred_counts)
+
+    # Each consumer keeps as many of its keys as its quota allows.
+    new_owners: dict[KeyT, str] = {}
+    free_slots: dict[str, int] = {}
+    for name in names:
+        kept_keys = owned_keys[name][: quotas[name]]
+        new_owners |= dict.fromkeys(kept_keys, name)
+        free_slots[name] = quotas[name] - len(kept_keys)
+
     for key in preferred_keys:
-        if key not in result and free_slots[preferences[key]]:
-            result[key] = preferences[key]
-            free_slots[preferences[key]] -= 1
+        name = preferences[key]
+        if key not in new_owners and free_slots[name]:
+            new_owners[key] = name
+            free_slots[name] -= 1
 
-    result.update(_round_robin([key for key in keys if key not in result], free_slots))
-    return result
+    remaining_keys = [key for key in keys if key not in new_owners]
+    return new_owners | _round_robin(remaining_keys, free_slots)
 
 
 def _keys_by_owner(
@@ -106,17 +120,23 @@ def _keys_by_owner(
 ) -> dict[str, list[KeyT]]:
     """List each consumer's current keys, with those that should move first at the end.
 
-    Those are the keys that prefer another owner, even one that has left. Next come the keys outside the
-    consumer's part of an even division by name, so that a consumer that returns tends to get the same keys.
+    The first to move are the keys that prefer another consumer, and then those that prefer one that has left.
+    Next come the keys outside the consumer's part of an even division by name, so that a consumer that
+    returns tends to get the same keys.
     """
-    ranked: dict[str, list[tuple[bool, bool, bool, int]]] = {name: [] for name in names}
+    ranks_by_owner: dict[str, list[tuple[bool, bool, bool, int]]] = {name: [] for name in names}
     for index, key in enumerate(keys):
-        if (owner := current.get(key)) in ranked:
-            is_foreign = names[index * len(names) // len(keys)] != owner
-            target = preferred.get(key, owner)
-            ranked[owner].append((target != owner and target in ranked, target != owner, is_foreign, index))
+        owner = current.get(key)
+        if owner not in ranks_by_owner:
+            continue
 
-    return {name: [keys[index] for *_, index in sorted(ranks)] for name, ranks in ranked.items()}
+        preferred_owner = preferred.get(key, owner)
+        prefers_other = preferred_owner != owner
+        prefers_other_member = prefers_other and preferred_owner in ranks_by_owner
+        is_outside_even_part = names[index * len(names) // len(keys)] != owner
+        ranks_by_owner[owner].append((prefers_other_member, prefers_other, is_outside_even_part, index))
+
+    return {name: [keys[index] for *_, index in sorted(ranks)] for name, ranks in ranks_by_owner.items()}
 
 
 def _quotas(
@@ -136,20 +156,23 @@ def _quotas(
         return not avoids_move, not meets_preference, name
 
     gets_extra = set(sorted(names, key=rank)[:remainder])
-    return {name: base + (name in gets_extra) for name in names}
+    return {name: base + 1 if name in gets_extra else base for name in names}
 
 
 def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[KeyT, str]:
     """Distribute keys in turn to the consumers that have free slots."""
-    result: dict[KeyT, str] = {}
-    remaining, available = dict(free_slots), [name for name in free_slots if free_slots[name]]
-    waiting = iter(keys)
-    while available:
-        result.update({key: name for name, key in zip(available, waiting, strict=False)})
-        for name in available:
-            remaining[name] -= 1
-        available = [name for name in available if remaining[name]]
-    return result
+    owners: dict[KeyT, str] = {}
+    remaining_slots = dict(free_slots)
+    remaining_keys = iter(keys)
+
+    # Each round gives one key to every consumer that still has a slot.
+    names = [name for name in free_slots if free_slots[name]]
+    while names:
+        owners.update({key: name for name, key in zip(names, remaining_keys, strict=False)})
+        for name in names:
+            remaining_slots[name] -= 1
+        names = [name for name in names if remaining_slots[name]]
+    return owners
 
 
 # Handover
@@ -217,28 +240,32 @@ class Ownership:
         """Start a handover to `target`, or assign the range immediately if it has no live owner."""
         if self.owner in consumers:
             return replace(self, next_owner=None if target == self.owner else target)
-        return self if self.owner is None and self.next_owner == target else self.granted(target)
+
+        # A range that was released for a rejoin would otherwise get a new generation on every call.
+        if self.owner is None and self.next_owner == target:
+            return self
+        return self.granted(target)
 
 
 Owned = Mapping[KeyRange, Ownership]
 
 
 def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: int) -> list[KeyRange]:
-    """Return what a consumer still owns of a key range, which may have been divided since it got it.
+    """Return the parts of a key range that a consumer still owns. The range may have been divided meanwhile.
 
     Raises GenerationSuperseded or SegmentNotOwned if that is nothing.
     """
     parts = [key] if key in owned else sorted(filter(key.overlaps, owned))
-    lowest = min((owned[part].generation for part in parts), default=-1)
-    if lowest > generation:
+    lowest_generation = min((owned[part].generation for part in parts), default=-1)
+    if lowest_generation > generation:
         raise GenerationSuperseded(
-            segment_id=key.segment_id, generation=generation, current_generation=lowest
+            segment_id=key.segment_id, generation=generation, current_generation=lowest_generation
         )
 
     # A part that has drained before the others keeps its generation, but has no owner.
     parts = [part for part in parts if owned[part].generation == generation and owned[part].owner]
     owners = {owned[part].owner for part in parts}
-    if lowest < generation or owners != {consumer} or not all(map(key.contains, parts)):
+    if lowest_generation < generation or owners != {consumer} or not all(map(key.contains, parts)):
         raise SegmentNotOwned(consumer=consumer, segment_id=key.segment_id)
     return parts
 
@@ -268,8 +295,11 @@ def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
     transfers = []
     for subscription_id, members in sorted(counts.items()):
         ranks = [(count, totals[name], name) for name, count in members.items()]
-        source, target = max(ranks)[-1], min(ranks)[-1]
-        if members[source] > members[target] and totals[source] - totals[target] > 1:
+        _, _, source = max(ranks)
+        _, _, target = min(ranks)
+
+        stays_balanced = members[source] > members[target]
+        if stays_balanced and totals[source] - totals[target] > 1:
             totals[source] -= 1
             totals[target] += 1
             transfers.append(Transfer(subscription_id, source, target))

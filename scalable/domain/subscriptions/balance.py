@@ -22,7 +22,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from math import inf
 from typing import NamedTuple
 
 from scalable.domain.keyspace import KEYSPACE_SIZE
@@ -58,25 +57,35 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
     A hash that weighs a whole share gets one to itself. Those shares come first. A range that weighs less
     than a share stays in one piece, so repeated calls do not grind the ranges down.
     """
-    weights = {(key, hash16): work[key][hash16] for key in sorted(work) for hash16 in sorted(work[key])}
-    total, shares = sum(weights.values()), list[list[KeyRange]]()
-    hot: dict[KeyRange, list[int]] = {key: [] for key in work}
-    for key, hash16 in heapq.nlargest(count - 1, weights, key=weights.__getitem__):
-        if weights[key, hash16] < max(MIN_HOT_MESSAGES, total / (count - len(shares))):
-            break
-        total -= weights.pop((key, hash16))
-        hot[key].append(hash16)
-        shares.append([KeyRange(key.segment_id, (hash16, hash16))])
-
-    starts = _find_share_starts(weights, count - len(shares), total)
-    others: dict[int, list[KeyRange]] = {}
+    weights: dict[tuple[KeyRange, int], float] = {}
     for key in sorted(work):
-        by_index = starts.get(key, {})  # A range without weight goes to the first share.
-        for index, piece in zip(by_index or [0], key.divide(by_index.values()), strict=True):
-            for part in piece.isolate(hot[key]):
-                if part.hashes[0] not in hot[key]:
-                    others.setdefault(index, []).append(part)
-    return [*shares, *others.values()]
+        for hash16 in sorted(work[key]):
+            weights[key, hash16] = work[key][hash16]
+    remaining_weight = sum(weights.values())
+
+    # At least one share must be left for the hashes that are not hot.
+    hot_shares: list[list[KeyRange]] = []
+    hot_hashes: dict[KeyRange, list[int]] = {key: [] for key in work}
+    for key, hash16 in heapq.nlargest(count - 1, weights, key=weights.__getitem__):
+        share_weight = remaining_weight / (count - len(hot_shares))
+        if weights[key, hash16] < max(MIN_HOT_MESSAGES, share_weight):
+            break
+        remaining_weight -= weights.pop((key, hash16))
+        hot_hashes[key].append(hash16)
+        hot_shares.append([KeyRange(key.segment_id, (hash16, hash16))])
+
+    share_starts = _find_share_starts(weights, count - len(hot_shares), remaining_weight)
+    other_shares: dict[int, list[KeyRange]] = {}
+    for key in sorted(work):
+        # A range without weight goes to the first share.
+        starts_by_index = share_starts.get(key) or {0: key.hashes[0]}
+        pieces = key.divide(starts_by_index.values())
+        for index, piece in zip(starts_by_index, pieces, strict=True):
+            for part in piece.isolate(hot_hashes[key]):
+                if part.hashes[0] not in hot_hashes[key]:
+                    other_shares.setdefault(index, []).append(part)
+
+    return [*hot_shares, *other_shares.values()]
 
 
 def _find_share_starts(
@@ -87,28 +96,45 @@ def _find_share_starts(
     The sorted weights are laid end to end, and that line is cut into `count` equal lengths. A hash belongs to
     the share in which its middle lies.
     """
-    starts: dict[KeyRange, dict[int, int]] = {}
-    weight_before, share_weight = 0.0, total / count
-    for key, group in groupby(weights.items(), key=lambda item: item[0][0]):
-        points, starts[key] = {hash16: weight for (_, hash16), weight in group}, {}
-        if (range_weight := sum(points.values())) <= share_weight:  # It stays in one piece.
-            points = {key.hashes[0]: range_weight}
-        for hash16, weight in points.items():
-            index = min(int((weight_before + weight / 2) / share_weight), count - 1)
-            starts[key].setdefault(index, hash16 if starts[key] else key.hashes[0])
+    weights_by_range: dict[KeyRange, dict[int, float]] = {}
+    for (key, hash16), weight in weights.items():
+        weights_by_range.setdefault(key, {})[hash16] = weight
+
+    share_weight = total / count
+    weight_before = 0.0
+    starts_by_range: dict[KeyRange, dict[int, int]] = {}
+    for key, hash_weights in weights_by_range.items():
+        first_hash, _ = key.hashes
+        range_weight = sum(hash_weights.values())
+        if range_weight <= share_weight:  # The range stays in one piece.
+            hash_weights = {first_hash: range_weight}
+
+        starts: dict[int, int] = {}
+        for hash16, weight in hash_weights.items():
+            middle = weight_before + weight / 2
+            index = min(int(middle / share_weight), count - 1)
+            if index not in starts:
+                # A range's first share begins at the range's edge, even if the first hashes have no weight.
+                starts[index] = hash16 if starts else first_hash
             weight_before += weight
-    return starts
+        starts_by_range[key] = starts
+
+    return starts_by_range
 
 
 def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, list[str]]:
     """Give each idle consumer to the busy one that would otherwise have the largest share."""
-    helpers: dict[str, list[str]] = {}
+    # This is a heap with the largest share on top. A sorted list is a valid heap.
+    shares = sorted((-load, name) for name, load in loads.items() if load)
+    if not shares:
+        return {}
 
-    largest = sorted((-load, name) for name, load in loads.items() if load)
-    for helper in idle if largest else ():
-        name = largest[0][1]
+    helpers: dict[str, list[str]] = {}
+    for helper in idle:
+        _, name = shares[0]
         helpers.setdefault(name, []).append(helper)
-        heapq.heapreplace(largest, (-loads[name] / (len(helpers[name]) + 1), name))
+        new_share = loads[name] / (len(helpers[name]) + 1)
+        heapq.heapreplace(shares, (-new_share, name))
     return helpers
 
 
@@ -165,15 +191,15 @@ class AssignmentPlan:
 
     def divide(self, key: KeyRange, parts: Sequence[KeyRange]) -> bool:
         """Replace an unfinished range by its parts. Return False if that is not allowed."""
-        if (
-            not self.shares_segments
-            or key in self.drained
-            or (parts[1:] and len(parts) - 1 > self._count_spare_divisions())
-        ):
+        if not self.shares_segments or key in self.drained:
+            return False
+        added_count = len(parts) - 1
+        if added_count > 0 and added_count > self._count_spare_divisions():
             return False
 
-        self.spare_divisions -= len(parts) - 1
-        self.owned |= dict.fromkeys(parts, self.owned.pop(key))
+        self.spare_divisions -= added_count
+        ownership = self.owned.pop(key)
+        self.owned |= dict.fromkeys(parts, ownership)
         return True
 
     def _count_spare_divisions(self) -> int:
@@ -189,18 +215,25 @@ class AssignmentPlan:
 
     def _count_room(self, segment_id: int) -> int:
         """Return how many ranges one segment may still add."""
-        used = sum(key.segment_id == segment_id and key not in self.drained for key in self.owned)
-        return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - used)
+        range_count = sum(1 for key in self.owned if key.segment_id == segment_id and key not in self.drained)
+        return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - range_count)
 
     def _distribute(self, key: KeyRange, targets: Mapping[KeyRange, str]) -> bool:
         """Move the parts of a range, with a cut only where the target changes. Return whether they fit."""
-        names = {next(run).hashes[0]: name for name, run in groupby(sorted(targets), targets.__getitem__)}
-        parts = key.divide(names)
-        if parts[1:] and not (len(parts) - 1 <= self._count_room(key.segment_id) and self.divide(key, parts)):
-            return False
+        targets_by_start = {}
+        for name, neighbours in groupby(sorted(targets), key=targets.__getitem__):
+            first_hash, _ = next(neighbours).hashes
+            targets_by_start[first_hash] = name
+
+        parts = key.divide(targets_by_start)
+        if len(parts) > 1:
+            if len(parts) - 1 > self._count_room(key.segment_id):
+                return False
+            if not self.divide(key, parts):
+                return False
 
         for part in parts:
-            self.move(part, names[part.hashes[0]])
+            self.move(part, targets_by_start[part.hashes[0]])
         return True
 
     def share(
@@ -217,15 +250,20 @@ class AssignmentPlan:
         The owner keeps `kept` shares. The first has the hash that it is `running`, because a helper could
         only wait for that message.
         """
+        # Each range is a possible share as it is, and each range that may be added allows one more.
         room = min(self._count_spare_divisions(), *map(self._count_room, by_segment(work)))
-        shares = divide_work(work, kept + min(len(helpers), room + len(work) - 1))
+        helper_share_count = min(len(helpers), room + len(work) - 1)
+        shares = divide_work(work, kept + helper_share_count)
         if running:
+            # The share with the running hash comes first.
             shares.sort(key=lambda share: not any(map(running.overlaps, share)))
 
         # There can be fewer shares than requested. The owner keeps at least one, but not all of several.
         own_count = max(1, len(shares) - len(helpers), min(kept, len(shares) - 1))
-        names = [*[owner] * own_count, *helpers]
-        targets = {part: name for share, name in zip(shares, names, strict=False) for part in share}
+        names = [owner] * own_count + list(helpers)
+        targets: dict[KeyRange, str] = {}
+        for share, name in zip(shares, names, strict=False):
+            targets |= dict.fromkeys(share, name)
 
         for key in work:
             self._distribute(key, {part: name for part, name in targets.items() if key.contains(part)})
@@ -243,28 +281,30 @@ class AssignmentPlan:
         """
         self.drained.update(keys)
         undrained = self.owned.keys() - self.drained
-        blocked = find_blocked_hashes(self.layout, undrained)
+        blocked_hashes = find_blocked_hashes(self.layout, undrained)
 
-        shareable = {
+        # Other consumers could help with these segments.
+        shareable_ids = {
             segment_id
-            for segment_id, rest in by_segment(undrained).items()
-            if sum(key.size for key in rest) > MAX_STRAGGLING_HASHES
+            for segment_id, ranges in by_segment(undrained).items()
+            if sum(key.size for key in ranges) > MAX_STRAGGLING_HASHES
         }
 
         for key in sorted(undrained):
-            parts = key.divide(edge for span in blocked[key.segment_id] for edge in span)
-            if (
-                parts[1:]
-                and len(shareable & self.layout.ancestors(key.segment_id)) <= MAX_UNFINISHED_ANCESTORS
-                and self._inherits_cuts(key)
-                and len(parts) - 1 <= self._count_room(key.segment_id)
-            ):
+            parts = key.divide(edge for span in blocked_hashes[key.segment_id] for edge in span)
+            if len(parts) == 1:
+                continue
+
+            unfinished_ancestor_ids = shareable_ids & self.layout.ancestors(key.segment_id)
+            if len(unfinished_ancestor_ids) > MAX_UNFINISHED_ANCESTORS:
+                continue
+            if self._inherits_cuts(key) and len(parts) - 1 <= self._count_room(key.segment_id):
                 self.divide(key, parts)
 
     def _inherits_cuts(self, key: KeyRange) -> bool:
         """Return whether a range may be divided like its parents. A wide split would make too many parts."""
         parents = map(self.layout.get, self.layout.get(key.segment_id).parent_ids)
-        return all(len(each.child_ids) * len(self.consumers) <= MAX_INHERITED_RANGES for each in parents)
+        return all(len(parent.child_ids) * len(self.consumers) <= MAX_INHERITED_RANGES for parent in parents)
 
     def rebalance(self) -> None:
         """Give every readable range an owner, and every consumer a range if possible. Idempotent.
@@ -273,8 +313,12 @@ class AssignmentPlan:
         segments are then spread by count, whereas divided ones move only if they have no owner. Finally,
         ranges are divided for the consumers that are still without any.
         """
-        owners = {key: each.owner for key, each in self.owned.items() if each.owner is not None}
-        next_owners = {key: each.next_owner for key, each in self.owned.items() if each.next_owner}
+        owners = {
+            key: ownership.owner for key, ownership in self.owned.items() if ownership.owner is not None
+        }
+        next_owners = {
+            key: ownership.next_owner for key, ownership in self.owned.items() if ownership.next_owner
+        }
         already_owned = sorted(key for key, name in owners.items() if name in self.consumers)
 
         self._cancel_impossible_handovers()
@@ -282,15 +326,14 @@ class AssignmentPlan:
             self._inherit()
 
         readable = self.list_readable()
-        for key in self.owned.keys() - set(readable):
-            each = self.owned[key]
-            self.owned[key] = each.vacated() if key in self.drained else each.withdrawn()
+        self._remove_unreadable_owners(readable)
 
-        absent = self.consumers.difference(self.connected)
+        # A disconnected consumer keeps its ranges, and a range that waits for a rejoin gets no owner.
+        disconnected = self.consumers.difference(self.connected)
         movable = [
             key
             for key in readable
-            if self.owned[key].owner not in absent and self.owned[key].target != NOBODY
+            if self.owned[key].owner not in disconnected and self.owned[key].target != NOBODY
         ]
         if not self.connected:
             self.owned |= {key: self.owned[key].vacated() for key in movable}
@@ -311,58 +354,85 @@ class AssignmentPlan:
         is_rejoining = any(self.owned[key].target == NOBODY for key in readable)
         if self.shares_segments and not self.multi_topic and not is_rejoining:
             # A sealed range that is being read may be about to drain. Only the balancer can tell.
-            sealed = list(filter(self.is_sealed, movable))
-            self._share_with_idle(
-                [key for key in sealed if not find_overlapping(already_owned, key)] if sealed else movable
-            )
+            sealed = [key for key in movable if self.is_sealed(key)]
+            newly_readable = [key for key in sealed if not find_overlapping(already_owned, key)]
+            self._share_with_idle(newly_readable if sealed else movable)
 
-        for key, each in self.owned.items():
+        for key, ownership in self.owned.items():
             # An owner that has only just been chosen has nothing to finish.
-            if each.next_owner and not find_overlapping(already_owned, key):
-                self.owned[key] = each.restarted()
+            if ownership.next_owner and not find_overlapping(already_owned, key):
+                self.owned[key] = ownership.restarted()
+
+    def _remove_unreadable_owners(self, readable: Collection[KeyRange]) -> None:
+        """Take the owners from the ranges that are drained, or that must wait for an ancestor."""
+        for key in self.owned.keys() - set(readable):
+            ownership = self.owned[key]
+            self.owned[key] = ownership.vacated() if key in self.drained else ownership.withdrawn()
 
     def _cancel_impossible_handovers(self) -> None:
-        """A disconnected consumer keeps its ranges and gets no others."""
+        """Cancel the handovers from and to disconnected consumers, and the rejoins that cannot happen."""
         connected = set(self.connected)
-        for key, each in self.owned.items():
-            if each.owner in self.consumers:
-                if each.next_owner and not connected.issuperset([each.owner, each.next_owner]):
-                    self.owned[key] = replace(each, next_owner=None)
-            elif each.next_owner == NOBODY:
+        for key, ownership in self.owned.items():
+            if ownership.owner in self.consumers:
+                if ownership.next_owner and not connected.issuperset([ownership.owner, ownership.next_owner]):
+                    self.owned[key] = replace(ownership, next_owner=None)
+            elif ownership.next_owner == NOBODY:
                 can_rejoin = connected and not key.is_whole
-                self.owned[key] = each.reassigned_to(NOBODY, ()) if can_rejoin else each.withdrawn()
+                self.owned[key] = ownership.reassigned_to(NOBODY, ()) if can_rejoin else ownership.withdrawn()
 
     def _inherit(self) -> None:
-        """Give the ranges that have just become readable to those who had their keys in the ancestors."""
-        heirs = {key: name for name, keys in self.group_by_target(self.drained).items() for key in keys}
+        """Give the ranges that have just become readable to those who had their keys in the ancestors.
+
+        The *heir* of a drained range is the consumer that has finished it, or its next owner in a handover.
+        """
+        heirs: dict[KeyRange, str] = {}
+        for name, keys in self.group_by_target(self.drained).items():
+            heirs |= dict.fromkeys(keys, name)
         if not heirs:
             return
 
-        finished, readable = by_segment(heirs), self.list_readable()
+        finished_ranges = by_segment(heirs)
+        readable = self.list_readable()
         widths = {name: self.measure_width(keys) for name, keys in self.group_by_target(readable).items()}
-        for key in [key for key in readable if self.owned[key].target is None]:
-            ancestors = sorted(self.layout.ancestors(key.segment_id) & finished.keys())
-            earlier = (find_overlapping(finished[each], KeyRange(each, key.hashes)) for each in ancestors)
-            # Each ancestor proposes its own cuts and owners. A proposal must cover the whole range.
-            options = [{key.clip(old): heirs[old] for old in each} for each in earlier]
-            if not (options := [each for each in options if sum(part.size for part in each) == key.size]):
+        unowned = [key for key in readable if self.owned[key].target is None]
+
+        for key in unowned:
+            proposals = self._propose_heirs(key, finished_ranges, heirs)
+            if not proposals:
                 continue
-            # The parents of a merge have the same hashes, so the owners of only one can keep them.
-            targets = min(options, key=lambda each: max(widths[name] for name in each.values()))
-            if (len(targets) == 1 or self._inherits_cuts(key)) and self._distribute(key, targets):
+
+            # The parents of a merge have the same hashes, so the owners of only one can keep them. Choose the
+            # parent whose busiest heir has the least to read.
+            targets = min(proposals, key=lambda proposal: max(widths[name] for name in proposal.values()))
+            if len(targets) > 1 and not self._inherits_cuts(key):
+                continue
+
+            if self._distribute(key, targets):
                 for part, name in targets.items():
                     widths[name] += self.measure_width([part])
+
+    def _propose_heirs(
+        self, key: KeyRange, finished_ranges: Mapping[int, Sequence[KeyRange]], heirs: Mapping[KeyRange, str]
+    ) -> list[dict[KeyRange, str]]:
+        """Return a range's parts with their owners, once per ancestor whose heirs cover all its hashes."""
+        proposals = []
+        for ancestor_id in sorted(self.layout.ancestors(key.segment_id) & finished_ranges.keys()):
+            earlier_ranges = find_overlapping(finished_ranges[ancestor_id], KeyRange(ancestor_id, key.hashes))
+            proposal = {key.clip(earlier): heirs[earlier] for earlier in earlier_ranges}
+            if sum(part.size for part in proposal) == key.size:
+                proposals.append(proposal)
+        return proposals
 
     def _balance_counts(
         self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
     ) -> None:
         """Give all consumers about as many whole segments. Prefer a segment's next owner, or its parent's."""
-        current = dict(owners)
+        current_owners = dict(owners)
         if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
-            current |= {key: name for key, name in next_owners.items() if name in self.connected}
+            current_owners |= {key: name for key, name in next_owners.items() if name in self.connected}
 
-        preferred = parent_owners(self.layout, keys, owners) | dict(next_owners)
-        for key, target in assign(keys, self.connected, current, preferred).items():
+        preferred_owners = parent_owners(self.layout, keys, owners) | dict(next_owners)
+        for key, target in assign(keys, self.connected, current_owners, preferred_owners).items():
             self.move(key, target)
 
     def _assign_unowned(self, keys: Sequence[KeyRange]) -> None:
@@ -373,17 +443,20 @@ class AssignmentPlan:
 
         unowned = [key for key in keys if self.owned[key].owner not in groups]
         for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
-            if (name := self.owned[key].target) not in groups:
-                load, rank, name = loads[0]
+            name = self.owned[key].target
+            if name not in groups:
+                load, rank, name = loads[0]  # A sorted list is a valid heap.
                 heapq.heapreplace(loads, (load + self.measure_width([key]), rank, name))
             self.move(key, name)
 
     def _share_with_idle(self, keys: Iterable[KeyRange]) -> None:
         """Give parts of these ranges to the consumers that neither own a range nor are about to."""
         groups = self.group_by_target(key for key in keys if key.size > 1)
-        at_work = {name for each in self.owned.values() for name in (each.owner, each.next_owner)}
-        widths = {name: self.measure_width(each) for name, each in groups.items()}
-        for name, helpers in match_helpers(widths, sorted(groups.keys() - at_work)).items():
+        working_names = {
+            name for ownership in self.owned.values() for name in (ownership.owner, ownership.next_owner)
+        }
+        widths = {name: self.measure_width(ranges) for name, ranges in groups.items()}
+        for name, helpers in match_helpers(widths, sorted(groups.keys() - working_names)).items():
             self.share_evenly(groups[name], name, helpers)
 
 
@@ -420,7 +493,8 @@ class Pace:
         self._readings = deque([first])
         self._lagged_at = first.at_seconds
         self.needs_help = False
-        self.sampled_at = -inf
+        self.sampled_at: float | None = None
+        """When the balancer last sampled the range's keys, or None if the next sample need not wait."""
 
     def add(self, reading: Reading) -> None:
         """Take a reading, and keep just enough earlier ones to span `WINDOW_SECONDS`."""
@@ -442,26 +516,32 @@ class Pace:
     @property
     def is_known(self) -> bool:
         """Whether there are enough readings for `is_behind`."""
-        old, new = self._readings[0], self._readings[-1]
+        old = self._readings[0]
+        new = self._readings[-1]
         return new.at_seconds - old.at_seconds >= WINDOW_SECONDS or not (new.backlog or new.has_due_keys)
 
     @property
     def is_behind(self) -> bool:
         """Whether work has waited for a whole window, and will take another."""
-        if all(each.has_due_keys for each in self._readings):
+        if all(reading.has_due_keys for reading in self._readings):
             return True
-        return self._readings[-1].passed < self._readings[0].stable_offset and self.windows_to_finish > 1
+
+        # The cursor has not even passed the messages that were there at the start of the window.
+        has_old_messages = self._readings[-1].passed < self._readings[0].stable_offset
+        return has_old_messages and self.windows_to_finish > 1
 
     @property
     def windows_to_finish(self) -> float:
         """How many windows the backlog would take at the speed of the last one."""
-        old, new = self._readings[0], self._readings[-1]
+        old = self._readings[0]
+        new = self._readings[-1]
         return new.backlog / max(1, new.passed - old.passed)
 
     @property
     def arrival_rate(self) -> float:
         """The messages per second that the whole segment receives."""
-        old, new = self._readings[0], self._readings[-1]
+        old = self._readings[0]
+        new = self._readings[-1]
         return (new.stable_offset - old.stable_offset) / max(WINDOW_SECONDS, new.at_seconds - old.at_seconds)
 
     @property

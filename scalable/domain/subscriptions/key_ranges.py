@@ -61,17 +61,21 @@ class KeyRange(NamedTuple):
         )
 
     def clip(self, other: KeyRange) -> KeyRange:
-        """Return the part whose hashes a range of any segment has too. There must be some."""
-        firsts, lasts = zip(self.hashes, other.hashes, strict=True)
-        return KeyRange(self.segment_id, (max(firsts), min(lasts)))
+        """Return the part of this range whose hashes are also in `other`, which can be in any segment.
+
+        The two must have some hashes in common.
+        """
+        first_hash = max(self.hashes[0], other.hashes[0])
+        last_hash = min(self.hashes[1], other.hashes[1])
+        return KeyRange(self.segment_id, (first_hash, last_hash))
 
     def divide(self, starts: Iterable[int]) -> list[KeyRange]:
-        """Return the parts if a new one begins at each of `starts`. Those outside the range are ignored."""
+        """Cut the range so that a new part begins at each of `starts`. Starts outside it are ignored."""
         edges = sorted({*self.span, *filter(self.has_hash, starts)})
         return [KeyRange(self.segment_id, (first, end - 1)) for first, end in pairwise(edges)]
 
     def isolate(self, hashes: Iterable[int]) -> list[KeyRange]:
-        """Return the parts if each of these hashes gets its own."""
+        """Cut the range so that each of these hashes is a part by itself."""
         return self.divide(edge for hash16 in hashes for edge in (hash16, hash16 + 1))
 
 
@@ -84,10 +88,10 @@ def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
 
 
 def find_overlapping(keys: Sequence[KeyRange], key: KeyRange) -> Sequence[KeyRange]:
-    """Return those of the sorted, disjoint ranges that overlap another."""
+    """Return the ranges in `keys` that overlap `key`. `keys` must be sorted and disjoint."""
     segment_id, (first, last) = key
-    low = bisect_left(keys, (segment_id, first), key=lambda each: (each.segment_id, each.hashes[1]))
-    high = bisect_right(keys, (segment_id, last), key=lambda each: (each.segment_id, each.hashes[0]))
+    low = bisect_left(keys, (segment_id, first), key=lambda other: (other.segment_id, other.hashes[1]))
+    high = bisect_right(keys, (segment_id, last), key=lambda other: (other.segment_id, other.hashes[0]))
     return keys[low:high]
 
 
@@ -96,14 +100,17 @@ def find_runs(keys: Iterable[KeyRange]) -> dict[KeyRange, list[KeyRange]]:
     runs = {}
     for segment_id, parts in by_segment(keys).items():
         for first, end in merge_ranges(part.span for part in parts):
-            if (joined := KeyRange(segment_id, (first, end - 1))) not in parts:
+            joined = KeyRange(segment_id, (first, end - 1))
+            if joined not in parts:
                 runs[joined] = list(filter(joined.contains, parts))
     return runs
 
 
 def count_spare_divisions(keys: Collection[KeyRange]) -> int:
     """Return how many ranges a subscription can add to these."""
-    return max(0, MAX_DIVISIONS - len(keys) + len({key.segment_id for key in keys}))
+    segment_count = len({key.segment_id for key in keys})
+    division_count = len(keys) - segment_count
+    return max(0, MAX_DIVISIONS - division_count)
 
 
 def find_blocked_hashes(
@@ -118,25 +125,37 @@ def find_blocked_hashes(
     result has nothing for segment 0, and the lower half for both children.
     """
     # The segment hashes from `edges[i]` up to the next edge wait for the bucket hashes in `waiting[i]`.
-    edges, waiting, blocked = [0], list[Ranges]([()]), dict[int, Ranges]()
+    edges = [0]
+    waiting: list[Ranges] = [()]
+
+    blocked_hashes: dict[int, Ranges] = {}
     for segment_id, keys in by_segment(undrained).items():  # Parents have lower ids than their children.
         segment = layout.segments[segment_id]
         start, end = segment.hash_range.start, segment.hash_range.end + 1
         overlapping = waiting[bisect_right(edges, start) - 1 : bisect_left(edges, end)]
-        earlier = merge_ranges(span for spans in overlapping for span in spans)
+        earlier_spans = merge_ranges(span for spans in overlapping for span in spans)
+
         # The partitions of a migrated topic overlap, but have no parents.
-        blocked[segment_id] = spans = earlier if segment.parent_ids else ()
-        if own := [key.span for key in keys if key not in finished or clip_ranges(spans, *key.span)]:
+        blocked_spans = earlier_spans if segment.parent_ids else ()
+        blocked_hashes[segment_id] = blocked_spans
+
+        blocking_spans = [
+            key.span for key in keys if key not in finished or clip_ranges(blocked_spans, *key.span)
+        ]
+        if blocking_spans:
+            # The segment's hashes become one interval. The hashes after it go on waiting for what they did.
             low, high = bisect_left(edges, start), bisect_right(edges, end)
-            edges[low:high] = start, end
-            waiting[low:high] = merge_ranges([*earlier, *own]), waiting[high - 1]
-    return blocked
+            waiting_after_end = waiting[high - 1]
+            edges[low:high] = [start, end]
+            waiting[low:high] = [merge_ranges([*earlier_spans, *blocking_spans]), waiting_after_end]
+
+    return blocked_hashes
 
 
 def find_readable(
     layout: Layout, undrained: Collection[KeyRange], finished: Container[KeyRange] = ()
 ) -> list[KeyRange]:
     """Return the undrained ranges that wait for no ancestor, in the order of their segments' hashes."""
-    blocked = find_blocked_hashes(layout, undrained, finished)
-    readable = (key for key in undrained if not clip_ranges(blocked[key.segment_id], *key.span))
+    blocked_hashes = find_blocked_hashes(layout, undrained, finished)
+    readable = (key for key in undrained if not clip_ranges(blocked_hashes[key.segment_id], *key.span))
     return sorted(readable, key=lambda key: (layout.segments[key.segment_id].hash_range, key))

@@ -124,10 +124,10 @@ class Assignments:
 
     @cached_property
     def _by_owner(self) -> Mapping[str, list[AssignedUnit]]:
-        found: dict[str, list[AssignedUnit]] = {}
+        units_by_owner: dict[str, list[AssignedUnit]] = {}
         for unit in self.stored.units:
-            found.setdefault(unit.owner, []).append(unit)
-        return found
+            units_by_owner.setdefault(unit.owner, []).append(unit)
+        return units_by_owner
 
     @cached_property
     def _next_owners(self) -> frozenset[str | None]:
@@ -203,7 +203,7 @@ def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Re
     if release.key not in owned and not any(map(release.key.overlaps, owned)):
         # A range outside the window has no owner. Its generation decides which error that is.
         stored = subscriptions.ownerships(subscription.subscription_id, [release.key.segment_id])
-        owned = {key: each.vacated() for key, each in stored.owned.items()}
+        owned = {key: ownership.vacated() for key, ownership in stored.owned.items()}
 
     try:
         parts = find_owned_parts(owned, release.key, consumer=release.consumer, generation=release.generation)
@@ -211,7 +211,8 @@ def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Re
     except (SegmentNotOwned, GenerationSuperseded, PositionInvalid, SegmentStoreMissing) as error:
         return error
 
-    plan.owned |= {part: plan.owned[part].restarted() for part in parts}
+    for part in parts:
+        plan.owned[part] = plan.owned[part].restarted()
     return None
 
 
@@ -250,11 +251,11 @@ def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
 
     Raises TermSuperseded or SubscriptionNotFound.
     """
-    found = subscriptions.read_assignment(
+    snapshot = subscriptions.read_assignment(
         subscription_id, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
     )
-    _require_term(leader, found)
-    return Assignments(leader, found)
+    _require_term(leader, snapshot)
+    return Assignments(leader, snapshot)
 
 
 def _require_term(leader: Leader, current: AssignmentVersion | AssignmentSnapshot) -> None:
@@ -335,15 +336,20 @@ def membership(*, subscription_id: int) -> Membership:
 
 
 def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ...]]:
-    own = {key: Blockers(segments=1, oldest_ids=(key,)) for key in sorted(layout.segments.keys() - drained)}
-    return {key: each.oldest_ids for key, each in blocking_ancestors(map(layout.get, own), own).items()}
+    """Return the oldest undrained ancestors of each segment that has any."""
+    undrained_ids = sorted(layout.segments.keys() - drained)
+    own_blockers = {
+        segment_id: Blockers(segments=1, oldest_ids=(segment_id,)) for segment_id in undrained_ids
+    }
+    ancestor_blockers = blocking_ancestors(map(layout.get, undrained_ids), own_blockers)
+    return {segment_id: blockers.oldest_ids for segment_id, blockers in ancestor_blockers.items()}
 
 
 def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, ...]:
     return tuple(
-        Unit(key, owned.owner, owned.next_owner, owned.generation)
-        for key, owned in sorted(ownerships.owned.items())
-        if owned.owner is not None and key.segment_id in layout.segments
+        Unit(key, ownership.owner, ownership.next_owner, ownership.generation)
+        for key, ownership in sorted(ownerships.owned.items())
+        if ownership.owner is not None and key.segment_id in layout.segments
     )
 
 

@@ -19,7 +19,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from math import inf
 from time import monotonic
 
 from django.db import OperationalError, transaction
@@ -83,16 +82,23 @@ class Store:
         self, records: Sequence[SubscriptionRecord]
     ) -> list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]]:
         """Return each subscription's owners, its cursors, and the keys whose pending messages are due."""
-        found = subscriptions.read_to_balance(
-            [each.subscription_id for each in records], generations=LOOKAHEAD_GENERATIONS
-        )
-        by_name = {(each.incarnation, each.name): found[each.subscription_id] for each in records}
-        cursors = get_storage().backlogs_by_subscription({key: ids for key, (ids, _) in by_name.items()})
-        due = pending.list_due(found.keys())
-        return [
-            (stored, cursors[key], group_by_range(record, stored.owned, due[record.subscription_id]))
-            for record, (key, (_, stored)) in zip(records, by_name.items(), strict=True)
-        ]
+        subscription_ids = [record.subscription_id for record in records]
+        assignments = subscriptions.read_to_balance(subscription_ids, generations=LOOKAHEAD_GENERATIONS)
+
+        segment_ids_by_name = {}
+        for record in records:
+            segment_ids, _ = assignments[record.subscription_id]
+            segment_ids_by_name[record.incarnation, record.name] = segment_ids
+        cursors_by_name = get_storage().backlogs_by_subscription(segment_ids_by_name)
+        due_keys_by_id = pending.list_due(assignments.keys())
+
+        states: list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]] = []
+        for record in records:
+            _, stored = assignments[record.subscription_id]
+            cursors = cursors_by_name[record.incarnation, record.name]
+            due_keys = group_by_range(record, stored.owned, due_keys_by_id[record.subscription_id])
+            states.append((stored, cursors, due_keys))
+        return states
 
     def count_due(self, record: SubscriptionRecord, due: DueKeys) -> Mapping[KeyRange, Counter[int]]:
         return count_messages(record, due)
@@ -102,8 +108,10 @@ class Store:
 
     def read_ends(self, logs: Sequence[SegmentKey]) -> dict[SegmentKey, int]:
         """Return the stable offsets of those segments that are active."""
-        found = get_storage().poll_logs([log.incarnation for log in logs], [log.segment_id for log in logs])
-        pairs = zip(logs, found, strict=True)
+        all_bounds = get_storage().poll_logs(
+            [log.incarnation for log in logs], [log.segment_id for log in logs]
+        )
+        pairs = zip(logs, all_bounds, strict=True)
         return {log: bounds.stable_offset for log, bounds in pairs if bounds and not bounds.terminated}
 
     def sample(self, record: SubscriptionRecord, key: KeyRange, cpu_seconds: float) -> Sample:
@@ -124,11 +132,10 @@ class Store:
         plan_joins(record, keys)
 
     def join(self, record: SubscriptionRecord, owners: Mapping[KeyRange, str | None]) -> None:
-        """Replace the released ranges within each of these by one, with the given owner or else any."""
+        """Join the released ranges within each key of `owners`. With an owner of None, anybody may get it."""
         with payloads.optional():
-            apply_joins(
-                record, [each._replace(owner=owners[each.key]) for each in plan_joins(record, owners)]
-            )
+            joins = [join._replace(owner=owners[join.key]) for join in plan_joins(record, owners)]
+            apply_joins(record, joins)
 
 
 class Balancer:
@@ -141,7 +148,7 @@ class Balancer:
     @property
     def rejoining(self) -> set[int]:
         """The subscriptions whose deliveries wait for another run."""
-        return {key for key, each in self._tracked.items() if each.is_rejoining}
+        return {subscription_id for subscription_id, tracked in self._tracked.items() if tracked.is_rejoining}
 
     def run(
         self,
@@ -152,68 +159,124 @@ class Balancer:
         only_rejoining: bool = False,
     ) -> None:
         """Take a reading and act on it. `connected` has the consumers by subscription id."""
-        due = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
-        records = self._store.list_to_balance({key: len(connected[key]) for key in due & connected.keys()})
-        by_id = {record.subscription_id: record for record in records}
-        self._tracked = {key: each for key, each in self._tracked.items() if key in by_id or key not in due}
-        for key in self._find_idle(records, connected):
-            self._tracked[key].idle_at = now_seconds
-            del by_id[key]
-        if not (records := list(by_id.values())):
+        due_ids = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
+        consumer_counts = {
+            subscription_id: len(connected[subscription_id]) for subscription_id in due_ids & connected.keys()
+        }
+        records = {record.subscription_id: record for record in self._store.list_to_balance(consumer_counts)}
+
+        # The due subscriptions that were not listed need no balancing any more.
+        for subscription_id in due_ids - records.keys():
+            self._tracked.pop(subscription_id, None)
+
+        for subscription_id in self._find_idle(records.values(), connected):
+            self._tracked[subscription_id].idle_at = now_seconds
+            del records[subscription_id]
+        if not records:
             return
-        for key, (stored, cursors, due_keys) in zip(by_id, self._store.read(records), strict=True):
-            tracked = self._tracked.setdefault(key, _Subscription(self._store))
-            tracked.observe(by_id[key], stored, cursors, due_keys, connected[key], now_seconds=now_seconds)
+
+        states = self._store.read(list(records.values()))
+        for record, (stored, cursors, due_keys) in zip(records.values(), states, strict=True):
+            consumers = connected[record.subscription_id]
+            tracked = self._tracked.setdefault(record.subscription_id, _Subscription(self._store))
+            tracked.observe(record, stored, cursors, due_keys, consumers, now_seconds=now_seconds)
+
+        self._act_in_turn(records, connected, saturated)
+
+    def _act_in_turn(
+        self,
+        records: Mapping[int, SubscriptionRecord],
+        connected: Mapping[int, Collection[str]],
+        saturated: Collection[tuple[int, str]],
+    ) -> None:
+        """Act on these subscriptions until `WORK_SECONDS` are spent, beginning with the longest waiting."""
 
         deadline = monotonic() + WORK_SECONDS
-        for key in [key for key in self._tracked if key in by_id]:
-            self._tracked[key] = tracked = self._tracked.pop(key)  # It goes last in the next run.
+        waiting_ids = [subscription_id for subscription_id in self._tracked if subscription_id in records]
+
+        for subscription_id in waiting_ids:
+            # Inserting it again makes it go last in the next run.
+            tracked = self._tracked.pop(subscription_id)
+            self._tracked[subscription_id] = tracked
+
             try:
-                tracked.act({name for name in connected[key] if (key, name) in saturated})
+                tracked.act(
+                    {name for name in connected[subscription_id] if (subscription_id, name) in saturated}
+                )
             except (ScalableError, OperationalError) as error:
-                logger.info("Could not balance subscription %s: %s", by_id[key].name, error)
+                logger.info("Could not balance subscription %s: %s", records[subscription_id].name, error)
             if monotonic() >= deadline:
                 break
 
     def _find_idle(
-        self, records: Sequence[SubscriptionRecord], connected: Mapping[int, Collection[str]]
+        self, records: Collection[SubscriptionRecord], connected: Mapping[int, Collection[str]]
     ) -> list[int]:
         """Return the settled subscriptions that have no new messages. Their reading would be the same."""
-        ends = {
-            key: self._tracked[key].log_ends
-            for record in records
-            if (key := record.subscription_id) in self._tracked
-            and self._tracked[key].is_settled(record, connected[key])
-        }
+        known_ends: dict[int, dict[SegmentKey, int]] = {}
+        for record in records:
+            tracked = self._tracked.get(record.subscription_id)
+            if tracked is not None and tracked.is_settled(record, connected[record.subscription_id]):
+                known_ends[record.subscription_id] = tracked.log_ends
 
-        if not (logs := list({log for each in ends.values() for log in each})):
+        logs = {log for ends in known_ends.values() for log in ends}
+        if not logs:
             return []
-        current = self._store.read_ends(logs)
-        return [key for key, each in ends.items() if each.items() <= current.items()]
+
+        current_ends = self._store.read_ends(list(logs))
+        return [
+            subscription_id
+            for subscription_id, ends in known_ends.items()
+            if all(current_ends.get(log) == end for log, end in ends.items())
+        ]
 
 
 class _Subscription:
     """What the balancer remembers of one subscription. Each run calls `observe`, and then `act`."""
 
+    _record: SubscriptionRecord
+
     def __init__(self, store: Store) -> None:
         self._store = store
-        self.log_ends: dict[SegmentKey, int] = {}
-        """The stable offsets of the active segments, once time alone can cause no further action."""
-        self.idle_at = -inf
-        """When the last reading was last confirmed."""
-        self._paces: dict[KeyRange, Pace] = {}
+
+        # The last reading, which `observe` replaces.
+        self._now = 0.0
         self._stored = Ownerships({}, frozenset())
         self._connected: frozenset[str] = frozenset()
         self._was_exclusive = False
+        self._due: DueKeys = {}
+        self._cursors: dict[KeyRange, CursorBacklog] = {}
+        self._paces: dict[KeyRange, Pace] = {}
+        self._ranges_by_consumer: dict[str, list[KeyRange]] = {}
+        """Each connected consumer's ranges, after the current handovers."""
+        self._previously_owned: list[KeyRange] = []
+        """The ranges that had owners in the reading before the last."""
+        self._segment_ids: set[int] = set()
+        self._unfinished_cursors: list[CursorBacklog] = []
+        """The cursors with a backlog in sealed segments, including those that still wait for ancestors."""
+
+        # Leaving out readings while nothing happens.
+        self.log_ends: dict[SegmentKey, int] = {}
+        """The stable offsets of the active segments, once time alone can cause no further action."""
+        self.idle_at: float | None = None
+        """When a run last left out the reading, because the `log_ends` had not moved."""
+
+        # Rejoining.
         self._joining: Mapping[KeyRange, Mapping[KeyRange, str | None]] = {}
         """The ranges that a rejoin will create, with their parts and who owned those."""
-        self._now = self._requested_at = self._retry_at = -inf
+        self._release_requested_at = 0.0
+        """When the owners were asked to release the parts in `_joining`."""
+        self._next_rejoin_at: float | None = None
+        """The earliest time for the next rejoin, or None if it need not wait."""
         self._backoff = 1
         """Stretches the waits for a rejoin. It doubles when one fails, or moves keys that may move back."""
 
     @property
     def is_rejoining(self) -> bool:
-        return bool(self._joining) and self._now < self._requested_at + RELEASE_SECONDS
+        return bool(self._joining) and self._now < self._release_requested_at + RELEASE_SECONDS
+
+    @property
+    def _may_start_rejoin(self) -> bool:
+        return self._next_rejoin_at is None or self._now >= self._next_rejoin_at
 
     def observe(
         self,
@@ -225,43 +288,70 @@ class _Subscription:
         *,
         now_seconds: float,
     ) -> None:
-        """Add a reading to each range's pace, and keep the state on which `act` will decide.
+        """Add a reading to each range's pace, and keep the state on which `act` will decide."""
+        self.log_ends = {}
+        self._due = due
+        self._cursors = {cursor.key_range: cursor for cursor in cursors if cursor.key_range in stored.owned}
+
+        # These steps compare with the previous reading, so they come before it is replaced.
+        self._update_paces(record, stored, connected, now_seconds)
+        self._previously_owned = sorted(
+            key for key, ownership in self._stored.owned.items() if ownership.owner
+        )
+
+        if self._connected != frozenset(connected):
+            self._connected = frozenset(connected)
+            self._backoff = 1
+        if record.exclusive != self._was_exclusive:
+            self._was_exclusive = record.exclusive
+            self._joining = {}
+            self._backoff = 1
+            self._next_rejoin_at = None
+
+        self._now = now_seconds
+        self._record = record
+        self._stored = stored
+        self._segment_ids = {cursor.segment_id for cursor in cursors}
+        self._unfinished_cursors = [
+            cursor for cursor in cursors if cursor.terminated and cursor.ordered_backlog
+        ]
+
+        self._ranges_by_consumer = {name: [] for name in sorted(connected)}
+        for key in self._paces:
+            if (target := stored.owned[key].target) in self._ranges_by_consumer:
+                self._ranges_by_consumer[target].append(key)
+
+    def _update_paces(
+        self, record: SubscriptionRecord, stored: Ownerships, connected: Collection[str], now_seconds: float
+    ) -> None:
+        """Add the current cursors to their paces. `self._stored` must still be from the previous reading.
 
         A new generation starts a new pace, because the speed of an earlier owner says nothing about this one.
-        A paused subscription keeps none, so no backlog moves its keys.
+        A paused subscription keeps no pace, so no backlog moves its keys.
         """
-        self.log_ends, self._due = {}, due
-        if self.idle_at > self._now:  # Readings were left out, because nothing had changed.
+        # Readings were left out since the previous one, because nothing had changed.
+        if self.idle_at is not None and self.idle_at > self._now:
             for pace in self._paces.values():
                 pace.repeat(self.idle_at)
-        self._cursors = {each.key_range: each for each in cursors if each.key_range in stored.owned}
+
+        has_new_consumer = not self._connected.issuperset(connected)
         paces = {}
         for key, cursor in self._cursors.items():
             # Retries alone are no backlog, because they may fail again. Beside recovered keys, they count.
-            has_due_keys = any(each.attempt is None for each in due.get(key, ()))
+            has_due_keys = any(due_key.attempt is None for due_key in self._due.get(key, ()))
             reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset, has_due_keys)
+
             has_pace = key in self._paces and not record.pause
-            if has_pace and self._stored.owned[key].generation == stored.owned[key].generation:
-                paces[key] = self._paces[key]
-                paces[key].add(reading)
-                if self._stored.owned[key].in_hand_over or not self._connected.issuperset(connected):
-                    paces[key].sampled_at = -inf  # A cancelled handover or a joiner need not wait.
-            else:
+            if not has_pace or self._stored.owned[key].generation != stored.owned[key].generation:
                 paces[key] = Pace(reading)
+                continue
 
-        if self._connected != frozenset(connected):
-            self._connected, self._backoff = frozenset(connected), 1
-        if record.exclusive != self._was_exclusive:
-            self._was_exclusive, self._joining, self._backoff, self._retry_at = record.exclusive, {}, 1, -inf
-        self._previously_owned = sorted(key for key, each in self._stored.owned.items() if each.owner)
-        self._segment_ids = {each.segment_id for each in cursors}
-        self._unfinished = [each for each in cursors if each.terminated and each.ordered_backlog]
-        self._record, self._stored, self._paces, self._now = record, stored, paces, now_seconds
-
-        self._ranges_by_consumer: dict[str, list[KeyRange]] = {name: [] for name in sorted(connected)}
-        for key in paces:
-            if (target := stored.owned[key].target) in self._ranges_by_consumer:
-                self._ranges_by_consumer[target].append(key)
+            paces[key] = self._paces[key]
+            paces[key].add(reading)
+            # After a cancelled handover, or for a new consumer, the next sample need not wait.
+            if self._stored.owned[key].in_hand_over or has_new_consumer:
+                paces[key].sampled_at = None
+        self._paces = paces
 
     def act(self, saturated: Collection[str]) -> None:
         """Finish a rejoin, or else share backlogs and start one. If all is quiet, note the `log_ends`."""
@@ -271,10 +361,10 @@ class _Subscription:
 
         if self._record.shares_segments:
             self._share_backlog(saturated)
-        if self._now >= self._retry_at:
+        if self._may_start_rejoin:
             self._start_rejoin()
 
-        if self._now >= self._retry_at and all(map(self._is_quiet, self._cursors)):
+        if self._may_start_rejoin and all(map(self._is_quiet, self._cursors)):
             self.log_ends = {
                 SegmentKey(self._record.incarnation, key.segment_id): cursor.stable_offset
                 for key, cursor in self._cursors.items()
@@ -301,115 +391,148 @@ class _Subscription:
     def _share_backlog(self, saturated: Collection[str]) -> None:
         """Choose the consumers that get help, at most one for each idle consumer.
 
-        Those that are certainly overloaded go first. Among them, the owners of sealed segments do, whose
-        children wait, and then those that would take longest to finish.
+        A consumer is idle if it is not saturated, and none of its ranges is behind or too new to tell.
         """
-        busy = {name: list(filter(self._keeps_busy, keys)) for name, keys in self._ranges_by_consumer.items()}
-        idle = sorted(
-            (name for name in busy if not busy[name] and name not in saturated),
-            key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]),
-        )
-
-        if not idle or self._share_old_backlog(idle):
+        busy_ranges = {
+            name: [key for key in keys if self._keeps_busy(key)]
+            for name, keys in self._ranges_by_consumer.items()
+        }
+        idle = [name for name, keys in busy_ranges.items() if not keys and name not in saturated]
+        idle.sort(key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]))
+        if not idle:
             return
 
-        behind = {name: shareable for name, keys in busy.items() if (shareable := self._list_shareable(keys))}
-        if overloaded := {
+        if self._share_old_backlog(idle):
+            return
+
+        behind: dict[str, list[KeyRange]] = {}
+        for name, keys in busy_ranges.items():
+            if shareable_ranges := self._list_shareable(keys):
+                behind[name] = shareable_ranges
+
+        overloaded = {
             name: keys
             for name, keys in behind.items()
             if name in saturated or any(self._paces[key].needs_help for key in keys)
-        }:
-            behind = overloaded
-        else:  # The work may only seem to wait, so only a consumer without any keys gets some.
-            idle = [
-                name for name in idle if not self._ranges_by_consumer[name] and not self._record.multi_topic
-            ]
-
-        sealed = {
-            name: keys for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
         }
-        behind = sealed or behind
-        ranked = sorted(
-            behind, key=lambda name: -max(self._paces[key].windows_to_finish for key in behind[name])
-        )
-        if chosen := {name: behind[name] for name in ranked[: len(idle)]}:
-            self._share_samples(chosen, idle, saturated)
+        if overloaded:
+            behind = overloaded
+        elif self._record.multi_topic:
+            return  # The work may only seem to wait, and the idle consumers may have keys in other topics.
+        else:
+            # The work may only seem to wait, so only a consumer without any keys gets some.
+            idle = [name for name in idle if not self._ranges_by_consumer[name]]
+
+        if most_urgent := self._choose_most_urgent(behind, count=len(idle)):
+            self._share_samples(most_urgent, idle, saturated)
+
+    def _choose_most_urgent(
+        self, behind: Mapping[str, list[KeyRange]], *, count: int
+    ) -> dict[str, list[KeyRange]]:
+        """Return at most `count` of the consumers that are behind, those that would take longest first.
+
+        If any of them is behind in a sealed segment, whose children wait, the others get no help.
+        """
+        behind_in_sealed = [
+            name for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
+        ]
+        names = behind_in_sealed or list(behind)
+
+        names.sort(key=lambda name: -max(self._paces[key].windows_to_finish for key in behind[name]))
+        return {name: behind[name] for name in names[:count]}
 
     def _share_samples(
         self, behind: Mapping[str, Sequence[KeyRange]], idle: Sequence[str], saturated: Collection[str]
     ) -> None:
-        """Sample the ranges of the consumers that are `behind`, and move shares of them to `idle` ones.
+        """Sample the ranges of the consumers that are `behind`, and move shares of them to `idle` ones."""
+        sampled_ranges = [key for keys in behind.values() for key in keys]
+        cpu_seconds = SAMPLE_CPU_SECONDS / len(sampled_ranges)
+        samples = {key: self._sample(key, cpu_seconds) for key in sampled_ranges}
+        due_counts = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
 
-        The shares are normally equal. A saturated worker keeps the one that it is working on. An owner that
-        lags only a little gives a quarter to a helper that already has ranges.
-        """
-
-        cpu_seconds = SAMPLE_CPU_SECONDS / sum(map(len, behind.values()))
-        samples = {key: self._sample(key, cpu_seconds) for keys in behind.values() for key in keys}
-        due = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
-        work = {
-            name: {key: self._weigh(key, samples[key], due[key]) for key in keys}
-            for name, keys in behind.items()
-        }
+        work_by_owner: dict[str, dict[KeyRange, Weights]] = {}
+        for name, keys in behind.items():
+            work_by_owner[name] = {key: self._weigh(key, samples[key], due_counts[key]) for key in keys}
 
         with self._store.change(self._record) as plan:
-            if plan.consumers.difference(plan.connected).intersection([*behind, *idle]):
-                for key in samples:  # A consumer has just reconnected, and the next sweep stores that.
-                    self._paces[key].sampled_at = -inf
+            # A consumer that has just reconnected is stored as disconnected until the next sweep.
+            disconnected = plan.consumers.difference(plan.connected)
+            if not disconnected.isdisjoint([*behind, *idle]):
+                for key in samples:
+                    self._paces[key].sampled_at = None
                 return
+
             loads = {
-                name: sum(sum(weights.values()) for weights in ranges.values())
-                for name, ranges in work.items()
-                if self._is_unchanged(plan, ranges) and plan.shares_segments
+                name: sum(sum(weights.values()) for weights in work.values())
+                for name, work in work_by_owner.items()
+                if self._is_unchanged(plan, work) and plan.shares_segments
             }
-            for name, helpers in match_helpers(loads, filter(plan.connected.__contains__, idle)).items():
+            available_helpers = [name for name in idle if name in plan.connected]
+
+            for name, helpers in match_helpers(loads, available_helpers).items():
+                work = work_by_owner[name]
                 if name in saturated:
-                    running = _find_oldest(behind[name], samples)
-                    if any(each.set_aside for each in self._cursors.values()):
-                        # The running message may be pending, and so in no sample. Another hash stands for it.
-                        key = behind[name][0]
-                        edge = min(key.hashes, key=samples[key].counts.__getitem__)
-                        running = KeyRange(key.segment_id, (edge, edge))
-                        work[name][key] = {edge: 1, **work[name][key]}
-                    plan.share(work[name], name, helpers, running=running)
+                    self._share_saturated(plan, work, name, helpers, samples)
                 elif not self._ranges_by_consumer[helpers[0]]:
-                    plan.share(work[name], name, helpers)
+                    plan.share(work, name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
                     continue
-                elif all(self._lags_little(key, due[key].total()) for key in behind[name]):
-                    # Half would overload a helper that has traffic of its own, and the keys would come back.
-                    plan.share(work[name], name, helpers[:1], kept=3)
+                elif all(self._lags_little(key, due_counts[key].total()) for key in work):
+                    # A helper with traffic of its own gets a quarter. Half would overload it, and the keys
+                    # would come back.
+                    plan.share(work, name, helpers[:1], kept=3)
                 else:
-                    plan.share(work[name], name, helpers)
+                    plan.share(work, name, helpers)
+
+    def _share_saturated(
+        self,
+        plan: AssignmentPlan,
+        work: dict[KeyRange, Weights],
+        owner: str,
+        helpers: Sequence[str],
+        samples: Mapping[KeyRange, Sample],
+    ) -> None:
+        """Share the work of a saturated worker, which keeps the share that it is working on."""
+        keys = list(work)
+        running = _find_oldest(keys, samples)
+
+        if any(cursor.set_aside for cursor in self._cursors.values()):
+            # The running message may be pending, and so in no sample. One end of a range stands for it: the
+            # end with fewer sampled messages.
+            key = keys[0]
+            edge_hash = min(key.hashes, key=lambda hash16: samples[key].counts[hash16])
+            running = KeyRange(key.segment_id, (edge_hash, edge_hash))
+            work[key] = {edge_hash: 1, **work[key]}
+
+        plan.share(work, owner, helpers, running=running)
 
     def _share_old_backlog(self, idle: Sequence[str]) -> bool:
         """Share the ranges that have just become readable, if sealed descendants wait for them.
 
         Each segment of such a backlog may end before its pace is known. Returns whether any was shared.
         """
-        unread = {
-            each.key_range: each.ordered_backlog
-            for each in self._unfinished
-            if not find_overlapping(self._previously_owned, each.key_range)
+        unread_backlogs = {
+            cursor.key_range: cursor.ordered_backlog
+            for cursor in self._unfinished_cursors
+            if not find_overlapping(self._previously_owned, cursor.key_range)
         }
 
-        opened = [key for keys in self._ranges_by_consumer.values() for key in keys if key in unread]
-        if not opened or len(opened) == len(unread):
+        opened_ranges: list[KeyRange] = []
+        for keys in self._ranges_by_consumer.values():
+            opened_ranges += [key for key in keys if key in unread_backlogs]
+        has_waiting_ranges = len(opened_ranges) < len(unread_backlogs)
+        if not opened_ranges or not has_waiting_ranges:
             return False
 
         with self._store.change(self._record) as plan:
             layout = self._store.read_layout(self._record, self._segment_ids)
-            groups = plan.group_by_target(key for key in opened if self._is_unchanged(plan, [key]))
-            loads = dict.fromkeys(groups, 0)
-            for name, keys in groups.items():
-                for key in keys:
-                    later = layout.descendants(key.segment_id)
-                    waiting = (
-                        each for each in unread if each.segment_id in later and each.has_hash(key.hashes[0])
-                    )
-                    loads[name] += key.size * sum(unread[each] for each in waiting)
+            groups = plan.group_by_target(key for key in opened_ranges if self._is_unchanged(plan, [key]))
+            loads = {
+                name: sum(key.size * _count_waiting_behind(key, layout, unread_backlogs) for key in keys)
+                for name, keys in groups.items()
+            }
 
-            matches = match_helpers(loads, filter(groups.__contains__, idle))
+            matches = match_helpers(loads, [name for name in idle if name in groups])
             for name, helpers in matches.items():
                 for key in groups[name]:  # With the same cuts in siblings, all can go on after a merge.
                     plan.share_evenly([key], name, helpers)
@@ -421,15 +544,20 @@ class _Subscription:
 
     def _lags_little(self, key: KeyRange, due_messages: int) -> bool:
         """Return whether a range's waiting work is less than `RETRY_SECONDS` of traffic."""
-        return (
-            self._cursors[key].ordered_backlog + due_messages < self._paces[key].arrival_rate * RETRY_SECONDS
-        )
+        waiting_messages = self._cursors[key].ordered_backlog + due_messages
+        return waiting_messages < self._paces[key].arrival_rate * RETRY_SECONDS
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
         """Return a consumer's ranges to sample: none if all were sampled lately, or they have one hash."""
         keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
-        is_due = any(self._now - self._paces[key].sampled_at >= RETRY_SECONDS for key in keys)
-        return keys if is_due and sum(key.size for key in keys) > 1 else []
+        if not any(map(self._is_sample_due, keys)):
+            return []
+        hash_count = sum(key.size for key in keys)
+        return keys if hash_count > 1 else []
+
+    def _is_sample_due(self, key: KeyRange) -> bool:
+        sampled_at = self._paces[key].sampled_at
+        return sampled_at is None or self._now - sampled_at >= RETRY_SECONDS
 
     def _sample(self, key: KeyRange, cpu_seconds: float) -> Sample:
         self._paces[key].sampled_at = self._now
@@ -442,10 +570,12 @@ class _Subscription:
         come later, and get a small even weight.
         """
         scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
-        unseen = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
-        weights = spread_evenly(key, unseen) if unseen else {}
+        unseen_weight = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
+        weights = spread_evenly(key, unseen_weight) if unseen_weight else {}
 
-        return weights | {each: sample.counts[each] * scale + due[each] for each in sample.counts + due}
+        return weights | {
+            hash16: sample.counts[hash16] * scale + due[hash16] for hash16 in sample.counts + due
+        }
 
     # Rejoining
 
@@ -455,17 +585,17 @@ class _Subscription:
         if not runs:
             return
 
-        self._retry_at = self._now + RETRY_SECONDS
+        self._next_rejoin_at = self._now + RETRY_SECONDS
         if self._record.exclusive:
             self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
 
         with self._store.change(self._record, {key.segment_id for key in runs}) as plan:
-            self._joining = {
-                key: {part: self._stored.owned[part].owner for part in parts}
-                for key, parts in runs.items()
-                if self._record.exclusive or self._is_unchanged(plan, parts)
-            }
-            self._requested_at = self._now
+            self._joining = {}
+            for joined, parts in runs.items():
+                if self._record.exclusive or self._is_unchanged(plan, parts):
+                    self._joining[joined] = {part: self._stored.owned[part].owner for part in parts}
+
+            self._release_requested_at = self._now
             self._request_releases(plan)
 
     def _request_releases(self, plan: AssignmentPlan) -> None:
@@ -479,77 +609,100 @@ class _Subscription:
         Joining drained ranges, or those of one owner, moves no key. A *reset* joins those of different
         owners. It waits longer, and needs a costly range whose owner has other work.
         """
-        quiet = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
-        runs = find_runs(quiet & self._stored.drained_ranges)
+        quiet_ranges = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
+        runs = find_runs(quiet_ranges & self._stored.drained_ranges)
 
         active_by_consumer = [
             {key for key in keys if not self._cursors[key].terminated}
             for keys in self._ranges_by_consumer.values()
         ]
-        active = {key for keys in active_by_consumer for key in keys}
-        spare = {
-            key for keys in active_by_consumer if len(keys) > 1 or self._record.multi_topic for key in keys
-        }
-        costly = spare.intersection(self._list_costly(active))
-        resets = {
-            key: parts for key, parts in find_runs(active & quiet).items() if costly.intersection(parts)
-        }
+        resets = self._find_resets(active_by_consumer, quiet_ranges)
 
-        seconds = RESET_SECONDS * self._backoff
-        if any(all(self._has_caught_up(key, seconds) for key in parts) for parts in resets.values()):
-            self._back_off()
-            return runs | resets
+        reset_seconds = RESET_SECONDS * self._backoff
+        for parts in resets.values():
+            # Once any reset is due, the others go along with it.
+            if all(self._has_caught_up(part, reset_seconds) for part in parts):
+                self._back_off()
+                return runs | resets
 
         for keys in active_by_consumer:
-            runs |= find_runs(keys & quiet)
+            runs |= find_runs(keys & quiet_ranges)
         return runs
+
+    def _find_resets(
+        self, active_by_consumer: Sequence[set[KeyRange]], quiet_ranges: set[KeyRange]
+    ) -> dict[KeyRange, list[KeyRange]]:
+        """Return the runs of quiet neighbours, of any owners, that include a costly range."""
+        active_ranges = {key for keys in active_by_consumer for key in keys}
+
+        # An owner can spare a range if it has others, here or in another topic.
+        spare_ranges: set[KeyRange] = set()
+        for keys in active_by_consumer:
+            if len(keys) > 1 or self._record.multi_topic:
+                spare_ranges |= keys
+        costly_ranges = spare_ranges.intersection(self._list_costly(active_ranges))
+
+        runs = find_runs(active_ranges & quiet_ranges)
+        return {joined: parts for joined, parts in runs.items() if costly_ranges.intersection(parts)}
 
     def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
         """Return the ranges that are worth joining even if their keys move."""
-        segments, consumers = by_segment(active), len(self._ranges_by_consumer)
-        if self._record.multi_topic or len(active) > MAX_RANGES_PER_CONSUMER * max(consumers, len(segments)):
+        ranges_by_segment = by_segment(active)
+        consumer_count = len(self._ranges_by_consumer)
+        max_ranges = MAX_RANGES_PER_CONSUMER * max(consumer_count, len(ranges_by_segment))
+        if self._record.multi_topic or len(active) > max_ranges:
             return active
 
-        crowded = (MAX_RANGES_PER_CONSUMER - 1) * consumers
-        return [
-            key
-            for key in active
-            if len(segments[key.segment_id]) > crowded or self._paces[key].arrival_rate >= BUSY_RATE
-        ]
+        max_ranges_per_segment = (MAX_RANGES_PER_CONSUMER - 1) * consumer_count
+        costly_ranges = []
+        for key in active:
+            is_crowded = len(ranges_by_segment[key.segment_id]) > max_ranges_per_segment
+            if is_crowded or self._paces[key].arrival_rate >= BUSY_RATE:
+                costly_ranges.append(key)
+        return costly_ranges
 
     def _list_awaiting_rejoin(self, owned: Owned) -> list[KeyRange]:
-        """Return the ranges that wait for a rejoin. A finished one is released so that it can drain."""
-        finished = {
+        """Return the ranges that are being released for a rejoin, rather than in order to drain."""
+        finished_ranges = {
             key
-            for key, each in self._cursors.items()
-            if each.terminated and each.ordered_offset >= each.end_offset
+            for key, cursor in self._cursors.items()
+            if cursor.terminated and cursor.ordered_offset >= cursor.end_offset
         }
-        return [key for key, each in owned.items() if each.target == NOBODY and key not in finished]
+        return [
+            key
+            for key, ownership in owned.items()
+            if ownership.target == NOBODY and key not in finished_ranges
+        ]
 
     def _finish_rejoin(self) -> None:
         """Join the released ranges once all are released or the time is up. Return the others."""
-        owned = sorted(key for key, each in self._stored.owned.items() if each.owner is not None)
-        released = [key for key in self._joining if not find_overlapping(owned, key)]
+        owned_ranges = sorted(
+            key for key, ownership in self._stored.owned.items() if ownership.owner is not None
+        )
+        released = [key for key in self._joining if not find_overlapping(owned_ranges, key)]
 
         if len(released) < len(self._joining):
             # The owners of an exclusive subscription wait for acknowledgements, and it must become whole.
             wait_seconds = RELEASE_SECONDS * (self._backoff if self._record.exclusive else 1)
-            if self._now < self._requested_at + wait_seconds:
+            if self._now < self._release_requested_at + wait_seconds:
                 if self._record.exclusive:  # More ranges may have become readable.
                     with self._store.change(self._record) as plan:
                         self._request_releases(plan)
                 return
+
             self._back_off()
-            self._retry_at = self._now + REJOIN_SECONDS * self._backoff
+            self._next_rejoin_at = self._now + REJOIN_SECONDS * self._backoff
             # Joining drained ranges with others blocks descendants, so an exclusive one joins all or none.
             if self._record.exclusive:
                 released = []
 
-        joining, self._joining = self._joining, {}
+        joining = self._joining
+        self._joining = {}
+        former_owners = {part: name for parts in joining.values() for part, name in parts.items()}
         try:
             self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})
         finally:
-            self._return_to_owners({key: name for parts in joining.values() for key, name in parts.items()})
+            self._return_to_owners(former_owners)
 
     def _find_sole_owner(self, parts: Mapping[KeyRange, str | None]) -> str | None:
         """Return the connected consumer that owned all parts, if any. It keeps the joined range."""
@@ -561,7 +714,8 @@ class _Subscription:
         with self._store.change(self._record) as plan:
             for key in self._list_awaiting_rejoin(plan.owned):
                 plan.owned[key] = replace(plan.owned[key], next_owner=None)
-                if (name := owners.get(key)) and name in plan.connected:
+                name = owners.get(key)
+                if name and name in plan.connected:
                     plan.move(key, name)
 
     def _back_off(self) -> None:
@@ -570,7 +724,23 @@ class _Subscription:
 
 def _find_oldest(keys: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -> KeyRange | None:
     """Return the hash of the first unacknowledged message, which its owner is probably handling."""
-    firsts = [
-        (key.segment_id, at, hash16) for key in keys for hash16, at in samples[key].first_offsets.items()
-    ]
-    return next((KeyRange(segment_id, (hash16, hash16)) for segment_id, _, hash16 in sorted(firsts)), None)
+    first_messages: list[tuple[int, int, int]] = []
+    for key in keys:
+        for hash16, offset in samples[key].first_offsets.items():
+            first_messages.append((key.segment_id, offset, hash16))
+    if not first_messages:
+        return None
+
+    segment_id, _, hash16 = min(first_messages)
+    return KeyRange(segment_id, (hash16, hash16))
+
+
+def _count_waiting_behind(key: KeyRange, layout: Layout, backlogs: Mapping[KeyRange, int]) -> int:
+    """Return the backlog that waits for a range in its descendants. The range's first hash stands for all."""
+    descendant_ids = layout.descendants(key.segment_id)
+    first_hash, _ = key.hashes
+    return sum(
+        backlog
+        for later_range, backlog in backlogs.items()
+        if later_range.segment_id in descendant_ids and later_range.has_hash(first_hash)
+    )

@@ -45,40 +45,53 @@ def list_keys(*, name: TopicName, subscription: str, limit: int, offset: int) ->
     record = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
     keys = describe_keys(record, pending.list_blocked(record.subscription_id, limit=limit, offset=offset))
     total, _ = pending.count_blocked(record.subscription_id)
-    return KeyPage(keys, _read_names(record, {each.oldest for each in keys if each.oldest}), total)
+    return KeyPage(keys, _read_names(record, {key.oldest for key in keys if key.oldest}), total)
 
 
 def describe_keys(record: SubscriptionRecord, keys: Sequence[PendingKey]) -> list[BlockedKey]:
     limit = COUNTED_MESSAGES // max(1, len(keys))
-    found = get_storage().count_set_aside(
+    counts_by_key = get_storage().count_set_aside(
         incarnation=record.incarnation,
         subscription=record.name,
-        scans=[KeyScan(each.key_id, None, limit) for each in keys],
+        scans=[KeyScan(key.key_id, after=None, max_messages=limit) for key in keys],
     )
 
-    counted = ((each, *found.get(each.key_id, (None, 0))) for each in keys)
-    return [BlockedKey(key, oldest, count, count < limit) for key, oldest, count in counted]
+    blocked_keys = []
+    for key in keys:
+        oldest_location, count = counts_by_key.get(key.key_id, (None, 0))
+        is_exact = count < limit
+        blocked_keys.append(BlockedKey(key, oldest_location, count, is_exact))
+    return blocked_keys
 
 
 def _read_names(record: SubscriptionRecord, locations: Collection[Location]) -> dict[Location, str | None]:
+    """Read the keys of these messages from the log. Those that are unreadable or over budget are left out."""
     names: dict[Location, str | None] = {}
     scan = Scan()
     for segment_id, offset in sorted(locations):
         if (segment_id, offset) in names or scan.is_spent:
             continue
+
         with suppress(BatchInvalid, SegmentStoreMissing):
-            if batch := read_batch(SegmentKey(record.incarnation, segment_id), offset):
-                scan.charge(batch.payload)
-                names |= {
-                    (segment_id, at): key and key[:MAX_KEY_CHARACTERS]
-                    for at, key in enumerate(record_keys(batch.payload), batch.base_offset)
-                    if (segment_id, at) in locations
-                }
+            batch = read_batch(SegmentKey(record.incarnation, segment_id), offset)
+            if not batch:
+                continue
+            scan.charge(batch.payload)
+
+            # The batch may have more of the wanted messages, which saves reading it again.
+            names |= {
+                (segment_id, record_offset): key[:MAX_KEY_CHARACTERS] if key else key
+                for record_offset, key in enumerate(record_keys(batch.payload), batch.base_offset)
+                if (segment_id, record_offset) in locations
+            }
     return names
 
 
 def read_counts(record: SubscriptionRecord, set_aside: int) -> PendingCounts:
-    """Add the keys to a number of pending messages. A stored key can outlive its messages."""
+    """Return the counts for a subscription with `set_aside` pending messages.
+
+    A stored key can outlive its messages, so the keys are not counted if there are no messages.
+    """
     if not set_aside:
         return PendingCounts()
     counts = PendingCounts(set_aside, *pending.count_blocked(record.subscription_id))
@@ -90,22 +103,29 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     if record.type is not SubscriptionType.STREAM:
         return []
 
-    subscription_id, ranges = record.subscription_id, defaultdict(list)
+    subscription_id = record.subscription_id
     owned = subscriptions.current_ownerships(subscription_id).owned
     layout = subscriptions.read_layout(record.incarnation, {key.segment_id for key in owned})
+
+    # These consumers make nothing pending, so they leave a range only after acknowledging its messages.
     finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
 
+    ranges_by_owner = defaultdict(list)
     counts = Counter[tuple[str, WaitReason]]()
-    for key, each in owned.items():
-        if each.owner and key.segment_id in layout.segments:
-            ranges[each.owner].append(key)
-            if finishes_ranges and (each.in_hand_over or not layout.get(key.segment_id).is_active):
-                counts[each.owner, "handover" if each.in_hand_over else "segment"] += 1
+    for key, ownership in owned.items():
+        if not ownership.owner or key.segment_id not in layout.segments:
+            continue
+        ranges_by_owner[ownership.owner].append(key)
+        if finishes_ranges and ownership.in_hand_over:
+            counts[ownership.owner, "handover"] += 1
+        elif finishes_ranges and not layout.get(key.segment_id).is_active:
+            counts[ownership.owner, "segment"] += 1
+
     if backlog.set_aside:
-        for holder, count in pending.count_awaited(subscription_id, layout, ranges).items():
+        for holder, count in pending.count_awaited(subscription_id, layout, ranges_by_owner).items():
             counts[holder, "keys"] = count
 
-    return sorted(Wait(*key, count) for key, count in counts.items())
+    return sorted(Wait(consumer, reason, count) for (consumer, reason), count in counts.items())
 
 
 @transaction.atomic
@@ -114,7 +134,8 @@ def retry(*, name: TopicName, subscription: str, key_id: int | None, subject: Su
 
     Raises an error of `find_subscription`.
     """
-    count = pending.retry_now(_lock(name, subscription, subject).subscription_id, key_id)
+    locked = _lock(name, subscription, subject)
+    count = pending.retry_now(locked.subscription_id, key_id)
     if count:
         after = {"keyId": None if key_id is None else format_key_id(key_id), "retried": count}
         audit.record("subscription.retry_keys", f"{name}/subscriptions/{subscription}", after=after)
@@ -127,15 +148,18 @@ def release(*, name: TopicName, subscription: str, key_id: int, subject: Subject
 
     Raises InvalidParameter or an error of `find_subscription`.
     """
-    locked, text = _lock(name, subscription, subject), format_key_id(key_id)
+    locked = _lock(name, subscription, subject)
+    key_id_text = format_key_id(key_id)
     for key in describe_keys(locked, pending.read_keys(locked.subscription_id, [key_id])):
         if key.state == "held":
             problem = "its holder has messages that are still in the backlog, so skip those instead"
-            raise InvalidParameter(parameter="keyId", value=text, problem=problem)
+            raise InvalidParameter(parameter="keyId", value=key_id_text, problem=problem)
         if key.stored.holder:
             release_skipped_key(locked, key_id)
             audit.record(
-                "subscription.release_key", f"{name}/subscriptions/{subscription}", after={"keyId": text}
+                "subscription.release_key",
+                f"{name}/subscriptions/{subscription}",
+                after={"keyId": key_id_text},
             )
 
 
@@ -144,7 +168,7 @@ def format_key_id(key_id: int) -> str:
 
 
 def _lock(name: TopicName, subscription: str, subject: Subject | None) -> SubscriptionRecord:
-    found = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
-    locked = subscriptions.lock(found.subscription_id)
+    record = find_subscription(name=name, subscription=subscription, kind=SubscriptionType.STREAM)
+    locked = subscriptions.lock(record.subscription_id)
     roles.require(subject, name, locked)
     return locked

@@ -91,11 +91,11 @@ def report_end(
         require_leader(leader)
         locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
 
-        known = subscriptions.ownerships(subscription_id, [segment_id])
-        owned = known.owned.get(KeyRange(segment_id), Ownership())
-        if segment_id in known.drained and owned.generation == generation:
+        stored = subscriptions.ownerships(subscription_id, [segment_id])
+        ownership = stored.owned.get(KeyRange(segment_id), Ownership())
+        if segment_id in stored.drained and ownership.generation == generation:
             return
-        _require_owner(owned, consumer=consumer, segment_id=segment_id, generation=generation)
+        _require_owner(ownership, consumer=consumer, segment_id=segment_id, generation=generation)
 
         stats = validate_position(SegmentKey(locked.incarnation, segment_id), position)
         if not stats.terminated or position < stats.end_offset:
@@ -123,15 +123,20 @@ def commit(
     """
     with transaction.atomic():
         locked = _lock_group(leader, subscription_id, checkpoint, session)
-        floors, targets, skipped = _compare(locked, checkpoint, _find_implied)
+        positions, targets, skipped = _compare(locked, checkpoint, _find_implied)
         if checkpoint.restored < locked.restored_generation:
             raise CheckpointSuperseded(
                 restored=locked.restored_generation, checkpoint_restored=checkpoint.restored
             )
 
-        moves = {key: position for key, position in targets.items() if not preview and position > floors[key]}
+        moves = {}
+        if not preview:
+            moves = {
+                segment_id: target for segment_id, target in targets.items() if target > positions[segment_id]
+            }
         move_cursors(_moves(locked, moves))
-        result = Checkpoint(locked.incarnation, floors | moves, locked.restored_generation)
+
+        result = Checkpoint(locked.incarnation, positions | moves, locked.restored_generation)
         return CheckpointResult(result, skipped, locked.generation)
 
 
@@ -186,9 +191,9 @@ def join(
         if subscription_id is not None:
             verify_session(subscription_id, consumer, session_id)
 
-        alone = not set(subscriptions.consumers(locked.subscription_id)) - {consumer}
+        other_members = set(subscriptions.consumers(locked.subscription_id)) - {consumer}
         result = None
-        if alone:
+        if not other_members:
             result = restore(leader=leader, subscription_id=locked.subscription_id, checkpoint=checkpoint)
 
         register_consumer(
@@ -225,7 +230,13 @@ def hold(
         positions=checkpoint.positions,
     )
 
-    move = read_from is None or not (read_from or subscriptions.find(incarnation, subscription))
+    if read_from is None:
+        should_move = True
+    elif read_from:
+        should_move = False
+    else:
+        should_move = not subscriptions.find(incarnation, subscription)
+
     group = find_or_create(
         name=name,
         subscription=subscription,
@@ -241,33 +252,49 @@ def hold(
         problem = "it has consumers, so close them or choose another name"
         raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)
 
-    floors, targets, skipped = _compare(locked, checkpoint, _find_movable if move else lambda *_: ())
-    moves = targets if move else {}
+    positions, targets, skipped = _compare(locked, checkpoint, _find_movable if should_move else _find_none)
+    moves = targets if should_move else {}
     move_cursors(_moves(locked, moves))
-    if any(position < floors[key] for key, position in moves.items()):
+
+    # A move backward can reopen drained segments.
+    if any(target < positions[segment_id] for segment_id, target in moves.items()):
         resumption = _resume(checkpoint)
         subscriptions.clear_checkpoint_positions(locked.subscription_id)
         reconcile_after_seek(locked, segment_ids=set(resumption.positions), ended=resumption.ended)
+
     if read_from:
-        released = [key for key in read_from if key in floors]
-        get_storage().lock_cursors(incarnation=incarnation, segment_ids=released, subscription=locked.name)
-        for key in released:
-            if (first := max(read_from[key], floors[key])) < (end := checkpoint.positions.get(key, 0)):
-                moves[key] = _release(locked, key, first, end)
+        moves |= _release_read_messages(locked, positions, read_from, checkpoint)
 
     subscriptions.record_hold(locked.subscription_id, engine, interval_ms, finished=finished)
     if moves:
         schedule_measurement_on_commit(incarnation)
-    held = Checkpoint(incarnation, floors | moves, timeline=current_timeline())
-    return CheckpointResult(held, skipped, locked.generation)
+
+    held_checkpoint = Checkpoint(incarnation, positions | moves, timeline=current_timeline())
+    return CheckpointResult(held_checkpoint, skipped, locked.generation)
 
 
-def _release(group: SubscriptionRecord, segment_id: int, first: int, end: int) -> int:
-    key = SegmentKey(group.incarnation, segment_id)
-    cursor = get_storage().acknowledge_ranges(
-        key, subscription=group.name, generation=None, ranges=((first, end),), max_ahead=None
-    )
-    return cursor.position
+def _release_read_messages(
+    group: SubscriptionRecord,
+    positions: Mapping[int, int],
+    read_from: Mapping[int, int],
+    checkpoint: Checkpoint,
+) -> dict[int, int]:
+    """Acknowledge the offsets from `read_from` up to the checkpoint. Return those cursors' new positions."""
+    storage = get_storage()
+    segment_ids = [segment_id for segment_id in read_from if segment_id in positions]
+    storage.lock_cursors(incarnation=group.incarnation, segment_ids=segment_ids, subscription=group.name)
+
+    new_positions = {}
+    for segment_id in segment_ids:
+        first = max(read_from[segment_id], positions[segment_id])
+        end = checkpoint.positions.get(segment_id, 0)
+        if first < end:
+            store = SegmentKey(group.incarnation, segment_id)
+            cursor = storage.acknowledge_ranges(
+                store, subscription=group.name, generation=None, ranges=((first, end),), max_ahead=None
+            )
+            new_positions[segment_id] = cursor.position
+    return new_positions
 
 
 def _lock_group(
@@ -291,39 +318,54 @@ def _lock_group(
 
 
 def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
-    """Write only what changes. An application restores on every start, usually close to its last commit."""
-    unchanged = {
-        each.segment_id
-        for each in get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
-        if each.position == each.frontier == resumption.positions.get(each.segment_id)
-        and each.missed_from is None
+    """Move a group's cursors to the resumption's positions, and restart its owners there.
+
+    This writes only what changes, because an application restores on every start, usually close to its last
+    commit.
+    """
+    unchanged_ids = set()
+    for cursor in get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name):
+        is_in_place = cursor.position == cursor.frontier == resumption.positions.get(cursor.segment_id)
+        if is_in_place and cursor.missed_from is None:
+            unchanged_ids.add(cursor.segment_id)
+
+    targets = {
+        segment_id: position
+        for segment_id, position in resumption.positions.items()
+        if segment_id not in unchanged_ids
     }
-    move_cursors(
-        _moves(locked, {key: at for key, at in resumption.positions.items() if key not in unchanged})
-    )
+    move_cursors(_moves(locked, targets))
 
     subscriptions.clear_checkpoint_positions(locked.subscription_id)
+
     with change_assignment(locked, everything=True) as plan:
-        ended = set(map(KeyRange, resumption.ended))
-        changed = plan.drained ^ ended
-        plan.owned |= {
-            key: each.after_seek() for key, each in plan.owned.items() if each.owner or key in changed
-        }
-        plan.drained = ended
+        ended_ranges = set(map(KeyRange, resumption.ended))
+        drain_changes = plan.drained.symmetric_difference(ended_ranges)
+        for key, ownership in plan.owned.items():
+            if ownership.owner or key in drain_changes:
+                plan.owned[key] = ownership.after_seek()
+        plan.drained = ended_ranges
 
 
 def _resume(checkpoint: Checkpoint) -> Resumption:
     """Resolve a checkpoint in all segments."""
     incarnation = checkpoint.incarnation
     layout = subscriptions.read_layout(incarnation)
-    extents, pruned = read_segment_extents(incarnation, layout), subscriptions.pruned_extents(incarnation)
+    extents = read_segment_extents(incarnation, layout)
+    pruned = subscriptions.pruned_extents(incarnation)
     return resume(checkpoint, extents, pruned, next_segment_id=layout.next_segment_id)
 
 
 class _Comparison(NamedTuple):
-    """A group's positions, those of a checkpoint that differ, and its entries that have missed messages."""
+    """How a checkpoint differs from a group's cursors.
 
-    floors: dict[int, int]
+    Attributes:
+        positions: The position of each cursor, by segment id.
+        targets: The checkpoint's positions, where they differ from the cursors'.
+        skipped: The checkpoint's entries after which retention has deleted messages.
+    """
+
+    positions: dict[int, int]
     targets: dict[int, int]
     skipped: tuple[Skipped, ...]
 
@@ -337,44 +379,69 @@ def _compare(
 
     `find_absent` selects the segments without an entry that the caller may move.
     """
-    incarnation, entries = group.incarnation, checkpoint.positions
+    incarnation = group.incarnation
+    entries = checkpoint.positions
     cursors = get_storage().read_group_positions(incarnation=incarnation, subscription=group.name)
-    floors = cursors.offsets
-    gone = {key: entries[key] for key in entries.keys() - floors.keys()}
-    examined = {key for key, at in entries.items() if key in floors and at != floors[key]}
-    examined.update(cursors.trimmed_ids)
-    if absent := find_absent(cursors, checkpoint):
+    positions = cursors.offsets
+
+    examined_ids = {
+        segment_id
+        for segment_id, position in entries.items()
+        if segment_id in positions and position != positions[segment_id]
+    }
+    examined_ids.update(cursors.trimmed_ids)
+    if absent_ids := find_absent(cursors, checkpoint):
         # They count as read if a descendant has an entry, and the path to that leads through higher ids.
-        between = range(min(absent), max(entries, default=0) + 1)
-        examined.update(absent, (key for key in floors if key in between))
+        path_ids = range(min(absent_ids), max(entries, default=0) + 1)
+        examined_ids.update(absent_ids)
+        examined_ids.update(segment_id for segment_id in positions if segment_id in path_ids)
 
-    pruned: Mapping[int, PrunedExtent] = {}
-    if subscriptions.has_pruned_after(incarnation, gone):
-        pruned = subscriptions.pruned_extents(incarnation)
-    successors = {key for each in pruned.values() for key in each.child_ids if key in floors}
-    layout = subscriptions.read_layout(incarnation, examined | successors)
+    # An entry without a cursor is for a segment that retention has pruned, or that never existed.
+    gone_entries = {segment_id: entries[segment_id] for segment_id in entries.keys() - positions.keys()}
+    pruned_extents: Mapping[int, PrunedExtent] = {}
+    if subscriptions.has_pruned_after(incarnation, gone_entries):
+        pruned_extents = subscriptions.pruned_extents(incarnation)
+    successor_ids: set[int] = set()
+    for extent in pruned_extents.values():
+        successor_ids.update(child_id for child_id in extent.child_ids if child_id in positions)
 
-    part = Checkpoint(incarnation, gone | {key: entries[key] for key in layout.segments if key in entries})
-    resumption = resume(
-        part, read_segment_extents(incarnation, layout), pruned, next_segment_id=layout.next_segment_id
-    )
+    layout = subscriptions.read_layout(incarnation, examined_ids | successor_ids)
+    layout_entries = {
+        segment_id: entries[segment_id] for segment_id in layout.segments if segment_id in entries
+    }
+    partial_checkpoint = Checkpoint(incarnation, gone_entries | layout_entries)
+    extents = read_segment_extents(incarnation, layout)
+    resumption = resume(partial_checkpoint, extents, pruned_extents, next_segment_id=layout.next_segment_id)
 
-    targets = {key: at for key, at in resumption.positions.items() if key in examined and at != floors[key]}
+    targets = {
+        segment_id: position
+        for segment_id, position in resumption.positions.items()
+        if segment_id in examined_ids and position != positions[segment_id]
+    }
     # A segment missing from this checkpoint belongs to another member, so it was not skipped.
-    skipped = tuple(each for each in resumption.skipped if each.segment_id in entries)
-    return _Comparison(floors, targets, skipped)
+    skipped = tuple(gap for gap in resumption.skipped if gap.segment_id in entries)
+    return _Comparison(positions, targets, skipped)
+
+
+def _find_none(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
+    return []
 
 
 def _find_implied(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
     """Return the segments without an entry that the entry of a descendant could move to their end."""
-    last = max(checkpoint.positions, default=0)
-    return [key for key in cursors.unfinished_ids if key < last and key not in checkpoint.positions]
+    last_id = max(checkpoint.positions, default=0)
+    return [
+        segment_id
+        for segment_id in cursors.unfinished_ids
+        if segment_id < last_id and segment_id not in checkpoint.positions
+    ]
 
 
 def _find_movable(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
     """Like `_find_implied`, but add those that could move back to their start."""
-    absent = cursors.offsets.keys() - checkpoint.positions.keys()
-    return [*_find_implied(cursors, checkpoint), *(key for key in absent if cursors.offsets[key])]
+    absent_ids = cursors.offsets.keys() - checkpoint.positions.keys()
+    started_ids = [segment_id for segment_id in absent_ids if cursors.offsets[segment_id]]
+    return [*_find_implied(cursors, checkpoint), *started_ids]
 
 
 def _check_incarnation(checkpoint: Checkpoint, incarnation: int) -> None:

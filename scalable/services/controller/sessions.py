@@ -98,7 +98,10 @@ def heartbeat_node(
 
 
 def _remove_crashed_nodes(heartbeats: Mapping[uuid.UUID, datetime]) -> None:
-    """A stopping node publishes its last load samples and then unregisters. These did not get that far."""
+    """Delete nodes that have crashed, and record that the load samples around that time are missing.
+
+    A node that stops cleanly publishes its last samples, and then unregisters itself.
+    """
     for node_id, heartbeat_at in heartbeats.items():
         at_ms = milliseconds(heartbeat_at)
         reports.record_gap(from_ms=at_ms - CRASH_GAP_MS, to_ms=at_ms + CRASH_GAP_MS)
@@ -177,7 +180,7 @@ def find_or_create(
     """
     if subscription_id is None:
         limits.check_client(name, "consumerSessions")
-        found = create_subscription(
+        record = create_subscription(
             name=name,
             subscription=subscription,
             kind=kind,
@@ -189,7 +192,7 @@ def find_or_create(
             joining=True,
         )
     else:
-        found = find_subscription(
+        record = find_subscription(
             name=name,
             subscription=subscription,
             kind=kind,
@@ -197,12 +200,12 @@ def find_or_create(
             subscription_id=subscription_id,
         )
 
-    roles.require(subject, name, found)
-    if exclusive and found.shares_segments:
+    roles.require(subject, name, record)
+    if exclusive and record.shares_segments:
         raise SubscriptionNotExclusive(subscription=subscription)
-    if multi_topic and not found.multi_topic:
-        subscriptions.mark_multi_topic(found.subscription_id)
-    return found
+    if multi_topic and not record.multi_topic:
+        subscriptions.mark_multi_topic(record.subscription_id)
+    return record
 
 
 def register_consumer(*, leader: Leader, subscription_id: int, consumer: str, session_id: str = "") -> None:
@@ -226,15 +229,17 @@ def register_consumers(
     names = [session.consumer for session in sessions]
     if all(session.reconnecting for session in sessions):
         # They are usually still registered. Only the leader could remove them, so this needs no lock.
-        known, _, has_sole = subscriptions.read_sessions(subscription_id, names)
-        if not has_sole and all(known.get(each.consumer) == each.session_id for each in sessions):
+        registered_ids, _, has_sole = subscriptions.read_sessions(subscription_id, names)
+        if not has_sole and all(
+            registered_ids.get(session.consumer) == session.session_id for session in sessions
+        ):
             return [None] * len(sessions)
 
     with transaction.atomic():
         # Both locks travel with the read, whose snapshot is taken once they are held.
         require_term = _lock_lease(leader)
         fetch_locked = subscriptions.defer_lock(subscription_id)
-        known, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
+        registered_ids, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
 
         require_term()
         locked = fetch_locked()
@@ -242,33 +247,50 @@ def register_consumers(
         if has_sole:
             raise ConsumerBusy(subscription=locked.name)
 
+        # The registered consumers decide which kind may join. Without any, the first new session does.
+        is_empty = present_id is None
         kind = _find_kind(sessions[0].session_id if present_id is None else present_id)
-        if present_id is None and (kind == V5_PREFIX or (locked.has_deferred and kind != CLASSIC_PREFIX)):
+
+        # V5 consumers cannot claim pending messages, and only classic ones wait for the delayed ones.
+        cannot_take_over = kind == V5_PREFIX or (locked.has_deferred and kind != CLASSIC_PREFIX)
+        if is_empty and cannot_take_over:
             locked = pending.restore_order(locked)
 
-        changed: dict[str, str] = {}
-        errors: list[ScalableError | None] = []
-        for session in sessions:
-            if _find_kind(session.session_id) != kind:
-                errors.append(ConsumersIncompatible(subscription=locked.name))
-                continue
-            registered_id = known.get(session.consumer)
-            rejected = session.reconnecting and registered_id not in (None, session.session_id)
-            errors.append(SessionSuperseded(consumer=session.consumer) if rejected else None)
-            if not rejected and registered_id != session.session_id:
-                changed[session.consumer] = session.session_id
+        errors = [_check_session(locked, session, kind, registered_ids) for session in sessions]
+        new_session_ids = {
+            session.consumer: session.session_id
+            for session, error in zip(sessions, errors, strict=True)
+            if error is None and registered_ids.get(session.consumer) != session.session_id
+        }
 
-        if changed:
-            subscriptions.write_consumers(subscription_id, changed)
-            replaced = changed.keys() & known.keys()
-            pending.release_consumers(locked, replaced, vanished=True)
-            reconcile_locked(locked, replaced=replaced)
+        if new_session_ids:
+            subscriptions.write_consumers(subscription_id, new_session_ids)
+            replaced_names = new_session_ids.keys() & registered_ids.keys()
+            pending.release_consumers(locked, replaced_names, vanished=True)
+            reconcile_locked(locked, replaced=replaced_names)
             _request_evaluation(locked.incarnation)
         return errors
 
 
+def _check_session(
+    locked: SubscriptionRecord, session: ConsumerSession, kind: str, registered_ids: Mapping[str, str]
+) -> ScalableError | None:
+    """Return the reason why a session cannot join consumers of this kind, if there is one."""
+    if _find_kind(session.session_id) != kind:
+        return ConsumersIncompatible(subscription=locked.name)
+
+    is_name_taken = registered_ids.get(session.consumer) not in (None, session.session_id)
+    if session.reconnecting and is_name_taken:
+        return SessionSuperseded(consumer=session.consumer)
+    return None
+
+
 def _find_kind(session_id: str) -> str:
-    return next(filter(session_id.startswith, (CLASSIC_PREFIX, V5_PREFIX)), "")
+    """Return the prefix that marks a session as one of Pulsar's consumers, or "" for the SDK."""
+    for prefix in (CLASSIC_PREFIX, V5_PREFIX):
+        if session_id.startswith(prefix):
+            return prefix
+    return ""
 
 
 def register_sole_consumer(*, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
@@ -285,16 +307,16 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
         locked = subscriptions.lock(subscription_id)
         _check_joinable(locked)
 
-        former = subscriptions.consumers(subscription_id)
-        is_shared = former and subscriptions.sole_consumer(subscription_id) is None
+        former_names = subscriptions.consumers(subscription_id)
+        is_shared = former_names and subscriptions.sole_consumer(subscription_id) is None
         if is_shared or key_ranges.list_divided(subscription_id):
             raise ConsumerBusy(subscription=locked.name)
 
-        subscriptions.remove_consumers(subscription_id, former)
+        subscriptions.remove_consumers(subscription_id, former_names)
         locked = pending.restore_order(locked)
         subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)
 
-        reconcile_locked(locked, replaced=former)
+        reconcile_locked(locked, replaced=former_names)
         _request_evaluation(locked.incarnation)
 
 
@@ -365,19 +387,19 @@ class NodePage:
 
 def list_nodes(*, limit: int, offset: int) -> NodePage:
     """Return a page of nodes. A dead node stays listed for ten timeout periods."""
-    found, total = controller.list_nodes(limit=limit, offset=offset)
-    return NodePage(tuple(found), total, settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    nodes, total = controller.list_nodes(limit=limit, offset=offset)
+    return NodePage(tuple(nodes), total, settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
 def list_led_topics(*, node_id: str, limit: int, offset: int) -> list[LedTopic]:
     """Return a page of the topics that a node leads, oldest lease first. Raises NodeNotFound."""
     try:
-        key = uuid.UUID(node_id)
+        node_uuid = uuid.UUID(node_id)
     except ValueError:
         raise NodeNotFound(node_id=node_id[:100]) from None
-    if not controller.node_exists(key):
+    if not controller.node_exists(node_uuid):
         raise NodeNotFound(node_id=node_id)
-    return controller.topics_led_by(key, limit=limit, offset=offset)
+    return controller.topics_led_by(node_uuid, limit=limit, offset=offset)
 
 
 def lost_leaderships(*, node_id: uuid.UUID, terms: Mapping[int, int]) -> dict[int, int]:

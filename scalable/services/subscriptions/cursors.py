@@ -71,7 +71,8 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
 
     Raises PositionInvalid, SubscriptionNotFound or SegmentStoreMissing.
     """
-    storage, sorted_moves = get_storage(), sorted(moves.items())
+    storage = get_storage()
+    sorted_moves = sorted(moves.items())
     storage.skip_many({cursor: move.position for cursor, move in sorted_moves if move.forward_only})
     storage.seek_many({cursor: move.position for cursor, move in sorted_moves if not move.forward_only})
 
@@ -118,39 +119,45 @@ def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent
     """
     match start:
         case "earliest":
-            return {key: extent.start_offset for key, extent in extents.items()}
+            return {segment_id: extent.start_offset for segment_id, extent in extents.items()}
         case "latest":
-            return {key: extent.end_offset for key, extent in extents.items()}
+            return {segment_id: extent.end_offset for segment_id, extent in extents.items()}
         case AtTime(time_ms=time_ms):
+            offsets = _at_time(topic, extents, time_ms)
             return {
-                key: start.overrides.get(key, offset)
-                for key, offset in _at_time(topic, extents, time_ms).items()
+                segment_id: start.overrides.get(segment_id, offset) for segment_id, offset in offsets.items()
             }
         case AtPositions():
             _check_positions(topic, extents, start)
-            return {key: start.positions.get(key, extent.start_offset) for key, extent in extents.items()}
+            return {
+                segment_id: start.positions.get(segment_id, extent.start_offset)
+                for segment_id, extent in extents.items()
+            }
 
 
 def read_extents(topic: TopicRecord, *, kept: bool) -> dict[int, Extent]:
     """Return each segment's extent. `kept` includes the batches that only queues can read."""
     stores = get_storage().segment_stats(incarnation=topic.incarnation)
-    return {
-        key: Extent(stores[key].first_offset if kept else stores[key].start_offset, stores[key].stable_offset)
-        for key in sorted(topic.layout.segments)
-        if key in stores  # The segment may have been deleted concurrently.
-    }
+
+    extents = {}
+    for segment_id in sorted(topic.layout.segments):
+        if segment_id in stores:  # The segment may have been deleted concurrently.
+            stats = stores[segment_id]
+            start_offset = stats.first_offset if kept else stats.start_offset
+            extents[segment_id] = Extent(start_offset, stats.stable_offset)
+    return extents
 
 
 def read_segment_extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
     return {
-        key: SegmentExtent(
+        segment_id: SegmentExtent(
             stats.start_offset,
             stats.stable_offset,
             stats.terminated and not stats.is_pinned,
-            layout.get(key).parent_ids,
+            layout.get(segment_id).parent_ids,
         )
-        for key, stats in stores.items()
+        for segment_id, stats in stores.items()
     }
 
 
@@ -171,9 +178,12 @@ def validate_position(key: SegmentKey, position: int) -> SegmentStats:
 
 def checkpoint_at(*, name: TopicName, time_ms: int) -> Checkpoint:
     """Return the checkpoint before the first message stored at or after a time. Raises TopicNotFound."""
-    timeline, topic = current_timeline(), topics.read(name)
+    timeline = current_timeline()
+    topic = topics.read(name)
     offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms)
-    positions = {key: offsets[key] for key in topic.layout.segments if key in offsets}
+    positions = {
+        segment_id: offsets[segment_id] for segment_id in topic.layout.segments if segment_id in offsets
+    }
     return Checkpoint(topic.incarnation, positions, timeline=timeline)
 
 
@@ -182,14 +192,17 @@ def find_oldest_unread(*, name: TopicName, checkpoint: Checkpoint) -> int | None
 
     Raises TopicNotFound or TopicDeleted.
     """
-    incarnation, storage = get_incarnation(name), get_storage()
+    incarnation = get_incarnation(name)
+    storage = get_storage()
     if incarnation != checkpoint.incarnation:
         raise TopicDeleted(topic=str(name))
 
-    unfinished = storage.list_unfinished_at(incarnation=incarnation, positions=checkpoint.positions)
-    positions = {key: checkpoint.positions.get(key, 0) for key in unfinished}
-    unread = storage.list_batches(incarnation=incarnation, positions=positions, backward=False, limit=1)
-    return min((batch.stored_at_us // 1000 for batch in unread), default=None)
+    unfinished_ids = storage.list_unfinished_at(incarnation=incarnation, positions=checkpoint.positions)
+    positions = {segment_id: checkpoint.positions.get(segment_id, 0) for segment_id in unfinished_ids}
+    unread_batches = storage.list_batches(
+        incarnation=incarnation, positions=positions, backward=False, limit=1
+    )
+    return min((batch.stored_at_us // 1000 for batch in unread_batches), default=None)
 
 
 def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
@@ -201,14 +214,20 @@ def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
         return checkpoint
 
     limits = get_storage().offsets_at(incarnation=checkpoint.incarnation, time_ms=oldest_ms + 1)
-    aligned = {key: min(offset, limits.get(key, offset)) for key, offset in checkpoint.positions.items()}
-    return replace(checkpoint, positions=aligned)
+    aligned_positions = {
+        segment_id: min(offset, limits.get(segment_id, offset))
+        for segment_id, offset in checkpoint.positions.items()
+    }
+    return replace(checkpoint, positions=aligned_positions)
 
 
 def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:
     # A segment's own times do not bound its messages. Migrated ones are older, and some follow the seal.
     offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
-    return {key: max(offsets.get(key, 0), extent.start_offset) for key, extent in extents.items()}
+    return {
+        segment_id: max(offsets.get(segment_id, 0), extent.start_offset)
+        for segment_id, extent in extents.items()
+    }
 
 
 def _check_positions(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:

@@ -1,6 +1,7 @@
-"""Find the pending messages that wait only for their consumer's time. They count as its work.
+"""Find the pending messages that are due, and wait only because their consumer is busy.
 
-They belong to the range that has their key now, even if they are stored in one of its ancestors.
+These messages count as the consumer's work. They belong to the range that has their key now, even if they are
+stored in an ancestor of the range's segment.
 """
 
 from collections import Counter, defaultdict
@@ -22,33 +23,40 @@ DueKeys = Mapping[KeyRange, Sequence[PendingKey]]
 
 
 def group_by_range(record: SubscriptionRecord, owned: Owned, keys: Sequence[PendingKey]) -> DueKeys:
-    """Group a result of `list_due`, without the keys that wait for another holder."""
+    """Group the keys from `pending.list_due` by their current range. Omit those held by another consumer."""
     if not keys:
         return {}
 
-    ranges = by_segment(sorted(key for key, each in owned.items() if each.owner))
-    layout, groups = subscriptions.read_layout(record.incarnation, ranges.keys()), defaultdict(list)
-    for segment_id in sorted(ranges.keys() & layout.segments.keys()):
-        hashes = layout.segments[segment_id].hash_range
-        for key in (each for each in keys if hashes.contains(segment_hash(each.key_hash))):
+    ranges_by_segment = by_segment(key_range for key_range, ownership in owned.items() if ownership.owner)
+    layout = subscriptions.read_layout(record.incarnation, ranges_by_segment.keys())
+
+    keys_by_range = defaultdict(list)
+    for segment_id in sorted(ranges_by_segment.keys() & layout.segments.keys()):
+        hash_range = layout.segments[segment_id].hash_range
+        segment_keys = [key for key in keys if hash_range.contains(segment_hash(key.key_hash))]
+        for key in segment_keys:
             hash16 = bucket_hash(key.key_hash)
-            for found in find_overlapping(ranges[segment_id], KeyRange(segment_id, (hash16, hash16))):
-                if key.holder in (None, owned[found].owner):
-                    groups[found].append(key)
-    return dict(groups)
+            single_hash = KeyRange(segment_id, (hash16, hash16))
+            for key_range in find_overlapping(ranges_by_segment[segment_id], single_hash):
+                if key.holder in (None, owned[key_range].owner):
+                    keys_by_range[key_range].append(key)
+    return dict(keys_by_range)
 
 
 def count_messages(record: SubscriptionRecord, due: DueKeys) -> dict[KeyRange, Counter[int]]:
     """Count each range's messages by bucket hash. For a long backlog, the result is a lower bound."""
-    places = {each.key_id: (key, bucket_hash(each.key_hash)) for key, keys in due.items() for each in keys}
-    found = get_storage().count_set_aside(
-        incarnation=record.incarnation,
-        subscription=record.name,
-        scans=[KeyScan(key_id, None, COUNTED_MESSAGES // len(places)) for key_id in places],
+    places: dict[int, tuple[KeyRange, int]] = {}
+    for key_range, keys in due.items():
+        for key in keys:
+            places[key.key_id] = (key_range, bucket_hash(key.key_hash))
+
+    scans = [KeyScan(key_id, after=None, max_messages=COUNTED_MESSAGES // len(places)) for key_id in places]
+    counts_by_key = get_storage().count_set_aside(
+        incarnation=record.incarnation, subscription=record.name, scans=scans
     )
 
-    counts = {key: Counter[int]() for key in due}
-    for key_id, (_, count) in found.items():
-        key, hash16 = places[key_id]
-        counts[key][hash16] += count
+    counts = {key_range: Counter[int]() for key_range in due}
+    for key_id, (_, count) in counts_by_key.items():
+        key_range, hash16 = places[key_id]
+        counts[key_range][hash16] += count
     return counts

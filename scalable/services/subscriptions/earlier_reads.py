@@ -17,7 +17,9 @@ class EarlierRead(NamedTuple):
 
 def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[EarlierRead]:
     stored = subscriptions.current_ownerships(subscription.subscription_id)
-    generations = {key: each.generation for key, each in stored.owned.items() if each.owner == consumer}
+    generations = {
+        key: ownership.generation for key, ownership in stored.owned.items() if ownership.owner == consumer
+    }
     if not generations:
         return []
 

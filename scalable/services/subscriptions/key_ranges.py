@@ -3,7 +3,6 @@
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from sys import maxsize
@@ -25,7 +24,7 @@ from scalable.services.decoding import Scan
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.reconcile import change_assignment, reconcile_locked
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, CursorState, SegmentKey
+from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, CursorState, SegmentKey, StoredBatch
 from scalable.wire.records.slices import record_bucket_hashes
 
 PAGE_BYTES = 1024 * 1024
@@ -49,7 +48,13 @@ def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange,
 
 
 class Sample(NamedTuple):
-    """The first waiting messages of a range by bucket hash. They were found among `offsets` offsets."""
+    """The first waiting messages of a range.
+
+    Attributes:
+        counts: The number of messages by bucket hash.
+        first_offsets: The offset of the first message with each bucket hash.
+        offsets: How many offsets were read to find them, including those of other ranges.
+    """
 
     counts: Counter[int]
     first_offsets: Mapping[int, int]
@@ -60,17 +65,19 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
     """Read the oldest unacknowledged messages of a range. That can wait for Pulsar, so hold no lock."""
     store = SegmentKey(subscription.incarnation, key.segment_id)
     cursors = get_storage().cursors(store, subscription=subscription.name, within=key.hashes, for_owner=True)
-    waiting = next((each.unacknowledged for each in cursors if each.hashes == key.hashes), ())
+    waiting_offsets = next((cursor.unacknowledged for cursor in cursors if cursor.hashes == key.hashes), ())
 
-    found: list[tuple[int, int]] = []
-    offsets = 0
-    for (first, end), hashes in _read_hashes(store, waiting, scan):
-        offsets += end - first
-        found += [(hash16, offset) for offset, hash16 in enumerate(hashes, first) if key.has_hash(hash16)]
-        if len(found) >= SAMPLE_MESSAGES:
+    messages: list[tuple[int, int]] = []
+    offset_count = 0
+    for (first, end), hashes in _read_hashes(store, waiting_offsets, scan):
+        offset_count += end - first
+        messages += [(hash16, offset) for offset, hash16 in enumerate(hashes, first) if key.has_hash(hash16)]
+        if len(messages) >= SAMPLE_MESSAGES:
             break
 
-    return Sample(Counter(hash16 for hash16, _ in found), dict(reversed(found)), offsets)
+    counts = Counter(hash16 for hash16, _ in messages)
+    first_offsets = dict(reversed(messages))  # In this order, the lowest offset of each hash wins.
+    return Sample(counts, first_offsets, offset_count)
 
 
 def _start_long_scan() -> Scan:
@@ -83,21 +90,37 @@ def _read_hashes(store: SegmentKey, offsets: Ranges, scan: Scan) -> Iterator[tup
     """Yield runs of the offsets with their bucket hashes, until the scan is spent. Corrupt runs have none."""
     position = 0
     for first, end in offsets:
-        while (position := max(position, first)) < end:
-            limit = min(PAGE_BATCHES, offsets[-1][1] - position)
-            page = get_storage().read(store, offset=position, max_bytes=PAGE_BYTES, max_batches=limit)
+        position = max(position, first)
+        while position < end:
+            # A page can reach into later runs. Each batch has at least one offset, so no more are of use.
+            _, last_end = offsets[-1]
+            max_batches = min(PAGE_BATCHES, last_end - position)
+            page = get_storage().read(store, offset=position, max_bytes=PAGE_BYTES, max_batches=max_batches)
             if not page.batches:
                 return
+
             for batch in page.batches:
                 if scan.is_spent:
                     return
-                base, hashes = batch.base_offset, []
                 scan.charge(batch.payload)
-                if runs := clip_ranges(offsets, base, base + batch.count):
-                    with suppress(BatchInvalid):
-                        hashes = record_bucket_hashes(batch.payload, base_offset=base)
-                yield from (((low, high), hashes[low - base : high - base]) for low, high in runs)
-            position = page.next_offset
+                yield from _hash_batch(batch, offsets)
+            position = max(page.next_offset, first)
+
+
+def _hash_batch(batch: StoredBatch, offsets: Ranges) -> Iterator[tuple[Range, Sequence[int]]]:
+    """Yield the runs of `offsets` that lie within a batch, with their bucket hashes."""
+    base_offset = batch.base_offset
+    runs = clip_ranges(offsets, base_offset, base_offset + batch.count)
+    if not runs:
+        return
+
+    try:
+        hashes = record_bucket_hashes(batch.payload, base_offset=base_offset)
+    except BatchInvalid:
+        hashes = []
+
+    for first, end in runs:
+        yield (first, end), hashes[first - base_offset : end - base_offset]
 
 
 # Rejoining
@@ -126,21 +149,28 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
     read, and the cursor with a message's hash decides.
     """
     cursors = _read_cursors(subscription, key)
-    starts, by_cursor = [each.hashes[0] for each in cursors], [each.unacknowledged for each in cursors]
-    passed = merge_ranges(run for each in cursors for run in ((0, each.position), *each.acknowledged))
-    agreed = subtract_ranges([(0, maxsize)], passed)
-    disputed, found = subtract_ranges(chain.from_iterable(by_cursor), agreed), list(agreed)
-    for run, hashes in _read_hashes(SegmentKey(subscription.incarnation, key.segment_id), disputed, scan):
+    first_hashes = [cursor.hashes[0] for cursor in cursors]
+    runs_by_cursor = [cursor.unacknowledged for cursor in cursors]
+
+    passed_by_any: list[Range] = []
+    for cursor in cursors:
+        passed_by_any += [(0, cursor.position), *cursor.acknowledged]
+    passed_by_none = subtract_ranges([(0, maxsize)], merge_ranges(passed_by_any))
+    disputed = subtract_ranges(chain.from_iterable(runs_by_cursor), passed_by_none)
+
+    unacknowledged_runs = list(passed_by_none)
+    store = SegmentKey(subscription.incarnation, key.segment_id)
+    for (first, end), hashes in _read_hashes(store, disputed, scan):
         if not hashes:  # A corrupt batch stays unacknowledged.
-            found.append(run)
-        found += [
-            (offset, offset + 1)
-            for offset, hash16 in enumerate(hashes, run[0])
-            if key.has_hash(hash16)
-            and clip_ranges(by_cursor[bisect_right(starts, hash16) - 1], offset, offset + 1)
-        ]
-    unacknowledged = merge_ranges(found)
-    is_fragmented = max(map(len, [unacknowledged, *by_cursor])) > MAX_UNACKNOWLEDGED_RANGES
+            unacknowledged_runs.append((first, end))
+        for offset, hash16 in enumerate(hashes, first):
+            if key.has_hash(hash16):
+                cursor_index = bisect_right(first_hashes, hash16) - 1
+                if clip_ranges(runs_by_cursor[cursor_index], offset, offset + 1):
+                    unacknowledged_runs.append((offset, offset + 1))
+    unacknowledged = merge_ranges(unacknowledged_runs)
+
+    is_fragmented = any(len(runs) > MAX_UNACKNOWLEDGED_RANGES for runs in [unacknowledged, *runs_by_cursor])
     if is_fragmented or (disputed and scan.is_spent):
         raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
     return Join(key, cursors, unacknowledged)
@@ -161,17 +191,17 @@ def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequenc
 def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None:
     """Join all the ranges or none. Raises KeyRangesApart if one is owned, reserved or changed."""
     locked = subscriptions.lock(subscription.subscription_id)
-    joined = {join.key.segment_id for join in joins}
+    joined_segment_ids = {join.key.segment_id for join in joins}
 
-    stored = subscriptions.ownerships(locked.subscription_id, joined)
+    stored = subscriptions.ownerships(locked.subscription_id, joined_segment_ids)
     undoes_drain = any(_is_partly_drained(stored, join.key) for join in joins)
 
     # The new assignment can also fence the owners of other segments, so lock all those cursors together.
     # The window has the segments that it can change. After an undone drain, that can be any descendant.
     (window,) = subscriptions.read_windows(
-        locked.incarnation, [locked.subscription_id], named=joined, everything=undoes_drain
+        locked.incarnation, [locked.subscription_id], named=joined_segment_ids, everything=undoes_drain
     ).values()
-    segment_ids = list(window.segment_ids | joined)
+    segment_ids = list(window.segment_ids | joined_segment_ids)
     get_storage().lock_cursors(
         incarnation=locked.incarnation, segment_ids=segment_ids, subscription=locked.name
     )
@@ -192,7 +222,8 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
 
 def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
     """Return whether joining these parts undoes a drain, which makes their descendants wait again."""
-    return 0 < sum(part.size for part in stored.drained_ranges if key.contains(part)) < key.size
+    drained_size = sum(part.size for part in stored.drained_ranges if key.contains(part))
+    return 0 < drained_size < key.size
 
 
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
@@ -202,16 +233,21 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     must then roll back.
     """
     key = join.key
-    parts = {part: each for part, each in stored.owned.items() if key.contains(part) and each.owner is None}
-    if sum(part.size for part in parts) != key.size or _read_cursors(locked, key) != join.cursors:
+    released_parts = {
+        part: ownership
+        for part, ownership in stored.owned.items()
+        if key.contains(part) and ownership.owner is None
+    }
+    if sum(part.size for part in released_parts) != key.size:
+        return False
+    if _read_cursors(locked, key) != join.cursors:
         return False
 
-    generation = max(each.generation for each in parts.values()) + 1
+    generation = max(ownership.generation for ownership in released_parts.values()) + 1
+    is_drained = stored.drained_ranges.issuperset(released_parts)
+    joined_range = Ownerships({key: Ownership(generation=generation)}, frozenset([key] if is_drained else []))
     subscriptions.delete_ownerships(locked.subscription_id, key)
-    drained = frozenset([key] if stored.drained_ranges.issuperset(parts) else [])
-    subscriptions.write_ownerships(
-        {locked.subscription_id: Ownerships({key: Ownership(generation=generation)}, drained)}
-    )
+    subscriptions.write_ownerships({locked.subscription_id: joined_range})
 
     return get_storage().join_cursors(
         SegmentKey(locked.incarnation, key.segment_id),
@@ -243,16 +279,16 @@ def set_exclusive(
 
     Raises KeyRangesApart or an error of `find_subscription`.
     """
-    found = find_subscription(
+    record = find_subscription(
         name=name, subscription=subscription, kind=SubscriptionType.STREAM, subject=subject
     )
 
-    if exclusive and subscriptions.consumers(found.subscription_id):
-        plan_joins(found, list_divided(found.subscription_id))  # Refuse what the leader could not do.
+    if exclusive and subscriptions.consumers(record.subscription_id):
+        plan_joins(record, list_divided(record.subscription_id))  # Refuse what the leader could not do.
     elif exclusive:
-        make_whole(found)
+        make_whole(record)
 
-    return write_exclusive(name=name, subscription_id=found.subscription_id, exclusive=exclusive)
+    return write_exclusive(name=name, subscription_id=record.subscription_id, exclusive=exclusive)
 
 
 @transaction.atomic

@@ -30,7 +30,6 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from itertools import accumulate
 from typing import NamedTuple
 
 import msgspec
@@ -91,12 +90,14 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
         if member is None or member.epoch != request.member_epoch or member.request_id > request.request_id:
             return SyncResult(SyncResponse(request_id=request.request_id, is_fenced=True))
 
-        work, positions = _Sync(locked, consumer, request, member.now_ms), dict[int, int]()
-        if member.request_id < request.request_id:  # Otherwise it is repeated, and already stored.
-            if lost := work.find_lost():
-                return SyncResult(SyncResponse(request_id=request.request_id, lost=lost))
+        work = _Sync(locked, consumer, request, member.now_ms)
+        positions: Mapping[int, int] = {}
+        is_already_stored = member.request_id == request.request_id
+        if not is_already_stored:
+            if lost_records := work.find_lost():
+                return SyncResult(SyncResponse(request_id=request.request_id, lost=lost_records))
             pending.write_request_id(subscription_id, consumer, request.request_id)
-            positions.update(work.store())
+            positions = work.store()
 
         result = work.respond()
         if request.has_changes:
@@ -109,23 +110,33 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
 
 
 class _Sync:
-    """One request, under the subscription lock. Its ranges may have been divided since it was built."""
+    """One request, under the subscription lock.
+
+    The controller may have divided a range since the consumer named it. The request then applies to the
+    range's current *parts*. Here, a `key` is a `PendingKey`.
+    """
 
     def __init__(self, locked: SubscriptionRecord, consumer: str, request: SyncRequest, now_ms: int) -> None:
-        self._locked, self._id = locked, locked.subscription_id
-        self._consumer, self._request, self._now_ms = consumer, request, now_ms
-        self._segment_ids = {  # Pending messages can be in segments that have long been drained.
-            *(each.segment_id for each in request.ranges),
-            *(each.location[0] for each in request.records),
-            *(location[0] for _, location in request.acknowledged),
-        }
+        self._locked = locked
+        self._id = locked.subscription_id
+        self._consumer = consumer
+        self._request = request
+        self._now_ms = now_ms
+
+        # Pending messages can be in segments that have long been drained.
+        self._segment_ids = {progress.segment_id for progress in request.ranges}
+        self._segment_ids.update(record.location[0] for record in request.records)
+        self._segment_ids.update(segment_id for _, (segment_id, _) in request.acknowledged)
 
         self._owned = subscriptions.ownerships(self._id, self._segment_ids).owned
         self._ranges = sorted(self._owned)
 
-        runs = accumulate((1 + len(each.ranges)) * len(self._list_parts(each)) for each in request.ranges)
-        if any(total > MAX_PROGRESS_RUNS for total in runs):
-            raise FrameInvalid(problem="the request acknowledges too many runs of offsets")
+        run_count = 0
+        for progress in request.ranges:
+            runs_per_part = 1 + len(progress.ranges)  # The offsets below the position are a run too.
+            run_count += runs_per_part * len(self._list_parts(progress))
+            if run_count > MAX_PROGRESS_RUNS:
+                raise FrameInvalid(problem="the request acknowledges too many runs of offsets")
 
     @cached_property
     def _layout(self) -> Layout:
@@ -136,23 +147,26 @@ class _Sync:
         return find_overlapping(self._ranges, KeyRange(progress.segment_id, progress.hashes))
 
     def _find_range(self, key_id: int, location: Location) -> KeyRange | None:
-        """Return the current range whose cursor has a message."""
-        if (whole := KeyRange(location[0])) in self._owned:
-            return whole
+        """Return the current range whose cursor has the message at this location."""
+        segment_id, _ = location
+        whole_segment = KeyRange(segment_id)
+        if whole_segment in self._owned:
+            return whole_segment
 
         hash16 = bucket_hash(key_id)
-        return next(iter(find_overlapping(self._ranges, KeyRange(location[0], (hash16, hash16)))), None)
+        containing_ranges = find_overlapping(self._ranges, KeyRange(segment_id, (hash16, hash16)))
+        return containing_ranges[0] if containing_ranges else None
 
-    def _owns(self, key: KeyRange | None, generation: int) -> bool:
-        return key is not None and (self._owned[key].owner, self._owned[key].generation) == (
-            self._consumer,
-            generation,
-        )
+    def _owns(self, key_range: KeyRange | None, generation: int) -> bool:
+        if key_range is None:
+            return False
+        ownership = self._owned[key_range]
+        return ownership.owner == self._consumer and ownership.generation == generation
 
     def _list_own_parts(self, progress: RangeProgress) -> list[KeyRange]:
         """Return the parts of a named range that the consumer still owns in that generation."""
-        key = KeyRange(progress.segment_id, progress.hashes)
-        parts = filter(key.contains, self._list_parts(progress))
+        named_range = KeyRange(progress.segment_id, progress.hashes)
+        parts = filter(named_range.contains, self._list_parts(progress))
         return [part for part in parts if self._owns(part, progress.generation)]
 
     # Changes
@@ -160,66 +174,100 @@ class _Sync:
     def find_lost(self) -> list[Record]:
         """Return the records whose ranges the consumer no longer owns in that generation."""
         return [
-            each
-            for each in self._request.records
-            if not self._owns(self._find_range(each.key_id, each.location), each.generation)
+            record
+            for record in self._request.records
+            if not self._owns(self._find_range(record.key_id, record.location), record.generation)
         ]
 
     def store(self) -> Mapping[int, int]:
         """Write the changes to the cursors and keys. Return the ranges' new positions, by segment id."""
         request = self._request
-        recorded = {each.key_id: each for each in request.records}
-        named = {*recorded, *(each.key_id for each in request.holdings)}
-        keys = {each.key_id: each for each in pending.read_keys(self._id, named, claimant=self._consumer)}
-        before = {key_id: msgspec.structs.replace(each) for key_id, each in keys.items()}
-        keys |= {key_id: self._create_key(each) for key_id, each in recorded.items() if key_id not in keys}
-        # An owner can add waiting messages to a key that another consumer holds, but change nothing else.
-        own = {
-            key_id: each
-            for key_id, each in keys.items()
-            if each.holder == self._consumer or (each.holder is None and key_id in recorded)
+        records = {record.key_id: record for record in request.records}
+
+        # This also reads the keys of the consumer's last claim, which lapses unless this request confirms it.
+        named_key_ids = {*records, *(holding.key_id for holding in request.holdings)}
+        keys = {
+            key.key_id: key for key in pending.read_keys(self._id, named_key_ids, claimant=self._consumer)
         }
-        finished = {each for each in request.acknowledged if each[0] in own}
-        positions = self._change_cursors(finished)
-        for holding in request.holdings:
-            if holding.key_id in own:
-                self._apply_holding(own[holding.key_id], holding)
-        for key in own.values():
-            # This frees a key that is finished or given back, and one whose claim was not confirmed.
-            key.holder = self._consumer if key.held_until else None
-            if key.attempt and (key.key_id, key.attempt.location) in finished:
-                key.attempt = None
-        waiting = _list_messages(
-            self._locked, [KeyScan(each.key_id, each.held_until, 1) for each in keys.values()]
-        )
-        for key in keys.values():
-            key.has_waiting = key.key_id in waiting
-        pending.write_keys(self._id, [each for each in keys.values() if each != before.get(each.key_id)])
+        keys_before = {key_id: msgspec.structs.replace(key) for key_id, key in keys.items()}
+        for key_id, record in records.items():
+            if key_id not in keys:
+                keys[key_id] = self._create_key(record)
+
+        # An owner can add waiting messages to a key that another consumer holds, but change nothing else.
+        own_keys = {
+            key_id: key
+            for key_id, key in keys.items()
+            if key.holder == self._consumer or (key.holder is None and key_id in records)
+        }
+        finished_messages = {
+            (key_id, location) for key_id, location in request.acknowledged if key_id in own_keys
+        }
+
+        positions = self._change_cursors(finished_messages)
+
+        self._update_own_keys(own_keys, finished_messages)
+        self._update_has_waiting(keys.values())
+        changed_keys = [key for key in keys.values() if key != keys_before.get(key.key_id)]
+        pending.write_keys(self._id, changed_keys)
+
         # Only an eviction leaves a key without messages, so only a faulty client can reach this limit.
-        is_growing = any(each.holder and each.key_id not in before for each in own.values())
-        if is_growing and pending.count_held(self._id) > 2 * MAX_PENDING_MESSAGES:
+        holds_new_key = any(key.holder and key.key_id not in keys_before for key in own_keys.values())
+        if holds_new_key and pending.count_held(self._id) > 2 * MAX_PENDING_MESSAGES:
             raise FrameInvalid(problem="the subscription's consumers hold too many keys")
-        if not self._locked.has_deferred and any(key_id & DELAYED for key_id in recorded):
+
+        if not self._locked.has_deferred and any(key_id & DELAYED for key_id in records):
             subscriptions.set_deferred(self._id, has_deferred=True)
         return positions
+
+    def _update_own_keys(
+        self, own_keys: Mapping[int, PendingKey], finished_messages: Collection[tuple[int, Location]]
+    ) -> None:
+        """Apply the request's holdings, and free the keys of which the consumer then holds nothing."""
+        for holding in self._request.holdings:
+            if holding.key_id in own_keys:
+                self._apply_holding(own_keys[holding.key_id], holding)
+
+        for key in own_keys.values():
+            # This frees a key that is finished or given back, and one whose claim was not confirmed.
+            key.holder = self._consumer if key.held_until else None
+            if key.attempt and (key.key_id, key.attempt.location) in finished_messages:
+                key.attempt = None
+
+    def _update_has_waiting(self, keys: Collection[PendingKey]) -> None:
+        """Ask the cursors which of these keys have a pending message after the last held one."""
+        scans = [KeyScan(key.key_id, after=key.held_until, max_messages=1) for key in keys]
+        waiting_messages = _list_messages(self._locked, scans)
+        for key in keys:
+            key.has_waiting = key.key_id in waiting_messages
 
     def _create_key(self, record: Record) -> PendingKey:
         """Return the row for a key's first pending message. Its `key_hash` decides who may claim it.
 
         That hash is normally the key id. A delayed message has an id of its own, so its record has the hash.
         """
-        key_hash = record.key_id if record.key_id <= MAX_KEY_HASH else record.key_hash
-        if key_hash is None:  # A keyless message stays with its range, and goes to the first of its children.
-            key_hash = self._layout.get(record.location[0]).hash_range.start << 16 | bucket_hash(
-                record.key_id
-            )
+        if record.key_id <= MAX_KEY_HASH:
+            key_hash = record.key_id
+        elif record.key_hash is not None:
+            key_hash = record.key_hash
+        else:
+            # A keyless message stays with its range, and goes to the first of the segment's children.
+            segment_id, _ = record.location
+            first_segment_hash = self._layout.get(segment_id).hash_range.start
+            key_hash = first_segment_hash << 16 | bucket_hash(record.key_id)
+
         return PendingKey(record.key_id, key_hash, due_at_ms=max(self._now_ms, record.deliver_at_ms))
 
     def _apply_holding(self, key: PendingKey, holding: Holding) -> None:
         """Store how much of a key the consumer has, and its last attempt."""
-        key.held_until, key.is_paused = holding.until, holding.is_paused and holding.until is not None
-        key.is_suspect &= holding.until is None
-        key.attempt = holding.attempt or key.attempt
+        key.held_until = holding.until
+        if holding.until is None:
+            key.is_paused = False
+        else:
+            key.is_paused = holding.is_paused
+            key.is_suspect = False
+        if holding.attempt:
+            key.attempt = holding.attempt
 
         # A new delay replaces the stored time, which may be from before the clock was set back.
         if holding.attempt and holding.delay_ms:
@@ -227,26 +275,39 @@ class _Sync:
         else:
             key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)  # Keys thus take turns.
 
-    def _change_cursors(self, finished: Collection[tuple[int, Location]]) -> Mapping[int, int]:
-        """Pass offsets, add the new pending messages and delete the `finished` ones, in one statement."""
+    def _change_cursors(self, finished_messages: Collection[tuple[int, Location]]) -> Mapping[int, int]:
+        """Pass offsets, add the new pending messages and delete the finished ones, in one statement.
+
+        Returns the new positions in the segments where a range has moved on.
+        """
         changes: defaultdict[KeyRange, CursorChange] = defaultdict(CursorChange)
         for progress in self._request.ranges:
-            for part in self._list_own_parts(progress) if progress.position or progress.ranges else ():
-                changes[part].passed += [(0, progress.position), *progress.ranges]
+            if progress.position or progress.ranges:
+                for part in self._list_own_parts(progress):
+                    changes[part].passed += [(0, progress.position), *progress.ranges]
 
         for record in self._request.records:
-            if key := self._find_range(record.key_id, record.location):
-                changes[key].set_aside[record.location[1]] = record.key_id
-        moved = {key.segment_id for key in changes}
-        for key_id, location in finished:
-            if key := self._find_range(key_id, location):
-                changes[key].finished[location[1]] = key_id
+            if key_range := self._find_range(record.key_id, record.location):
+                _, offset = record.location
+                changes[key_range].set_aside[offset] = record.key_id
+
+        # A range has already passed its pending messages, so finishing them does not move it.
+        moved_segment_ids = {key_range.segment_id for key_range in changes}
+        for key_id, location in finished_messages:
+            if key_range := self._find_range(key_id, location):
+                _, offset = location
+                changes[key_range].finished[offset] = key_id
+
         if not changes:
             return {}
         positions = get_storage().set_aside(
             incarnation=self._locked.incarnation, subscription=self._locked.name, changes=changes
         )
-        return {key: position for key, position in positions.items() if key in moved}
+        return {
+            segment_id: position
+            for segment_id, position in positions.items()
+            if segment_id in moved_segment_ids
+        }
 
     # The response
 
@@ -254,15 +315,11 @@ class _Sync:
         """Claim the keys that are due, and tell the consumer when to ask again."""
         request = self._request
         candidates = self._list_candidates()
-        due = [each for each in candidates if each.due_at_ms <= self._now_ms]
-        claims, batches = self._claim(due)
-        wait_ms = candidates[len(due)].due_at_ms - self._now_ms if candidates[len(due) :] else None
-        retries = sum(bool(each.attempt) for each in due)
-        is_page_full = len(due) == request.max_messages or retries >= max(1, request.max_retries)
-        # More keys may be due behind a full page. Ask for them at once only if this page got somewhere, by
-        # claiming a key or by finding one empty. Keys that wait for transactions would cause a busy loop.
-        if is_page_full and (claims or not all(each.has_waiting for each in due)):
-            wait_ms = 0
+        due_keys = [key for key in candidates if key.due_at_ms <= self._now_ms]
+        later_keys = candidates[len(due_keys) :]
+
+        claims, batches = self._claim(due_keys)
+        wait_ms = self._find_wait_ms(due_keys, later_keys, has_claims=bool(claims))
 
         generation = self._locked.generation
         if request.has_changes or claims:
@@ -279,19 +336,36 @@ class _Sync:
         )
         return SyncResult(response, batches)
 
+    def _find_wait_ms(
+        self, due_keys: Sequence[PendingKey], later_keys: Sequence[PendingKey], *, has_claims: bool
+    ) -> int | None:
+        """Return how soon the consumer can claim more, or None if that is not before its next poll."""
+        request = self._request
+        retry_count = sum(1 for key in due_keys if key.attempt)
+        is_page_full = len(due_keys) == request.max_messages or retry_count >= max(1, request.max_retries)
+
+        # More keys may be due behind a full page. Ask for them at once only if this page got somewhere, by
+        # claiming a key or by finding one empty. Keys that wait for transactions would cause a busy loop.
+        has_progressed = has_claims or any(not key.has_waiting for key in due_keys)
+        if is_page_full and has_progressed:
+            return 0
+
+        return later_keys[0].due_at_ms - self._now_ms if later_keys else None
+
     def _list_candidates(self) -> list[PendingKey]:
         """Return the keys that the consumer may claim now or before its next poll, soonest first."""
         request = self._request
-        parts = {part for each in request.ranges for part in self._list_own_parts(each)}
-        staying = [part for part in parts if not self._owned[part].in_hand_over]
-        if not ((staying or request.keeps_keys) and request.max_messages):
+        own_parts = {part for progress in request.ranges for part in self._list_own_parts(progress)}
+        staying_parts = [part for part in own_parts if not self._owned[part].in_hand_over]
+        may_have_keys = bool(staying_parts) or request.keeps_keys
+        if not may_have_keys or not request.max_messages:
             return []
 
         return pending.list_claimable(
             self._id,
             self._consumer,
             self._layout,
-            staying,
+            staying_parts,
             until_ms=self._now_ms + round(POLL_SECONDS * 1_000),
             max_keys=request.max_messages,
             max_retries=request.max_retries,
@@ -304,60 +378,69 @@ class _Sync:
         Each scan asks for one message more than its limit, which shows whether the claim is complete.
         """
         # A message that has failed comes alone, or each further failure would return the later ones again.
-        limits = [1 if each.attempt else self._request.max_messages // len(keys) for each in keys]
+        limits = [1 if key.attempt else self._request.max_messages // len(keys) for key in keys]
         scans = [
-            KeyScan(each.key_id, each.held_until, limit + 1) for each, limit in zip(keys, limits, strict=True)
+            KeyScan(key.key_id, after=key.held_until, max_messages=limit + 1)
+            for key, limit in zip(keys, limits, strict=True)
         ]
-        found, claims, batches = _list_messages(self._locked, scans), [], dict[Location, int]()
+        messages_by_key = _list_messages(self._locked, scans)
+
+        claims: list[Claim] = []
+        batches: dict[Location, int] = {}
         for key, limit in zip(keys, limits, strict=True):
-            messages = found.get(key.key_id, [])
+            messages = messages_by_key.get(key.key_id, [])
             if not messages:
                 key.has_waiting = False
-            elif any(each.is_reserved for each in messages):  # An earlier holder's transaction is still open.
+                continue
+            if any(message.is_reserved for message in messages):
+                # An earlier holder's transaction is still open. The key goes behind the other due keys.
                 key.due_at_ms = self._now_ms
-            else:
-                # If the attempted message is gone, as after a skip, the next must not inherit its failures.
-                if key.attempt and key.attempt.location != messages[0].location:
-                    key.attempt = None
-                key.holder = self._consumer
-                taken = {each.location: each.base_offset for each in messages[:limit]}
-                claims.append(
-                    Claim(key.key_id, list(taken), len(messages) <= limit, key.is_suspect, key.attempt)
-                )
-                batches |= taken
+                continue
+
+            # If the attempted message is gone, as after a skip, the next must not inherit its failures.
+            if key.attempt and key.attempt.location != messages[0].location:
+                key.attempt = None
+            key.holder = self._consumer
+
+            claimed_batches = {message.location: message.base_offset for message in messages[:limit]}
+            is_complete = len(messages) <= limit
+            claims.append(Claim(key.key_id, list(claimed_batches), is_complete, key.is_suspect, key.attempt))
+            batches |= claimed_batches
+
         pending.write_keys(self._id, keys)
         return claims, batches
 
     def _read_blocked(self) -> BlockedKeys:
-        """Return the blocked keys of the request's ranges, and any bound at which those must stop."""
-        ranges = {part for each in self._request.ranges for part in self._list_parts(each)}
+        """Return the blocked keys of the request's ranges, and any bound at which the ranges must stop."""
+        ranges = {part for progress in self._request.ranges for part in self._list_parts(progress)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
 
         if (keys.waiting or keys.foreign) and not keys.bound:
-            total = get_storage().total_set_aside(
+            pending_count = get_storage().total_set_aside(
                 incarnation=self._locked.incarnation, subscription=self._locked.name
             )
-            if total >= MAX_PENDING_MESSAGES and not is_mostly_delayed(self._locked):
+            if pending_count >= MAX_PENDING_MESSAGES and not is_mostly_delayed(self._locked):
                 return msgspec.structs.replace(keys, bound="messages")
         return keys
 
 
 def is_mostly_delayed(subscription: SubscriptionRecord) -> bool:
-    """Return whether a subscription with `MAX_PENDING_MESSAGES` still has room for those of blocked keys.
+    """Return whether a subscription with `MAX_PENDING_MESSAGES` can still set aside messages of blocked keys.
 
-    Beside a million delayed messages, a single blocked key would otherwise stop its range. The cursors know
-    only their totals, so the other messages must be counted. That is why their room is less than the bound.
+    No bound refuses delayed messages. Beside a million of them, a single blocked key would stop its range, so
+    `UNDELAYED_ROOM_MESSAGES` others are always allowed. The cursors know only their totals, so those others
+    must be counted row by row. That is why their room is less than the bound.
     """
     if not subscription.has_deferred:
         return False
 
-    undelayed = get_storage().count_undelayed(
+    undelayed_count = get_storage().count_undelayed(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
         subscription_id=subscription.subscription_id,
         limit=UNDELAYED_ROOM_MESSAGES,
     )
-    return undelayed < UNDELAYED_ROOM_MESSAGES
+    return undelayed_count < UNDELAYED_ROOM_MESSAGES
 
 
 def _list_messages(
@@ -372,12 +455,13 @@ def _list_messages(
 
 
 def end_evicted_retry_delays(incarnation: int) -> None:
-    """Let the keys continue whose failed messages were evicted, or their later ones would expire too."""
+    """End the retry delays of evicted messages. Otherwise their keys' later messages could expire too."""
     for subscription_id in pending.list_retrying_subscriptions(incarnation):
         with transaction.atomic():
             for locked in subscriptions.lock_many([subscription_id]):
                 cursors = get_storage().backlogs(incarnation=incarnation, subscription=locked.name)
-                end_retry_delays(locked, {each.segment_id: ((0, each.start_offset),) for each in cursors})
+                evicted = {cursor.segment_id: ((0, cursor.start_offset),) for cursor in cursors}
+                end_retry_delays(locked, evicted)
 
 
 # Changes from outside
@@ -399,21 +483,21 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
 
     if vanished:
         owned = subscriptions.current_ownerships(locked.subscription_id).owned
-        lost = {key for key, each in owned.items() if each.owner in names}
+        lost_ranges = {key for key, ownership in owned.items() if ownership.owner in names}
 
         cursors = get_storage().backlogs(
             incarnation=locked.incarnation,
             subscription=locked.name,
-            segment_ids={key.segment_id for key in lost},
+            segment_ids={key.segment_id for key in lost_ranges},
             exact=False,
         )
 
-        ends = {
+        end_offsets = {
             cursor.segment_id: cursor.end_offset
             for cursor in cursors
-            if cursor.key_range in lost and cursor.ordered_offset < cursor.end_offset
+            if cursor.key_range in lost_ranges and cursor.ordered_offset < cursor.end_offset
         }
-        pending.write_suspects(locked.subscription_id, ends)
+        pending.write_suspects(locked.subscription_id, end_offsets)
 
 
 def restore_order(locked: SubscriptionRecord) -> SubscriptionRecord:
@@ -442,17 +526,24 @@ def restore_order(locked: SubscriptionRecord) -> SubscriptionRecord:
 
 def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) -> None:
     """Let the keys continue whose failed messages are among the skipped offsets, given by segment id."""
-    freed = [
-        msgspec.structs.replace(key, attempt=None, due_at_ms=0)
-        for key in pending.list_delayed_retries(locked.subscription_id)
-        if key.attempt and has_offset(skipped.get(key.attempt.location[0], ()), key.attempt.location[1])
-    ]
-    pending.write_keys(locked.subscription_id, freed)
+    freed_keys = []
+    for key in pending.list_delayed_retries(locked.subscription_id):
+        if key.attempt:
+            segment_id, offset = key.attempt.location
+            if has_offset(skipped.get(segment_id, ()), offset):
+                freed_keys.append(msgspec.structs.replace(key, attempt=None, due_at_ms=0))
+
+    pending.write_keys(locked.subscription_id, freed_keys)
 
 
 def release_skipped_key(locked: SubscriptionRecord, key_id: int) -> None:
     """Take a key from its holder if an operator has skipped the last message that it held."""
     for key in pending.read_keys(locked.subscription_id, [key_id]):
-        oldest = _list_messages(locked, [KeyScan(key_id, None, 1)]).get(key_id)
-        if key.held_until and not (oldest and oldest[0].location <= key.held_until):
+        messages = _list_messages(locked, [KeyScan(key_id, after=None, max_messages=1)]).get(key_id)
+        if not key.held_until:
+            continue
+
+        # The held messages are always the key's oldest.
+        has_held_message = messages and messages[0].location <= key.held_until
+        if not has_held_message:
             pending.write_keys(locked.subscription_id, [PendingKey(key_id, key.key_hash, due_at_ms=0)])

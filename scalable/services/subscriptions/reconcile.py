@@ -42,10 +42,11 @@ GENERATIONS_PER_SUBSCRIPTION = 2**20
 
 def reconcile_subscriptions(*, topic_id: int) -> None:
     """Reconcile a topic's STREAM and CHECKPOINT subscriptions. A deleted topic is ignored."""
-    keys = subscription_metadata.list_assignable_ids(topic_id)
-    for start in range(0, len(keys), RECONCILE_BATCH_SIZE):
+    subscription_ids = subscription_metadata.list_assignable_ids(topic_id)
+    for start in range(0, len(subscription_ids), RECONCILE_BATCH_SIZE):
+        batch_ids = subscription_ids[start : start + RECONCILE_BATCH_SIZE]
         with transaction.atomic():
-            _reconcile_all(subscription_metadata.lock_many(keys[start : start + RECONCILE_BATCH_SIZE]))
+            _reconcile_all(subscription_metadata.lock_many(batch_ids))
 
 
 def reconcile_subscription(*, subscription_id: int) -> bool:
@@ -60,17 +61,19 @@ def sweep(*, above: int = 0) -> int:
     This recovers from a crash between a commit and its reconciliation. Returns the `above` value for the
     next page, or 0 after the last page.
     """
-    undrained = subscription_metadata.with_undrained_segments(above=above, limit=UNDRAINED_LIMIT)
-    for subscription_id in undrained:
+    subscription_ids = subscription_metadata.with_undrained_segments(above=above, limit=UNDRAINED_LIMIT)
+    for subscription_id in subscription_ids:
         reconcile_subscription(subscription_id=subscription_id)
-    return undrained[-1] if len(undrained) == UNDRAINED_LIMIT else 0
+    return subscription_ids[-1] if len(subscription_ids) == UNDRAINED_LIMIT else 0
 
 
 @contextmanager
 def change_assignment(
     subscription: SubscriptionRecord, *, named: Collection[int] = (), everything: bool = False
 ) -> Iterator[AssignmentPlan]:
-    """Yield the window of a locked subscription's assignment for changes. Then reconcile and store it.
+    """Yield a plan of a locked subscription's assignment for changes. Then reconcile and store the plan.
+
+    The plan covers the subscription's *window*: the segments whose assignment can change now.
 
     Args:
         subscription: The subscription.
@@ -93,7 +96,9 @@ def reconcile_locked(
     """
     with change_assignment(subscription, named=ended) as plan:
         plan.drained.update(map(KeyRange, ended))
-        plan.owned |= {key: each.restarted() for key, each in plan.owned.items() if each.owner in replaced}
+        for key, ownership in plan.owned.items():
+            if ownership.owner in replaced:
+                plan.owned[key] = ownership.restarted()
 
 
 def reconcile_after_seek(
@@ -109,15 +114,19 @@ def reconcile_after_seek(
     """
     segment_ids = set(segment_ids)
     with change_assignment(subscription, everything=True) as plan:
-        moved = {key: each.after_seek() for key, each in plan.owned.items() if key.segment_id in segment_ids}
-        plan.owned |= moved
-        plan.drained = plan.drained.difference(moved).union(map(KeyRange, ended))
+        moved_ranges = [key for key in plan.owned if key.segment_id in segment_ids]
+        for key in moved_ranges:
+            plan.owned[key] = plan.owned[key].after_seek()
+
+        plan.drained.difference_update(moved_ranges)
+        plan.drained.update(map(KeyRange, ended))
 
 
 def reconcile_after_abort(subscription: SubscriptionRecord, *, keys: Collection[KeyRange]) -> None:
     """Restart the delivery of key ranges from their cursors. The subscription must be locked."""
     with change_assignment(subscription, named={key.segment_id for key in keys}) as plan:
-        plan.owned |= {key: plan.owned[key].restarted() for key in plan.owned.keys() & keys}
+        for key in plan.owned.keys() & keys:
+            plan.owned[key] = plan.owned[key].restarted()
 
 
 def unowned(subscription: SubscriptionRecord) -> Ownership:
@@ -127,10 +136,13 @@ def unowned(subscription: SubscriptionRecord) -> Ownership:
 
 def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPlan:
     """Return the stored assignment, including the segments that were never assigned."""
-    stored, consumers = window.stored, window.consumers
-    owned = {key: each for key, each in stored.owned.items() if key.segment_id in window.segment_ids}
-    missing = window.segment_ids - {key.segment_id for key in owned}
-    owned |= dict.fromkeys(map(KeyRange, missing), unowned(subscription))
+    stored = window.stored
+    consumers = window.consumers
+    owned = {
+        key: ownership for key, ownership in stored.owned.items() if key.segment_id in window.segment_ids
+    }
+    unassigned_ids = window.segment_ids - {key.segment_id for key in owned}
+    owned |= dict.fromkeys(map(KeyRange, unassigned_ids), unowned(subscription))
 
     return AssignmentPlan(
         layout=window.layout,
@@ -146,7 +158,9 @@ def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPl
 
 
 def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
-    return bool(subscriptions) and _TopicState(subscriptions).reconcile()
+    if not subscriptions:
+        return False
+    return _TopicState(subscriptions).reconcile()
 
 
 class _TopicState:
@@ -300,8 +314,9 @@ def _start_handover(transfer: Transfer, generation: int) -> bool:
         return False
 
     with change_assignment(locked[0]) as plan:
-        keys = plan.group_by_target(plan.owned).get(transfer.source)
-        if keys:  # Unless retention has pruned the segment.
+        source_ranges = plan.group_by_target(plan.owned).get(transfer.source)
+        if source_ranges:  # Unless retention has pruned the segment.
             # A segment that has moved more often may have come here because of its backlog.
-            plan.move(max(keys, key=lambda key: (-plan.owned[key].generation, key)), transfer.target)
-    return bool(keys)
+            least_moved_range = max(source_ranges, key=lambda key: (-plan.owned[key].generation, key))
+            plan.move(least_moved_range, transfer.target)
+    return bool(source_ranges)

@@ -1,4 +1,8 @@
-"""The pending messages of stream subscriptions, which their cursors have set aside."""
+"""The pending messages of stream subscriptions. See docs/design/ordered-delivery.md.
+
+A cursor *sets a message aside* when its key range passes the message without acknowledging it. The message
+then has a row with its key id, until its holder acknowledges it. The SQL functions are in `sql/pending.sql`.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
@@ -110,17 +114,22 @@ class PendingStore(PostgresBase):
         self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
     ) -> Mapping[int, list[PendingMessage]]:
         """Return the messages by key id, oldest first. Keys without any are left out."""
-        found = defaultdict(list)
-        rows = prepared.execute(_LIST, [incarnation, subscription, to_json(scans)]) if scans else []
+        if not scans:
+            return {}
+        rows = prepared.execute(_LIST, [incarnation, subscription, to_json(scans)])
+
+        messages_by_key = defaultdict(list)
         for key_id, segment_id, offset, base_offset, is_reserved in sorted(rows):
-            found[key_id].append(PendingMessage((segment_id, offset), base_offset, is_reserved))
-        return dict(found)
+            messages_by_key[key_id].append(PendingMessage((segment_id, offset), base_offset, is_reserved))
+        return dict(messages_by_key)
 
     def count_set_aside(
         self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
     ) -> Mapping[int, tuple[Location, int]]:
-        """Like `list_set_aside`, but return only the oldest message and the number."""
-        rows = prepared.execute(_COUNT, [incarnation, subscription, to_json(scans)]) if scans else []
+        """Like `list_set_aside`, but return only each key's oldest location and its number of messages."""
+        if not scans:
+            return {}
+        rows = prepared.execute(_COUNT, [incarnation, subscription, to_json(scans)])
         return {key_id: ((segment_id, offset), count) for key_id, (segment_id, offset), count in rows}
 
     def count_key_messages(
@@ -157,7 +166,8 @@ class PendingStore(PostgresBase):
     ) -> list[tuple[Hashes, int, dict[int, int]]]:
         """Return each cursor's ordered position, and the first pending offset of each bucket hash.
 
-        They share a snapshot. Otherwise, a message that has returned to its range would seem acknowledged.
+        Both come from one snapshot. Otherwise, a message that has returned to its range would seem
+        acknowledged.
         """
         values = [key.incarnation, key.segment_id, subscription]
         rows = prepared.execute(_BLOCKED_HASHES, values, prepare=False)
@@ -168,13 +178,16 @@ class PendingStore(PostgresBase):
     ) -> list[tuple[Hashes, Ranges, int]]:
         """Return each cursor's lowest acknowledged or pending offsets, and its number of pending messages.
 
-        They share a snapshot. Otherwise, a message that has just been set aside would seem acknowledged.
+        Both come from one snapshot. Otherwise, a message that was just set aside would seem acknowledged.
         """
         values = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
-        return [
-            ((first, last), [(0, position), *((each.lower, each.upper) for each in runs)], count)
-            for first, last, position, count, runs in prepared.execute(_PASSED, values, prepare=False)
-        ]
+        rows = prepared.execute(_PASSED, values, prepare=False)
+
+        cursors: list[tuple[Hashes, Ranges, int]] = []
+        for first_hash, last_hash, position, pending_count, later_runs in rows:
+            passed_runs = [(0, position), *((run.lower, run.upper) for run in later_runs)]
+            cursors.append(((first_hash, last_hash), passed_runs, pending_count))
+        return cursors
 
     def plan_pending_reservations(
         self, wanted: Sequence[tuple[int, Ranges]], *, incarnation: int, subscription: str
@@ -191,16 +204,19 @@ class PendingStore(PostgresBase):
             "offsets": [multirange(offsets) for _, offsets in wanted],
         }
 
+        rows = prepared.execute(_LOCATE, parameters, prepare=False)
+
+        # Each row has the number of its item in `wanted`, counted from 1.
         plans: list[list[ReservationRequest]] = [[] for _ in wanted]
-        for number, first, last, generation, found in prepared.execute(_LOCATE, parameters, prepare=False):
+        for number, first_hash, last_hash, generation, pending_offsets in rows:
             request = ReservationRequest(
                 segment_ids[number - 1],
                 subscription,
                 generation,
-                merge_ranges((at, at + 1) for at in found),
+                merge_ranges((offset, offset + 1) for offset in pending_offsets),
                 position=0,
                 acknowledged=0,
-                hashes=(first, last),
+                hashes=(first_hash, last_hash),
                 restarts=False,
             )
             plans[number - 1].append(request)
