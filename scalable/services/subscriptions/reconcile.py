@@ -164,7 +164,11 @@ def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
 
 
 class _TopicState:
-    """The assignments of locked subscriptions of one topic."""
+    """The assignments of locked subscriptions of one topic, from reading them to storing their changes.
+
+    The constructor reads each subscription's window into a plan. The caller may change the `plans`, and then
+    calls `reconcile` once.
+    """
 
     def __init__(
         self,
@@ -173,122 +177,214 @@ class _TopicState:
         named: Collection[int] = (),
         everything: bool = False,
     ) -> None:
-        keys = [subscription.subscription_id for subscription in subscriptions]
         self._incarnation = subscriptions[0].incarnation
-        self._only = subscriptions[0].name if len(keys) == 1 else None
+        # With several subscriptions, the storage calls cover all cursors of a segment.
+        self._name_filter = subscriptions[0].name if len(subscriptions) == 1 else None
+
+        subscription_ids = [subscription.subscription_id for subscription in subscriptions]
         windows = subscription_metadata.read_windows(
-            self._incarnation, keys, named=named, everything=everything
+            self._incarnation, subscription_ids, named=named, everything=everything
         )
-        self._windows = {each: windows[each.subscription_id] for each in subscriptions}
-        self.plans = {each: build_plan(each, window) for each, window in self._windows.items()}
-        self._before = {
-            each: Ownerships(dict(plan.owned), frozenset(plan.drained)) for each, plan in self.plans.items()
-        }
+
+        self.plans: dict[SubscriptionRecord, AssignmentPlan] = {}
+        self._windows: dict[SubscriptionRecord, Window] = {}
+        self._before: dict[SubscriptionRecord, Ownerships] = {}
+        for subscription in subscriptions:
+            window = windows[subscription.subscription_id]
+            plan = build_plan(subscription, window)
+            self.plans[subscription] = plan
+            self._windows[subscription] = window
+            self._before[subscription] = Ownerships(dict(plan.owned), frozenset(plan.drained))
 
     def reconcile(self) -> bool:
-        """Complete and store the plans. Return whether anything changed."""
-        changes = {}
+        """Complete each plan, and store what differs from the database. Return whether anything did.
+
+        For example, A has acknowledged the last message of segment 0, which was split into 1 and 2. The plan
+        marks segment 0 as drained, and gives owners to 1 and 2. Those three ranges are then stored.
+        """
+        changes: dict[SubscriptionRecord, Ownerships] = {}
         for subscription, plan in self.plans.items():
-            # The cursors of a checkpoint group follow commits.
-            is_stream = subscription.type is SubscriptionType.STREAM
-            unreleased = self._mark_drained(subscription, plan) if is_stream else []
-            plan.rebalance()
-            for key in [key for key in plan.owned if any(each.contains(key) for each in unreleased)]:
-                plan.owned[key] = replace(plan.owned[key], next_owner=NOBODY)
-            before = self._before[subscription]
-            marked = plan.drained ^ before.drained_ranges
-            if changed := {
-                key: each
-                for key, each in plan.owned.items()
-                if each != before.owned.get(key) or key in marked
-            }:
-                changes[subscription] = Ownerships(changed, frozenset(plan.drained))
+            self._complete_plan(subscription, plan)
+            changed_ranges = _find_changed_ranges(self._before[subscription], plan)
+            if changed_ranges:
+                changes[subscription] = Ownerships(changed_ranges, frozenset(plan.drained))
+
         if changes:
             self._divide_cursors(changes)
-            self._store(changes)
-        if behind := [each for each, window in self._windows.items() if window.has_new_segments]:
-            subscription_metadata.add_new_segments(
-                {each.subscription_id: unowned(each).generation for each in behind}
-            )
+            self._fence_former_owners(changes)
+            self._write_ownerships(changes)
+
+        self._add_new_segments()
         return bool(changes)
 
-    def _mark_drained(self, subscription: SubscriptionRecord, plan: AssignmentPlan) -> list[KeyRange]:
-        """Mark the sealed ranges whose messages are acknowledged or pending, parents before children.
+    # Planning
 
-        An eviction or a skip takes no message out of a client's queue. A range that has had one drains only
-        after its owner has released it. Return the ranges that wait for that.
+    def _complete_plan(self, subscription: SubscriptionRecord, plan: AssignmentPlan) -> None:
+        """Drain the finished ranges, and give an owner to every range that is then readable."""
+        if subscription.type is not SubscriptionType.STREAM:
+            # The cursors of a checkpoint group follow its commits. Its members report each drain themselves.
+            plan.rebalance()
+            return
+
+        unreleased_ranges = self._drain_finished_ranges(subscription, plan)
+        plan.rebalance()
+
+        # A handover to NOBODY asks the owner to release a range, which the rebalance may have divided.
+        for key, ownership in plan.owned.items():
+            if any(unreleased.contains(key) for unreleased in unreleased_ranges):
+                plan.owned[key] = replace(ownership, next_owner=NOBODY)
+
+    def _drain_finished_ranges(
+        self, subscription: SubscriptionRecord, plan: AssignmentPlan
+    ) -> list[KeyRange]:
+        """Drain the sealed ranges whose messages are all acknowledged or pending, parents before children.
+
+        Returns the ranges that cannot drain until their owners have released them.
         """
         while True:  # A drain can divide a finished range, of which only some parts still wait.
-            finished = {
-                key: cursor
-                for key in self._list_drainable(subscription)
-                for cursor in self._finished.get((subscription.name, key.segment_id), ())
-                if cursor.key_range.contains(key)
-            }
-            if not finished:
+            finished_cursors = self._find_finished_ranges(subscription)
+            if not finished_cursors:
                 return []
-            unreleased = {
-                key
-                for key, cursor in finished.items()
-                if plan.owned[key].owner in plan.consumers
-                and (plan.owned[key].skipped or cursor.missed_from is not None)
-            }
-            if unreleased and subscription_metadata.sole_consumer(subscription.subscription_id):
-                unreleased = set()
-            released = finished.keys() - unreleased
-            reached = find_readable(plan.layout, plan.owned.keys() - plan.drained, released)
-            if released.isdisjoint(reached):
-                return sorted(unreleased.intersection(reached))
-            plan.drain(released.intersection(reached))
+
+            unreleased_ranges = _find_unreleased_ranges(subscription, plan, finished_cursors)
+            released_ranges = finished_cursors.keys() - unreleased_ranges
+
+            # A finished range must still wait for its ancestors, unless those drain in the same step.
+            undrained_ranges = plan.owned.keys() - plan.drained
+            readable_ranges = find_readable(plan.layout, undrained_ranges, released_ranges)
+            draining_ranges = released_ranges.intersection(readable_ranges)
+            if not draining_ranges:
+                return sorted(unreleased_ranges.intersection(readable_ranges))
+
+            plan.drain(draining_ranges)
+
+    def _find_finished_ranges(self, subscription: SubscriptionRecord) -> dict[KeyRange, CursorBacklog]:
+        """Return the drainable ranges whose cursors have reached the segment's end, with those cursors."""
+        cursors_by_range = {}
+        for key in self._list_drainable(subscription):
+            for cursor in self._finished_cursors.get((subscription.name, key.segment_id), ()):
+                # The plan may have divided the range, whereas its cursor is divided only at the end.
+                if cursor.key_range.contains(key):
+                    cursors_by_range[key] = cursor
+        return cursors_by_range
 
     def _list_drainable(self, subscription: SubscriptionRecord) -> list[KeyRange]:
-        """If a wall's cursor has finished since the window was read, another reconciliation follows."""
-        plan, walls = self.plans[subscription], self._windows[subscription].walls
-        undrained = plan.owned.keys() - plan.drained
-        return [key for key in undrained if plan.is_sealed(key) and key.segment_id not in walls]
+        """Return the undrained ranges of sealed segments, except for those of the window's *walls*.
+
+        A wall is a segment whose children were left out of the window, so this plan could not assign them.
+        If a wall's cursor has finished since the window was read, another reconciliation follows.
+        """
+        plan = self.plans[subscription]
+        wall_ids = self._windows[subscription].walls
+        undrained_ranges = plan.owned.keys() - plan.drained
+        return [key for key in undrained_ranges if plan.is_sealed(key) and key.segment_id not in wall_ids]
 
     @cached_property
-    def _finished(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:
-        """The cursors at the end of each sealed segment. Usually none can drain, which saves the query."""
-        found: dict[tuple[str, int], list[CursorBacklog]] = {}
-        segment_ids = {key.segment_id for each in self.plans for key in self._list_drainable(each)}
-        for cursor in get_storage().backlogs(
-            incarnation=self._incarnation, subscription=self._only, segment_ids=segment_ids, exact=False
-        ):
+    def _finished_cursors(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:
+        """The cursors at the end of a sealed segment, by subscription name and segment id.
+
+        They are read on first use. Usually no range is drainable, which saves the query.
+        """
+        segment_ids: set[int] = set()
+        for subscription in self.plans:
+            segment_ids.update(key.segment_id for key in self._list_drainable(subscription))
+
+        cursors = get_storage().backlogs(
+            incarnation=self._incarnation,
+            subscription=self._name_filter,
+            segment_ids=segment_ids,
+            exact=False,
+        )
+
+        finished_cursors: dict[tuple[str, int], list[CursorBacklog]] = {}
+        for cursor in cursors:
             if cursor.terminated and cursor.ordered_offset >= cursor.end_offset:
-                found.setdefault((cursor.subscription, cursor.segment_id), []).append(cursor)
-        return found
+                finished_cursors.setdefault((cursor.subscription, cursor.segment_id), []).append(cursor)
+        return finished_cursors
+
+    # Storing
 
     def _divide_cursors(self, changes: Mapping[SubscriptionRecord, Ownerships]) -> None:
-        storage = get_storage()
-        divided = [
-            (each, key)
-            for each in changes
-            for key in self._before[each].owned.keys() - self.plans[each].owned.keys()
-        ]
-        if divided:
-            segment_ids = list({key.segment_id for each in changes.values() for key in each.owned})
-            storage.lock_cursors(
-                incarnation=self._incarnation, segment_ids=segment_ids, subscription=self._only
-            )
-        for each, key in divided:
-            parts = sorted(part.hashes for part in changes[each].owned if key.contains(part))
-            storage.divide_cursor(
-                SegmentKey(self._incarnation, key.segment_id), subscription=each.name, parts=parts
-            )
+        """Give each part of a divided range a cursor of its own."""
+        divided_ranges: list[tuple[SubscriptionRecord, KeyRange]] = []
+        for subscription in changes:
+            # A range leaves a plan only when its parts replace it.
+            replaced_ranges = self._before[subscription].owned.keys() - self.plans[subscription].owned.keys()
+            divided_ranges += [(subscription, key) for key in replaced_ranges]
+        if not divided_ranges:
+            return
 
-    def _store(self, changes: Mapping[SubscriptionRecord, Ownerships]) -> None:
-        if fences := [
-            (key, subscription.name, each.generation)
-            for subscription, changed in changes.items()
-            for key, each in changed.owned.items()
-            if each.generation > self._before[subscription].owned.get(key, Ownership()).generation
-        ]:
-            get_storage().advance_generations(incarnation=self._incarnation, generations=fences)
-        by_id = {subscription.subscription_id: changed for subscription, changed in changes.items()}
-        subscription_metadata.write_ownerships(by_id)
-        for key in by_id:
-            events.publish(events.AssignmentChanged(key, self._incarnation))
+        # The fences that follow write to other cursors too. Locking all at once keeps the lock order.
+        storage = get_storage()
+        segment_ids = {key.segment_id for changed in changes.values() for key in changed.owned}
+        storage.lock_cursors(
+            incarnation=self._incarnation, segment_ids=list(segment_ids), subscription=self._name_filter
+        )
+
+        for subscription, key in divided_ranges:
+            parts = sorted(part.hashes for part in changes[subscription].owned if key.contains(part))
+            store = SegmentKey(self._incarnation, key.segment_id)
+            storage.divide_cursor(store, subscription=subscription.name, parts=parts)
+
+    def _fence_former_owners(self, changes: Mapping[SubscriptionRecord, Ownerships]) -> None:
+        """Copy each new generation to the range's cursor, which then rejects older acknowledgements."""
+        new_generations = []
+        for subscription, changed in changes.items():
+            owned_before = self._before[subscription].owned
+            for key, ownership in changed.owned.items():
+                generation_before = owned_before.get(key, Ownership()).generation
+                if ownership.generation > generation_before:
+                    new_generations.append((key, subscription.name, ownership.generation))
+
+        if new_generations:
+            get_storage().advance_generations(incarnation=self._incarnation, generations=new_generations)
+
+    def _write_ownerships(self, changes: Mapping[SubscriptionRecord, Ownerships]) -> None:
+        changes_by_id = {subscription.subscription_id: changed for subscription, changed in changes.items()}
+        subscription_metadata.write_ownerships(changes_by_id)
+        for subscription_id in changes_by_id:
+            events.publish(events.AssignmentChanged(subscription_id, self._incarnation))
+
+    def _add_new_segments(self) -> None:
+        """Store an unowned range for each segment that the subscriptions have no range for yet."""
+        first_generations = {
+            subscription.subscription_id: unowned(subscription).generation
+            for subscription, window in self._windows.items()
+            if window.has_new_segments
+        }
+        if first_generations:
+            subscription_metadata.add_new_segments(first_generations)
+
+
+def _find_unreleased_ranges(
+    subscription: SubscriptionRecord, plan: AssignmentPlan, finished_cursors: Mapping[KeyRange, CursorBacklog]
+) -> set[KeyRange]:
+    """Return the finished ranges whose owners may still be processing messages.
+
+    A skip or an eviction moves a cursor, but takes no message out of a client's queue. If the range drained
+    at once, later messages of the same keys could overtake those. The owner must therefore release it first.
+    """
+    unreleased_ranges = set()
+    for key, cursor in finished_cursors.items():
+        ownership = plan.owned[key]
+        was_moved_for_owner = bool(ownership.skipped) or cursor.missed_from is not None
+        if was_moved_for_owner and ownership.owner in plan.consumers:
+            unreleased_ranges.add(key)
+
+    # A sole consumer gets the children too, so no other consumer can overtake it.
+    if unreleased_ranges and subscription_metadata.sole_consumer(subscription.subscription_id):
+        return set()
+    return unreleased_ranges
+
+
+def _find_changed_ranges(before: Ownerships, plan: AssignmentPlan) -> dict[KeyRange, Ownership]:
+    """Return the ranges that are new, have another ownership, or have become drained or undrained."""
+    drain_changes = plan.drained.symmetric_difference(before.drained_ranges)
+    return {
+        key: ownership
+        for key, ownership in plan.owned.items()
+        if ownership != before.owned.get(key) or key in drain_changes
+    }
 
 
 # Balance across topics
