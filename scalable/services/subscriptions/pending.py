@@ -503,25 +503,50 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
 def restore_order(locked: SubscriptionRecord) -> SubscriptionRecord:
     """Return all pending messages to their ranges, and start the delivery again from the cursors.
 
-    A seek needs that, and so does any consumer that cannot claim messages.
+    A seek needs this, and so do a change of type and a consumer that cannot claim messages. For example, a
+    sealed range has drained while offsets 0 and 3 are pending. Afterwards, these are ordinary unacknowledged
+    messages. The range gets an owner that reads them again, and the children of its segment wait for that.
+
+    Returns the updated subscription, which the caller must use instead of `locked`.
     """
-    storage, subscription_id = get_storage(), locked.subscription_id
+    subscription_id = locked.subscription_id
+
+    # Delayed messages are pending too, so none will be left.
     if locked.has_deferred:
         subscriptions.set_deferred(subscription_id, has_deferred=False)
         locked = replace(locked, has_deferred=False)
-    if not pending.has_keys(subscription_id):  # Every pending message has a key.
+
+    # Every pending message has a key, so this saves reading the cursors.
+    if not pending.has_keys(subscription_id):
         return locked
-    cursors = storage.backlogs(incarnation=locked.incarnation, subscription=locked.name)
-    unfinished = {each.key_range for each in cursors if each.set_aside}
-    if pending.delete_keys(subscription_id) or unfinished:
-        pending.renew_epochs(subscription_id)
-        with change_assignment(locked, everything=True) as plan:
-            pending.release_keys(subscription_id, plan.consumers, vanished=False)
-            lock_cursors(locked, plan.layout)
-            storage.restore_order(incarnation=locked.incarnation, subscription=locked.name)
-            plan.drained -= unfinished
-            plan.owned |= {key: each.after_seek() for key, each in plan.owned.items()}
+
+    cursors = get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
+    ranges_with_pending = {cursor.key_range for cursor in cursors if cursor.set_aside}
+
+    # This leaves the keys whose handlers are stuck and may still run. Their delays even outlast a seek.
+    has_deleted_keys = pending.delete_keys(subscription_id)
+    if has_deleted_keys or ranges_with_pending:
+        _restart_delivery(locked, ranges_with_pending)
     return locked
+
+
+def _restart_delivery(locked: SubscriptionRecord, ranges_with_pending: set[KeyRange]) -> None:
+    """Take all held and delivered messages from the consumers, and let the ranges deliver them again."""
+    # With new member epochs, the former holders can no longer acknowledge what they held.
+    pending.renew_epochs(locked.subscription_id)
+
+    with change_assignment(locked, everything=True) as plan:
+        # The keys of stuck handlers were not deleted, so they may still have holders.
+        pending.release_keys(locked.subscription_id, plan.consumers, vanished=False)
+
+        lock_cursors(locked, plan.layout)
+        get_storage().restore_order(incarnation=locked.incarnation, subscription=locked.name)
+
+        # These ranges have messages to read again, so their descendants must wait.
+        plan.drained -= ranges_with_pending
+        # A new generation makes each owner drop what it has received, and start again at the cursor.
+        for key, ownership in plan.owned.items():
+            plan.owned[key] = ownership.after_seek()
 
 
 def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) -> None:

@@ -86,29 +86,34 @@ class PendingStore(PostgresBase):
     def set_aside(
         self, *, incarnation: int, subscription: str, changes: Mapping[KeyRange, CursorChange]
     ) -> dict[int, int]:
-        """Change cursors, and return the highest ordered position that one has in each segment.
+        """Pass offsets, make messages pending and acknowledge pending ones, in one statement.
 
-        Raises PositionInvalid, after which the caller must roll back.
+        For example, an owner has read offsets 0 to 5, and must leave 3 behind. Its change passes [0, 3) and
+        [4, 6), and sets 3 aside. The cursor's *ordered position*, from which the owner reads on, becomes 6.
+        Offset 3 stays unacknowledged until a later change lists it as finished.
+
+        Returns:
+            The ordered position by segment id. If several cursors of a segment have changed, the highest.
+
+        Raises:
+            PositionInvalid: A change passes offsets beyond the log's stable offset, or skips more than
+                `MAX_PENDING_MESSAGES` unread ones. The caller must roll back, because other cursors may
+                already have changed.
         """
-        rows = [
-            {
-                "segment_id": key.segment_id,
-                "first_hash": key.hashes[0],
-                "passed": multirange(merge_ranges([*each.passed, *((at, at + 1) for at in each.set_aside)])),
-                "offsets": list(each.set_aside),
-                "key_ids": list(each.set_aside.values()),
-                "finished_offsets": list(each.finished),
-                "finished_key_ids": list(each.finished.values()),
-            }
-            for key, each in changes.items()
-        ]
-        found = prepared.execute(_SET_ASIDE, [incarnation, subscription, to_json(rows), MAX_PENDING_MESSAGES])
-        for segment_id, position in found:
-            if position is None:
-                own = [each for key, each in changes.items() if key.segment_id == segment_id]
-                last = max(at for each in own for at in [*each.set_aside, *(end for _, end in each.passed)])
-                raise PositionInvalid(segment_id=segment_id, position=last, problem="it was never delivered")
-        return dict(sorted(found))
+        encoded_changes = to_json([_encode_change(key, change) for key, change in changes.items()])
+        rows = prepared.execute(
+            _SET_ASIDE, [incarnation, subscription, encoded_changes, MAX_PENDING_MESSAGES]
+        )
+
+        positions: dict[int, int] = {}
+        for segment_id, position in rows:
+            if position is None:  # The SQL function has refused this cursor's change, and stopped.
+                offset = _find_highest_offset(changes, segment_id)
+                raise PositionInvalid(
+                    segment_id=segment_id, position=offset, problem="it was never delivered"
+                )
+            positions[segment_id] = max(position, positions.get(segment_id, position))
+        return dict(sorted(positions.items()))
 
     def list_set_aside(
         self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
@@ -223,5 +228,36 @@ class PendingStore(PostgresBase):
         return plans
 
     def restore_order(self, *, incarnation: int, subscription: str) -> None:
-        """Make the pending messages of locked cursors ordinary unacknowledged ones."""
+        """Turn a subscription's pending messages into ordinary unacknowledged ones. Lock its cursors first.
+
+        The messages lose their key ids, so the ranges no longer pass them. Each cursor's ordered position
+        thus goes back to its first unacknowledged message. All acknowledgements are kept.
+        """
         prepared.execute(_RESTORE_ORDER, [incarnation, subscription])
+
+
+def _encode_change(key: KeyRange, change: CursorChange) -> dict[str, object]:
+    """Return a change as a record for the SQL function `segment_set_aside`, which takes parallel arrays."""
+    # The cursor first passes a new pending message like any other offset, and then adds a row for it.
+    set_aside_runs = [(offset, offset + 1) for offset in change.set_aside]
+    passed_runs = merge_ranges([*change.passed, *set_aside_runs])
+
+    return {
+        "segment_id": key.segment_id,
+        "first_hash": key.hashes[0],
+        "passed": multirange(passed_runs),
+        "offsets": list(change.set_aside),
+        "key_ids": list(change.set_aside.values()),
+        "finished_offsets": list(change.finished),
+        "finished_key_ids": list(change.finished.values()),
+    }
+
+
+def _find_highest_offset(changes: Mapping[KeyRange, CursorChange], segment_id: int) -> int:
+    """Return how far the changes reach in a segment."""
+    offsets: list[int] = []
+    for key, change in changes.items():
+        if key.segment_id == segment_id:
+            offsets.extend(change.set_aside)
+            offsets.extend(end for _, end in change.passed)
+    return max(offsets)
