@@ -71,6 +71,7 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
     for first, end in sorted(acknowledged):
         if end <= position:
             continue
+
         between = max(0, first - position)
         if count < between:
             break
@@ -134,6 +135,8 @@ def sum_earlier(
         low, high = cut(segment.hash_range.start), cut(segment.hash_range.end + 1)
         earlier = sum_blockers([covering[low], *beginning[low + 1 : high]])
         yield segment, earlier
+
+        # The segment's pieces become one, which also includes the segment itself.
         added = own.get(segment.segment_id, NO_BLOCKERS)
         del starts[low + 1 : high]
         covering[low:high] = [sum_blockers([earlier, added])]

@@ -65,6 +65,7 @@ class BlockedKey(NamedTuple):
         key = self.stored
         if key.held_until and not (self.oldest and self.oldest <= key.held_until):
             return "held_after_drop"
+
         if key.holder:
             return "held"
         if key.attempt and key.attempt.state == "stuck":

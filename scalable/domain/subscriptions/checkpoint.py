@@ -104,6 +104,7 @@ def checkpoint_from_text(text: str) -> Checkpoint:
         body = load_shallow_json(text)
     except ValueError as error:
         raise _invalid(text, "it is not valid JSON") from error
+
     if not isinstance(body, dict) or body.pop("version", None) != TEXT_VERSION:
         raise _invalid(text, f"its format version must be {TEXT_VERSION}")
     return checkpoint_from_json(body)
@@ -115,9 +116,11 @@ def checkpoint_from_json(body: object) -> Checkpoint:
         raise _invalid(
             body, "it must have the fields incarnation, positions and optionally restored and timeline"
         )
+
     positions = body["positions"]
     if not isinstance(positions, Mapping):
         raise _invalid(positions, "positions must be an object")
+
     return Checkpoint(
         _parse_non_negative(body["incarnation"]),
         {
@@ -189,10 +192,12 @@ def resume(
     for segment_id in checkpoint.positions:
         if next_segment_id is not None and segment_id >= next_segment_id:
             raise _invalid(segment_id, "no segment with this ID has ever existed")
+
     implied = _implicitly_read(checkpoint, extents, pruned)
     positions: dict[int, int] = {}
     skipped, covered = _find_skipped_segments(checkpoint, extents, pruned, implied)
     covered -= checkpoint.positions.keys()
+
     for segment_id, extent in sorted(extents.items()):
         position = checkpoint.positions.get(segment_id, extent.end_offset if segment_id in implied else 0)
         if position > extent.end_offset:
@@ -200,6 +205,7 @@ def resume(
         if position < extent.start_offset and segment_id not in covered:
             skipped.append(Skipped(segment_id, (segment_id,)))
         positions[segment_id] = max(position, extent.start_offset)
+
     ended = find_drained(replace(checkpoint, positions=positions), extents)
     return Resumption(positions, ended, tuple(skipped))
 
@@ -248,6 +254,7 @@ def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
         raise _invalid(
             sorted(incarnations), "merging requires one or more checkpoints of the same topic incarnation"
         )
+
     restored = max(checkpoint.restored for checkpoint in known)
     positions: dict[int, int] = {}
     for checkpoint in known:
@@ -266,6 +273,7 @@ def _implicitly_read(
     for parent_id, extent in pruned.items():
         for child_id in extent.child_ids:
             parents.setdefault(child_id, set()).add(parent_id)
+
     result: set[int] = set()
     stack = list(checkpoint.positions)
     while stack:

@@ -123,6 +123,7 @@ def original_entry(properties: Mapping[str, str]) -> EntryId | None:
     stated = properties.get(ORIGINAL_MESSAGE_ID if is_ours else PULSAR_MESSAGE_ID, "")
     if not (match := re.match(r"\(?([0-9]{1,16})[:,]([0-9]{1,19})", stated)):
         return None
+
     first, second = map(int, match.groups())
     if is_ours:
         try:

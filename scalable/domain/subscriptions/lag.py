@@ -198,10 +198,12 @@ class Lag:
             return None
         if counts.failing_keys >= MANY_KEYS:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
+
         if oldest is None or (oldest_range and (oldest_range.lag_ms or 0) > oldest.lag_ms):
             return None
         if (holder := oldest.key.stored.holder) in disconnected:
             return Explanation("disconnected_consumer", consumer=holder, watch=watch)
+
         watch = _continue_watch(previous, holder, oldest.offset, now_ms)
         if found := self._explain_key(oldest, blockage, watch):
             return replace(found, watch=watch)
@@ -220,14 +222,17 @@ class Lag:
             consumer=holder,
             bucket_hash=bucket_hash(key.stored.key_id),
         )
+
         if key.failures:
             return blame("failing_message", attempts=key.failures, retained_bytes=oldest.retained_bytes)
         if holder and (holder in blockage.awaited or key.state == "held_after_drop"):
             return Explanation("held_keys", consumer=holder, keys=blockage.awaited.get(holder, 1))
+
         # While many keys catch up, a held message may only wait for its turn.
         has_turn = key.stored.is_paused or blockage.counts.blocked_keys < MANY_KEYS
         if holder and has_turn and self._stands_still(watch):
             return blame("stuck_message", retained_bytes=oldest.retained_bytes)
+
         is_hot = not key.is_exact or key.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * self.backlog)
         return blame("hot_key") if is_hot else None
 
@@ -244,15 +249,18 @@ class Lag:
         """Find the cause for an ordered subscription. `keys` is a sample of the range of `find_oldest`."""
         if (oldest := find_oldest(ranges)) is None:
             return self._explain_by_rates()
+
         watch = _continue_watch(previous, oldest.owner, self._sum_positions(oldest, ranges), now_ms)
         if oldest.owner in disconnected:  # The wait for a stuck message starts again when it returns.
             return Explanation(
                 "disconnected_consumer", consumer=oldest.owner, watch=replace(watch, consumer=None)
             )
+
         owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]
         idle = max(0, self.consumers - len(set(owners)))
         first = min(keys, key=lambda key: key.offset, default=None)
         busiest = max(keys, key=lambda key: key.share, default=None)
+
         # The cursors of a checkpoint group move only when its application commits.
         if first and obstacle != "checkpoint_group" and self._stands_still(watch):
             found = replace(

@@ -95,6 +95,7 @@ class Backlog:
         """Sum up the undrained ranges of ancestors that a range waits for."""
         if key.is_whole or not self._divided:
             return self.blockers.get(key.segment_id, NO_BLOCKERS)
+
         found = [whole := self._whole_blockers.get(key.segment_id, NO_BLOCKERS)]
         for bit, ancestor in enumerate(self._divided):
             if whole.marks >> bit & 1:
@@ -204,12 +205,15 @@ def _backlog(
                 segments[segment_id] = _segment_backlog(
                     subscription.incarnation, segment, tuple(cursors), scan
                 )
+
     if subscription.type is SubscriptionType.QUEUE:
         return Backlog(segments)
+
     pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
     if pinned and is_reserved(subscription.name):
         for key, count in _count_held(subscription.incarnation, pinned).items():
             segments[key] = replace(segments[key], messages=segments[key].messages + count)
+
     unacknowledged = {key: segment.messages for key, segment in segments.items()}
     passed = {key for key, segment in segments.items() if all(each.is_drained for each in segment.ranges)}
     finished = (drained_segments(layout, unacknowledged) | passed) - pinned
@@ -239,6 +243,7 @@ def count_backlogs(
             and cursors[0].stable_offset < cursors[0].end_offset
         ):
             pinned[subscription].add(key)
+
     for subscription, segment_ids in pinned.items():
         counts[subscription] += sum(_count_held(incarnation, segment_ids).values())
     return counts
@@ -283,6 +288,7 @@ def _segment_backlog(
         (cursor,) = cursors
         whole = RangeBacklog.of(cursor, cursor.ordered_backlog, cursor.ordered_offset)
         return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
+
     unread = Unacknowledged(incarnation, cursors, for_owner=True)
     count = DividedCount(unread, scan)
     ordered = count.list_ranges()
@@ -313,6 +319,7 @@ def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
         for each in segment.ranges
         if each.messages > each.set_aside and each.position < segment.stable_offset
     }
+
     heads = get_storage().find_heads(incarnation=incarnation, positions=set(positions.values()))
     return {key: heads[position] for key, position in positions.items() if position in heads}
 

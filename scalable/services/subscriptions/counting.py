@@ -59,6 +59,7 @@ def read_batches(
         page = get_storage().read(key, offset=offset, max_bytes=size_bytes, max_batches=batches, kept=True)
         if not page.batches:
             return
+
         for batch in page.batches:
             if batch.base_offset >= offsets.stop or scan.is_spent:
                 return
@@ -127,6 +128,7 @@ class Unacknowledged:
         """Return the `offsets` that are neither aborted nor redriven for another subscription."""
         if not (self.offsets and any(cursor.aborted for cursor in self.cursors)):
             return self.offsets
+
         invisible = get_storage().invisible_ranges(
             self.store,
             subscription=self.cursors[0].subscription,
@@ -139,6 +141,7 @@ class Unacknowledged:
         """Return the index of each message's cursor. A corrupt batch counts for the slowest one."""
         if not self._starts:
             return [0] * batch.count
+
         try:
             hashes = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
         except BatchInvalid:
@@ -249,6 +252,7 @@ class DividedCount:
         shares = [count_offsets(each) * weight / total for each, weight in zip(unknown, weights, strict=True)]
         if any(shares) and not self._waiting:  # A backlog of 0 would mean that the segment is drained.
             shares[shares.index(max(shares))] = max(1, *shares)
+
         ranges = []
         for index, (below, above) in enumerate(pairwise(map(round, accumulate(shares, initial=0.0)))):
             oldest = self._oldest.get(index, cursors[index].stable_offset)
@@ -281,6 +285,7 @@ class DividedCount:
                 max_bytes=WINDOW_BYTES,
                 max_batches=min(WINDOW_BATCHES, nearby[-1][1] - first),
             )
+
             for batch in page.batches:
                 if batch.base_offset >= window[1] or self._is_spent(budget):
                     break
@@ -288,6 +293,7 @@ class DividedCount:
                 self._scan.charge(batch.payload)
                 self._count(batch, first)
                 end = batch.base_offset + batch.count
+
             if end == first:  # A trim has deleted them.
                 return
             self._unknown = subtract_ranges(self._unknown, ((first, end),))

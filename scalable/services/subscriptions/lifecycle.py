@@ -162,12 +162,14 @@ def set_replicated(
     topic = topics.lock(name)
     found = subscriptions.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
     subscription_roles.require(subject, name, found)
+
     if replicated:
         _check_replicable(found)
         progress.enable(found.subscription_id, created_by_peer=created_by_peer)
         cover_deleted(TopicStreams(topic.incarnation), found)
     else:
         progress.disable(found.subscription_id)
+
     if replicated != found.replicated:
         audit.record(
             "subscription.replication",
@@ -185,6 +187,7 @@ def _check_replicable(subscription: SubscriptionRecord) -> None:
             current_type=subscription.type.value,
             requested_type="STREAM or QUEUE",
         )
+
     count = sum(each.replicated for each in subscriptions.list_for_topic(subscription.incarnation))
     if not subscription.replicated and count >= MAX_REPLICATED_SUBSCRIPTIONS:
         problem = f"a topic can have at most {MAX_REPLICATED_SUBSCRIPTIONS} replicated subscriptions"
@@ -300,9 +303,11 @@ def delete_subscription(
         if found is None:
             raise SubscriptionNotFound(subscription=subscription)
         subscription_roles.require(subject, name, found)
+
         clients = "" if force else describe_clients(topic.incarnation, subscription_id=found.subscription_id)
         if clients:
             raise SubscriptionInUse(subscription=subscription, clients=clients)
+
         subscriptions.delete(found.subscription_id)
         audit.record(
             "subscription.delete",
@@ -327,6 +332,7 @@ def verify_ownership(
     # If another instance takes over the consumer's name later, it raises the generation, so this consumer's
     # acknowledgements are still rejected.
     _check_session(consumer, session_id, registered_id)
+
     outcomes: dict[OwnershipClaim, ReadPosition | ScalableError] = {}
     for claim in claims:
         try:
@@ -346,6 +352,7 @@ def _find_starts(
     released = (
         subscriptions.checkpoint_positions(subscription.subscription_id, segment_ids) if is_checkpoint else {}
     )
+
     cursors, reserved = get_storage().cursors_and_reservations(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
@@ -353,6 +360,7 @@ def _find_starts(
         starts=[(claim.key, claim.begin_at or 0) for claim in claims],
         max_ranges=ACKNOWLEDGED_PAGE_RANGES,
     )
+
     for claim, parts in zip(claims, cursors, strict=True):
         try:
             yield _find_start(subscription, consumer, claim, parts, released, reserved)
@@ -374,8 +382,10 @@ def _find_start(
     cursor = min(cursors, key=lambda each: (each.generation, each.position), default=None)
     if cursor is None:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
+
     if claim.begin_at is not None and claim.begin_at > cursor.position:
         validate_position(SegmentKey(subscription.incarnation, segment_id), claim.begin_at)
+
     # The previous owner in a checkpoint group may have read beyond the cursor.
     position, ranges = max(cursor.position, released.get(segment_id, 0)), cursor.acknowledged
     # The owner may not know of a division yet, and a skip can apply to one part.
@@ -386,6 +396,7 @@ def _find_start(
         each.acknowledged[-1][1] if len(each.acknowledged) == ACKNOWLEDGED_PAGE_RANGES else maxsize
         for each in parts
     )
+
     if claim.begin_at is not None:
         is_stream = subscription.type is SubscriptionType.STREAM
         position = max(claim.begin_at, position) if is_stream else claim.begin_at
@@ -426,6 +437,7 @@ def lost_segments(
     """Return an error for each key range in `generations` that the consumer has lost."""
     lost: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
     keys = [] if generations.keys() <= owned.keys() else sorted(owned)
+
     for key, generation in generations.items():
         parts = {part: owned[part] for part in ([key] if key in owned else find_overlapping(keys, key))}
         try:
@@ -488,6 +500,7 @@ def _start_cursors(topic: TopicRecord, created: SubscriptionRecord, start: Start
     extents = read_extents(topic, kept=is_queue)
     positions = resolve_start(topic, start, extents)
     create_cursors(created, topic.layout, positions)
+    # Its progress now covers messages from before its start, so only its copies on peers may follow it.
     if any(position > extents[key].start_offset for key, position in positions.items()):
         progress.write_pairing(created.subscription_id, Pairing(exclusive=True))
 
@@ -517,6 +530,7 @@ def describe_clients(
         for joined_id, name, _ in subscriptions.registrations(incarnation)
         if subscription_id in {None, joined_id}
     )
+
     clients = [f"consumer {name}" for name in sorted(consumers.difference(ignored))]
     if subscription_id is None:
         clients += [f"producer {producer.name}" for producer in presence.list_producers(incarnation)]

@@ -70,6 +70,7 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     found = subscriptions.find(topic.incarnation, subscription)
     if found is None:
         raise SubscriptionNotFound(subscription=subscription)
+
     backlog = read_backlog(found, topic.layout)
     counts = next_messages(topic.layout, backlog.reachable, count)
     scan = Scan(size_bytes=MAX_SCAN_BYTES)
@@ -101,6 +102,7 @@ def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list
         header, records = decode_header(batch.payload), decode_batch(batch.payload)
     except BatchInvalid:
         return []
+
     messages = []
     for offset in offsets:
         record = records[offset - batch.base_offset]

@@ -56,6 +56,7 @@ def choose(
     """
     if subject is None:
         return _parse(roles)
+
     is_admin = _may_use(subject, name, ())
     if subscription.startswith(REDRIVE_PREFIX) and not is_admin:  # It could make redrives skip dead letters.
         raise SubscriptionForbidden(role=subject.role, subscription=subscription)
@@ -72,12 +73,14 @@ def assign(
     """
     locked, chosen = subscriptions.lock(subscription_id), _parse(roles)
     require(subject, name, locked)
+
     if not chosen:
         raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
     # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
     if subject is not None and not _may_use(subject, name, chosen):
         problem = f"only an administrator or another of its roles can remove {subject.role}"
         raise InvalidParameter(parameter="roles", value=list(chosen), problem=problem)
+
     if chosen == locked.roles:
         return locked
     assigned = _write(name, locked, chosen)

@@ -171,9 +171,11 @@ def skip_message(
     topic = topics.read(name)
     record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
     roles.require(subject, name, record)
+
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
     key_id, backlog = _read_key_id(store, offset), read_backlog(record, topic.layout)
     hash16 = bucket_hash(key_id)
+
     with transaction.atomic():
         locked = subscriptions.lock(record.subscription_id)
         roles.require(subject, name, locked)
@@ -239,6 +241,7 @@ def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> Non
     move_cursors(moves)
     if moves:
         subscriptions.record_seek(locked)
+
     if locked.type is SubscriptionType.STREAM:
         moved = {cursor.key.segment_id for cursor in moves}
         delete_suspects(locked.subscription_id, moved)
@@ -259,6 +262,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         entry = backlog.segments.get(segment_id)
         if entry is None:
             raise SegmentStoreMissing(segment_id=segment_id)
+
         extents = {segment_id: _extent(record, entry)}
         single_segment = replace(backlog, segments={segment_id: entry})
         moved = _plan_seek(
@@ -319,13 +323,16 @@ def _plan_and_move(
         roles.require(subject, name, record)
         backlog = read_backlog(record, topic.layout)
         return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
+
     with transaction.atomic():
         topic = topics.lock(name)
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         locked = subscriptions.lock(record.subscription_id)
         roles.require(subject, name, locked)
+
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
+
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         if verb == "seek":
@@ -334,6 +341,7 @@ def _plan_and_move(
             ends = {cursor: move.position for cursor, move in plan.moves.items() if move.position}
             get_storage().acknowledge_below(ends)
             _announce_skips(locked, {cursor: (0, end) for cursor, end in ends.items()})
+
         subscriptions.mark_active(locked.subscription_id)
         audit.record(
             f"subscription.{verb}",
@@ -398,6 +406,7 @@ def _plan_seek(
         # A sealed segment that is drained before and after the seek needs no move.
         if entry.position < entry.stable_offset or spans[segment_id] or entry.segment.is_active:
             moves |= dict.fromkeys(_list_cursors(subscription, entry), Move(position, forward_only))
+
     remaining = get_storage().count_visible_many(
         incarnation=subscription.incarnation, spans=spans, subscription=subscription.name
     )
@@ -432,6 +441,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
             moves |= _skip_below(cursors, entry, end)
         else:
             moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), forward_only=True)
+
     remaining = {
         key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.unacknowledged | known).items()
     }
@@ -495,6 +505,7 @@ def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied:
     for cursor, move in plan.moves.items():
         key = cursor.key.segment_id
         targets[key] = min(move.position, targets.get(key, move.position))
+
     return SeekResult(
         applied,
         topic.epoch,

@@ -34,27 +34,33 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
     if found is None or found.type is kind:
         return
     _check_subscription(name, found, kind, subject)
+
     try:
         if kind is SubscriptionType.QUEUE:
             key_ranges.make_whole(found)
     except KeyRangesApart:
         if key_ranges.list_divided(found.subscription_id):  # Otherwise another new consumer was faster.
             raise
+
     with transaction.atomic():
         topic = topics.lock(name)
         before = subscriptions.lock(found.subscription_id)
         if before.type is kind:
             return
+
         _check_subscription(name, before, kind, subject)
         lock_cursors(before, topic.layout)
         _check_cursors(before)
+
         pending.restore_order(before)
         segment_ids = list(topic.layout.segments)
         cursors = [Cursor(SegmentKey(topic.incarnation, key), subscription) for key in segment_ids]
         move_cursors(dict.fromkeys(cursors, REVOKE_CLAIMS))
+
         after = subscriptions.write_type(before.subscription_id, kind)
         delete_suspects(after.subscription_id, segment_ids)
         reconcile_after_seek(after, segment_ids=segment_ids)
+
         audit.record(
             "subscription.type",
             f"{name}/subscriptions/{subscription}",
@@ -71,6 +77,7 @@ def _check_subscription(
     if describe_clients(subscription.incarnation, subscription_id=subscription.subscription_id):
         # Read it again, because those consumers may just have made the same change.
         subscriptions.check_type(subscriptions.get(subscription.subscription_id), kind)
+
     if subscription.type is SubscriptionType.CHECKPOINT or subscription.name.startswith(REDRIVE_PREFIX):
         raise TypeChangeBlocked(
             subscription=subscription.name,
@@ -88,12 +95,14 @@ def _check_subscription(
 def _check_cursors(locked: SubscriptionRecord) -> None:
     if divided := key_ranges.list_divided(locked.subscription_id):
         raise KeyRangesApart(subscription=locked.name, segment_id=divided[0].segment_id)
+
     if get_storage().has_reservations(subscription_id=locked.subscription_id):
         raise TypeChangeBlocked(
             subscription=locked.name,
             problem="an open transaction has acknowledged some of its messages",
             remedy="Try again when the transaction has ended.",
         )
+
     cursors = get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
     if locked.type is SubscriptionType.QUEUE and any(each.position < each.start_offset for each in cursors):
         raise TypeChangeBlocked(
