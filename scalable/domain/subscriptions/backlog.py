@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from math import inf
 from typing import NamedTuple
 
 from scalable.domain.topics import Layout, Segment
@@ -21,7 +18,9 @@ WAITS_LIMIT = 20
 def drained_segments(layout: Layout, unacknowledged: Mapping[int, int]) -> frozenset[int]:
     """Return the sealed segments that have no unacknowledged messages."""
     return frozenset(
-        key for key, count in unacknowledged.items() if not count and not layout.segments[key].is_active
+        segment_id
+        for segment_id, count in unacknowledged.items()
+        if not count and not layout.segments[segment_id].is_active
     )
 
 
@@ -29,30 +28,31 @@ def next_messages(layout: Layout, unacknowledged: Mapping[int, int], count: int)
     """Return how many of the next `count` messages come from each segment, in delivery order.
 
     Segments that are readable at the same time contribute equally. A child contributes only after all of
-    its ancestors are exhausted.
+    its ancestors are exhausted. A segment that is missing from `unacknowledged` is never exhausted.
     """
-    generations: dict[float, dict[int, int]] = defaultdict(dict)
-    drained_in: dict[int, float] = {}
-    for key, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
-        generation = max((drained_in[parent] for parent in segment.parent_ids), default=0)
-        drained_in[key] = generation + bool(unacknowledged[key]) if key in unacknowledged else math.inf
-        if unacknowledged.get(key) and generation < math.inf:
-            generations[generation][key] = unacknowledged[key]
-    # A segment's round is the highest number of segments with messages on any path that leads to it.
-    rounds: dict[float, dict[int, int]] = {}
-    next_round: dict[int, float] = {}
-    for key, segment in sorted(layout.segments.items()):
-        number = max((next_round[parent_id] for parent_id in segment.parent_ids), default=0)
-        next_round[key] = number + bool(unacknowledged[key]) if key in unacknowledged else inf
-        if unacknowledged.get(key) and number < inf:
-            rounds.setdefault(number, {})[key] = unacknowledged[key]
-    taken: dict[int, int] = {}
+    # The segments of one *round* are readable at the same time. A segment's round is the highest number of
+    # segments with messages on any path that leads to it.
+    rounds: dict[int, dict[int, int]] = {}
+    round_of_children: dict[int, int] = {}
+    for segment_id, segment in sorted(layout.segments.items()):  # Parents have lower ids than their children.
+        is_reachable = all(parent_id in round_of_children for parent_id in segment.parent_ids)
+        if not is_reachable or segment_id not in unacknowledged:
+            continue
+
+        own_round = max((round_of_children[parent_id] for parent_id in segment.parent_ids), default=0)
+        if unacknowledged[segment_id]:
+            rounds.setdefault(own_round, {})[segment_id] = unacknowledged[segment_id]
+            round_of_children[segment_id] = own_round + 1
+        else:
+            round_of_children[segment_id] = own_round
+
+    counts: dict[int, int] = {}
     for _, amounts in sorted(rounds.items()):
-        by_hash = sorted(amounts, key=lambda key: layout.segments[key].hash_range)
-        shares = even_shares({key: amounts[key] for key in by_hash}, max(0, count))
-        taken |= shares
+        ids_by_hash = sorted(amounts, key=lambda segment_id: layout.segments[segment_id].hash_range)
+        shares = even_shares({segment_id: amounts[segment_id] for segment_id in ids_by_hash}, max(0, count))
+        counts |= shares
         count -= sum(shares.values())
-    return taken
+    return counts
 
 
 def even_shares(amounts: Mapping[int, int], count: int) -> dict[int, int]:
@@ -72,10 +72,11 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
         if end <= position:
             continue
 
-        between = max(0, first - position)
-        if count < between:
+        messages_before_run = max(0, first - position)
+        if count < messages_before_run:
             break
-        position, count = end, count - between
+        count -= messages_before_run
+        position = end
     return position + count
 
 
@@ -104,11 +105,14 @@ NO_BLOCKERS = Blockers()
 
 def sum_blockers(parts: Iterable[Blockers]) -> Blockers:
     """Add up totals that have no segment in common."""
-    found = [each for each in parts if each != NO_BLOCKERS]
-    if len(found) <= 1:
-        return found[0] if found else NO_BLOCKERS
-    segments, ids, messages, set_aside, marks = zip(*found, strict=True)
-    oldest_ids = tuple(sorted(key for keys in ids for key in keys)[:WAITS_LIMIT])
+    totals = [part for part in parts if part != NO_BLOCKERS]
+    if not totals:
+        return NO_BLOCKERS
+    if len(totals) == 1:
+        return totals[0]
+
+    segments, id_lists, messages, set_aside, marks = zip(*totals, strict=True)
+    oldest_ids = tuple(sorted(segment_id for ids in id_lists for segment_id in ids)[:WAITS_LIMIT])
     return Blockers(sum(segments), oldest_ids, sum(messages), sum(set_aside), sum(marks))
 
 
@@ -121,9 +125,12 @@ def sum_earlier(
     of the segments that cover it, and of those whose range begins with it. Adding the first piece's
     `covering` to the other pieces' `beginning` counts each segment once.
     """
-    starts, covering, beginning = [0], [NO_BLOCKERS], [NO_BLOCKERS]
+    starts = [0]
+    covering = [NO_BLOCKERS]
+    beginning = [NO_BLOCKERS]
 
     def cut(start: int) -> int:
+        """Make sure that a piece begins at this hash, and return the piece's index."""
         index = bisect_left(starts, start)
         if starts[index : index + 1] != [start]:
             starts.insert(index, start)
@@ -132,7 +139,8 @@ def sum_earlier(
         return index
 
     for segment in segments:
-        low, high = cut(segment.hash_range.start), cut(segment.hash_range.end + 1)
+        low = cut(segment.hash_range.start)
+        high = cut(segment.hash_range.end + 1)
         earlier = sum_blockers([covering[low], *beginning[low + 1 : high]])
         yield segment, earlier
 

@@ -63,7 +63,8 @@ class BlockedKey(NamedTuple):
     @property
     def state(self) -> KeyState:
         key = self.stored
-        if key.held_until and not (self.oldest and self.oldest <= key.held_until):
+        # The holder keeps the key even if a skip or an eviction has removed all the messages that it holds.
+        if key.held_until and (self.oldest is None or self.oldest > key.held_until):
             return "held_after_drop"
 
         if key.holder:

@@ -74,11 +74,13 @@ class Checkpoint:
         readable: list[int] = []
         unfinished: set[int] = set()
         for segment_id, extent in sorted(extents.items()):  # Parents have lower IDs than their children.
-            if unfinished.isdisjoint(extent.parent_ids):
+            is_readable = unfinished.isdisjoint(extent.parent_ids)
+            if is_readable:
                 readable.append(segment_id)
-                if extent.terminated and self.positions.get(segment_id, 0) >= extent.end_offset:
-                    continue
-            unfinished.add(segment_id)
+
+            is_at_end = extent.terminated and self.positions.get(segment_id, 0) >= extent.end_offset
+            if not (is_readable and is_at_end):
+                unfinished.add(segment_id)
         return tuple(readable)
 
     def advance(self, extents: Mapping[int, SegmentExtent], *, max_messages: int | None = None) -> Checkpoint:
@@ -87,14 +89,16 @@ class Checkpoint:
         A child advances only if its parents were already finished in this checkpoint, so one step never
         reads from both. Pruned segments are dropped.
         """
-        positions = {known: offset for known, offset in self.positions.items() if known in extents}
+        positions = {
+            segment_id: offset for segment_id, offset in self.positions.items() if segment_id in extents
+        }
         for segment_id in self.readable(extents):
             extent = extents[segment_id]
             begin = max(positions.get(segment_id, 0), extent.start_offset)
-            available = extent.end_offset - begin
-            positions[segment_id] = begin + max(
-                0, available if max_messages is None else min(available, max_messages)
-            )
+            count = extent.end_offset - begin
+            if max_messages is not None:
+                count = min(count, max_messages)
+            positions[segment_id] = begin + max(0, count)
         return replace(self, positions=positions)
 
 
@@ -193,16 +197,19 @@ def resume(
         if next_segment_id is not None and segment_id >= next_segment_id:
             raise _invalid(segment_id, "no segment with this ID has ever existed")
 
-    implied = _implicitly_read(checkpoint, extents, pruned)
-    positions: dict[int, int] = {}
-    skipped, covered = _find_skipped_segments(checkpoint, extents, pruned, implied)
-    covered -= checkpoint.positions.keys()
+    implied_ids = _implicitly_read(checkpoint, extents, pruned)
+    skipped, covered_ids = _find_skipped_segments(checkpoint, extents, pruned, implied_ids)
+    covered_ids -= checkpoint.positions.keys()
 
+    positions: dict[int, int] = {}
     for segment_id, extent in sorted(extents.items()):
-        position = checkpoint.positions.get(segment_id, extent.end_offset if segment_id in implied else 0)
+        default_position = extent.end_offset if segment_id in implied_ids else 0
+        position = checkpoint.positions.get(segment_id, default_position)
         if position > extent.end_offset:
             raise _invalid(position, f"segment {segment_id} ends at {extent.end_offset}")
-        if position < extent.start_offset and segment_id not in covered:
+
+        # A trim has deleted unread messages. The report of a pruned ancestor may already cover that.
+        if position < extent.start_offset and segment_id not in covered_ids:
             skipped.append(Skipped(segment_id, (segment_id,)))
         positions[segment_id] = max(position, extent.start_offset)
 
@@ -217,7 +224,9 @@ def find_drained(start: Checkpoint, extents: Mapping[int, SegmentExtent]) -> fro
     were read. So exactly the ancestors of the readable segments need none. A finished parent of a merge that
     waits for its other parent still gets an owner, or a restore of the next checkpoint would repeat it.
     """
-    return frozenset(parent_id for key in start.readable(extents) for parent_id in extents[key].parent_ids)
+    return frozenset(
+        parent_id for segment_id in start.readable(extents) for parent_id in extents[segment_id].parent_ids
+    )
 
 
 def _find_skipped_segments(
@@ -230,16 +239,16 @@ def _find_skipped_segments(
 
     A report also covers the segment's descendants, unless they have their own checkpoint entry.
     """
-    result: list[Skipped] = []
+    skipped: list[Skipped] = []
     covered: set[int] = set()
     for segment_id, extent in sorted(pruned.items()):  # Parents have lower IDs than their children.
-        unread = extent.end_offset if segment_id in implied or segment_id in covered else 0
-        if checkpoint.positions.get(segment_id, unread) < extent.end_offset:
-            result.append(Skipped(segment_id, _successors(segment_id, extents, pruned)))
+        default_position = extent.end_offset if segment_id in implied or segment_id in covered else 0
+        if checkpoint.positions.get(segment_id, default_position) < extent.end_offset:
+            skipped.append(Skipped(segment_id, _successors(segment_id, extents, pruned)))
             covered.add(segment_id)
         if segment_id in covered:
             covered.update(extent.child_ids)
-    return result, covered
+    return skipped, covered
 
 
 def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
@@ -248,39 +257,42 @@ def merge(checkpoints: Iterable[Checkpoint]) -> Checkpoint:
     Checkpoints from before the latest restore are ignored. Raises InvalidParameter if there are no
     checkpoints or their incarnations differ.
     """
-    known = list(checkpoints)
-    incarnations = {checkpoint.incarnation for checkpoint in known}
+    all_checkpoints = list(checkpoints)
+    incarnations = {checkpoint.incarnation for checkpoint in all_checkpoints}
     if len(incarnations) != 1:
         raise _invalid(
             sorted(incarnations), "merging requires one or more checkpoints of the same topic incarnation"
         )
 
-    restored = max(checkpoint.restored for checkpoint in known)
+    restored = max(checkpoint.restored for checkpoint in all_checkpoints)
     positions: dict[int, int] = {}
-    for checkpoint in known:
-        for segment_id, position in checkpoint.positions.items() if checkpoint.restored == restored else ():
-            positions[segment_id] = max(position, positions.get(segment_id, 0))
-    return Checkpoint(
-        incarnations.pop(), positions, restored, max(checkpoint.timeline for checkpoint in known)
-    )
+    for checkpoint in all_checkpoints:
+        if checkpoint.restored == restored:
+            for segment_id, position in checkpoint.positions.items():
+                positions[segment_id] = max(position, positions.get(segment_id, 0))
+
+    timeline = max(checkpoint.timeline for checkpoint in all_checkpoints)
+    return Checkpoint(incarnations.pop(), positions, restored, timeline)
 
 
 def _implicitly_read(
     checkpoint: Checkpoint, extents: Mapping[int, SegmentExtent], pruned: Mapping[int, PrunedExtent]
 ) -> frozenset[int]:
     """Return the ancestors of all segments that have a checkpoint entry."""
-    parents: dict[int, set[int]] = {key: set(extent.parent_ids) for key, extent in extents.items()}
+    parents: dict[int, set[int]] = {
+        segment_id: set(extent.parent_ids) for segment_id, extent in extents.items()
+    }
     for parent_id, extent in pruned.items():
         for child_id in extent.child_ids:
             parents.setdefault(child_id, set()).add(parent_id)
 
-    result: set[int] = set()
+    ancestor_ids: set[int] = set()
     stack = list(checkpoint.positions)
     while stack:
-        new = parents.get(stack.pop(), set()) - result
-        result |= new
-        stack.extend(new)
-    return frozenset(result)
+        new_ids = parents.get(stack.pop(), set()) - ancestor_ids
+        ancestor_ids |= new_ids
+        stack.extend(new_ids)
+    return frozenset(ancestor_ids)
 
 
 def _successors(
@@ -292,5 +304,5 @@ def _successors(
     while stack:
         unseen = set(pruned[stack.pop()].child_ids) - seen
         seen |= unseen
-        stack += (key for key in unseen if key in pruned and key not in extents)
-    return tuple(sorted(key for key in seen if key in extents))
+        stack += (child_id for child_id in unseen if child_id in pruned and child_id not in extents)
+    return tuple(sorted(descendant_id for descendant_id in seen if descendant_id in extents))

@@ -82,7 +82,10 @@ def possible_sources(topic: TopicName) -> list[TopicName]:
 
     Names can contain hyphens, so `orders-eu-billing-DLQ` can belong to `orders` or to `orders-eu`.
     """
-    parts = topic.name.removesuffix(TOPIC_SUFFIX).split("-") if is_dead_letter_topic(topic) else []
+    if not is_dead_letter_topic(topic):
+        return []
+
+    parts = topic.name.removesuffix(TOPIC_SUFFIX).split("-")
     names = ("-".join(parts[:count]) for count in range(1, len(parts)))
     return [TopicName(topic.tenant, topic.namespace, name) for name in names if name not in {"", ".", ".."}]
 
@@ -109,23 +112,28 @@ def may_follow(topic: TopicName, origin: TopicName) -> bool:
 
 def names_origin(properties: Mapping[str, str], topic: TopicName, subscription: str) -> bool:
     """Return whether a dead letter's properties allow that it failed on this subscription."""
-    if (stated := original_topic(properties)) is None:
+    stated_topic = original_topic(properties)
+    if stated_topic is None:
         return False
     if ORIGINAL_TOPIC in properties:
-        return (stated, properties.get(ORIGINAL_SUBSCRIPTION)) == (topic, subscription)
-    is_ours = stated.path in {topic.path, f"{topic.path}-{subscription}-RETRY"}
-    return is_ours and properties.get(PULSAR_SUBSCRIPTION, subscription) == subscription
+        return stated_topic == topic and properties.get(ORIGINAL_SUBSCRIPTION) == subscription
+
+    # A Pulsar client may name its retry topic, and may leave out the subscription.
+    is_same_topic = stated_topic.path in {topic.path, f"{topic.path}-{subscription}-RETRY"}
+    return is_same_topic and properties.get(PULSAR_SUBSCRIPTION, subscription) == subscription
 
 
 def original_entry(properties: Mapping[str, str]) -> EntryId | None:
     """Return an id within the batch of a dead letter's original. Its timestamp is 0 if it is unknown."""
-    is_ours = ORIGINAL_TOPIC in properties
-    stated = properties.get(ORIGINAL_MESSAGE_ID if is_ours else PULSAR_MESSAGE_ID, "")
-    if not (match := re.match(r"\(?([0-9]{1,16})[:,]([0-9]{1,19})", stated)):
+    is_from_sdk = ORIGINAL_TOPIC in properties
+    stated_id = properties.get(ORIGINAL_MESSAGE_ID if is_from_sdk else PULSAR_MESSAGE_ID, "")
+    match = re.match(r"\(?([0-9]{1,16})[:,]([0-9]{1,19})", stated_id)
+    if not match:
         return None
 
+    # The SDK states a segment id and an offset. Pulsar's clients state a ledger id and an entry id.
     first, second = map(int, match.groups())
-    if is_ours:
+    if is_from_sdk:
         try:
             return EntryId.of(0, first, second)
         except EntryIdOverflow:
@@ -135,13 +143,13 @@ def original_entry(properties: Mapping[str, str]) -> EntryId | None:
 
 def original_id(properties: Mapping[str, str]) -> str | None:
     """Return the id that a dead letter states for its original. A copy that failed again keeps the first."""
-    own = properties.get(ORIGINAL_MESSAGE_ID if ORIGINAL_TOPIC in properties else PULSAR_MESSAGE_ID)
-    return properties.get(REDRIVE_OF, own)
+    stated_id = properties.get(ORIGINAL_MESSAGE_ID if ORIGINAL_TOPIC in properties else PULSAR_MESSAGE_ID)
+    return properties.get(REDRIVE_OF, stated_id)
 
 
 def original_schema_version(properties: Mapping[str, str]) -> int | None:
-    stated = properties.get(ORIGINAL_SCHEMA_VERSION, "")
-    return int(stated) if re.fullmatch("[0-9]{1,9}", stated) else None
+    stated_version = properties.get(ORIGINAL_SCHEMA_VERSION, "")
+    return int(stated_version) if re.fullmatch("[0-9]{1,9}", stated_version) else None
 
 
 def redrive_subscription(topic: TopicName, subscription: str) -> str:

@@ -133,14 +133,14 @@ class Explanation(Struct, frozen=True, rename="camel", omit_defaults=True):
 
 def find_oldest(ranges: Sequence[RangeProgress]) -> RangeProgress | None:
     """Return the range with the oldest message that a consumer can have."""
-    waiting = (each for each in ranges if each.owner and each.messages)
-    return max(waiting, key=lambda each: (each.lag_ms or 0, -each.position), default=None)
+    waiting_ranges = (progress for progress in ranges if progress.owner and progress.messages)
+    return max(waiting_ranges, key=lambda progress: (progress.lag_ms or 0, -progress.position), default=None)
 
 
 def _continue_watch(previous: Watch | None, consumer: str | None, positions: int, now_ms: int) -> Watch:
     if previous and (previous.consumer, previous.positions) == (consumer, positions):
         return replace(previous, checked_at_ms=now_ms)
-    return Watch(consumer, positions, now_ms, now_ms, previous is not None)
+    return Watch(consumer, positions, since_ms=now_ms, checked_at_ms=now_ms, has_moved=previous is not None)
 
 
 def _blame(cause: Cause, progress: RangeProgress, key: WaitingKey) -> Explanation:
@@ -165,11 +165,13 @@ class Lag:
 
     def update(self, known: Explanation | None) -> Explanation:
         """Keep a cause that the key ranges or claims have shown. Otherwise, find one in the current rates."""
-        if known and (
+        if known is None:
+            return self._explain_by_rates()
+
+        has_evidence = (
             known.consumer or known.obstacle or known.keys or known.limit or known.offset is not None
-        ):
-            return known
-        return replace(self._explain_by_rates(), watch=known.watch if known else None)
+        )
+        return known if has_evidence else replace(self._explain_by_rates(), watch=known.watch)
 
     def _explain_by_rates(self) -> Explanation:
         if self.job:
@@ -190,8 +192,8 @@ class Lag:
         now_ms: int,
     ) -> Explanation | None:
         """Find a cause among the pending messages. Return None to leave the decision to `explain`."""
-        (counts, _, oldest), oldest_range = blockage, find_oldest(ranges)
-        watch = _continue_watch(previous, None, 0, now_ms)
+        counts = blockage.counts
+        watch = _continue_watch(previous, consumer=None, positions=0, now_ms=now_ms)
         if counts.bound:
             return Explanation("blocked_limit", keys=counts.blocked_keys, bound=counts.bound, watch=watch)
         if self.suggested_consumers > self.consumers:  # The other keys are behind too.
@@ -199,22 +201,28 @@ class Lag:
         if counts.failing_keys >= MANY_KEYS:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
 
-        if oldest is None or (oldest_range and (oldest_range.lag_ms or 0) > oldest.lag_ms):
+        # The oldest pending message is the cause only if no range has an older message.
+        oldest = blockage.oldest
+        oldest_range = find_oldest(ranges)
+        if oldest is None:
             return None
-        if (holder := oldest.key.stored.holder) in disconnected:
+        if oldest_range and (oldest_range.lag_ms or 0) > oldest.lag_ms:
+            return None
+
+        holder = oldest.key.stored.holder
+        if holder in disconnected:
             return Explanation("disconnected_consumer", consumer=holder, watch=watch)
 
         watch = _continue_watch(previous, holder, oldest.offset, now_ms)
-        if found := self._explain_key(oldest, blockage, watch):
-            return replace(found, watch=watch)
-        return (
-            None
-            if oldest_range and self._is_lagging(oldest_range)
-            else replace(self._explain_by_rates(), watch=watch)
-        )
+        if explanation := self._explain_key(oldest, blockage, watch):
+            return replace(explanation, watch=watch)
+        if oldest_range and self._is_lagging(oldest_range):
+            return None
+        return replace(self._explain_by_rates(), watch=watch)
 
     def _explain_key(self, oldest: OldestKey, blockage: Blockage, watch: Watch) -> Explanation | None:
-        key, holder = oldest.key, oldest.key.stored.holder
+        key = oldest.key
+        holder = oldest.key.stored.holder
         blame = partial(
             Explanation,
             segment_id=oldest.segment_id,
@@ -256,41 +264,58 @@ class Lag:
                 "disconnected_consumer", consumer=oldest.owner, watch=replace(watch, consumer=None)
             )
 
-        owners = [each.next_owner or each.owner for each in ranges if each.owner and self._is_lagging(each)]
-        idle = max(0, self.consumers - len(set(owners)))
-        first = min(keys, key=lambda key: key.offset, default=None)
-        busiest = max(keys, key=lambda key: key.share, default=None)
+        lagging_owners = [
+            progress.next_owner or progress.owner
+            for progress in ranges
+            if progress.owner and self._is_lagging(progress)
+        ]
+        idle_count = max(0, self.consumers - len(set(lagging_owners)))
+        first_key = min(keys, key=lambda key: key.offset, default=None)
+        busiest_key = max(keys, key=lambda key: key.share, default=None)
 
         # The cursors of a checkpoint group move only when its application commits.
-        if first and obstacle != "checkpoint_group" and self._stands_still(watch):
-            found = replace(
-                _blame("stuck_message", oldest, first),
+        if first_key and obstacle != "checkpoint_group" and self._stands_still(watch):
+            explanation = replace(
+                _blame("stuck_message", oldest, first_key),
                 retained_bytes=oldest.retained_bytes,
                 is_awaited=oldest.is_sealed or oldest.next_owner is not None,
             )
-        elif busiest and obstacle != "encrypted_batches" and self._is_hot(oldest, busiest, has_idle=idle > 0):
-            found = _blame("hot_key", oldest, busiest)
-        elif obstacle and owners and (idle or self._cannot_grow(obstacle, len(owners))):
-            found = Explanation("idle_consumers", idle_consumers=idle, obstacle=obstacle)
+        elif (
+            busiest_key
+            and obstacle != "encrypted_batches"
+            and self._is_hot(oldest, busiest_key, has_idle=idle_count > 0)
+        ):
+            explanation = _blame("hot_key", oldest, busiest_key)
+        elif obstacle and lagging_owners and (idle_count or self._cannot_grow(obstacle, len(lagging_owners))):
+            explanation = Explanation("idle_consumers", idle_consumers=idle_count, obstacle=obstacle)
         else:
-            found = self._explain_by_rates()
-        return replace(found, watch=watch)
+            explanation = self._explain_by_rates()
+        return replace(explanation, watch=watch)
 
     def _stands_still(self, watch: Watch) -> bool:
-        """This does not tell why: a consumer that hangs and one that fills a batch look the same."""
-        usual_ms = 1000 * STANDSTILL_MESSAGES / self.capacity if self.capacity else 0
-        patience_ms = min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
+        """Return whether the watched position has not moved for unusually long.
+
+        This does not tell why: a consumer that hangs and one that fills a batch look the same.
+        """
         if watch.has_moved:
-            patience_ms = PAUSE_THRESHOLDS * self.threshold_ms
+            patience_ms: float = PAUSE_THRESHOLDS * self.threshold_ms
+        else:
+            usual_ms = 1000 * STANDSTILL_MESSAGES / self.capacity if self.capacity else 0
+            patience_ms = min(self.threshold_ms, max(OBSERVATION_MS, usual_ms))
         return watch.checked_at_ms - watch.since_ms >= patience_ms
 
     def _is_lagging(self, progress: RangeProgress) -> bool:
         return (progress.lag_ms or 0) >= self.threshold_ms
 
     def _sum_positions(self, oldest: RangeProgress, ranges: Sequence[RangeProgress]) -> int:
-        """A message may only wait for its turn while its consumer works through another range's backlog."""
-        own = (each for each in ranges if each.owner == oldest.owner)
-        return sum(each.position for each in own if each is oldest or self._is_lagging(each))
+        """Return a sum that changes when the owner of the `oldest` range advances in any lagging range.
+
+        A message may only be waiting for its turn, while its consumer works through another range's backlog.
+        """
+        own_ranges = (progress for progress in ranges if progress.owner == oldest.owner)
+        return sum(
+            progress.position for progress in own_ranges if progress is oldest or self._is_lagging(progress)
+        )
 
     def _is_hot(self, oldest: RangeProgress, busiest: WaitingKey, *, has_idle: bool) -> bool:
         total = oldest.messages if has_idle else self.backlog

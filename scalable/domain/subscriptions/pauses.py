@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from math import inf
 from typing import Literal, NamedTuple
 
 from scalable.domain.quotas import Quota
@@ -46,10 +45,11 @@ class PausePlan:
 def find_warnings(plan: PausePlan) -> Iterator[PauseWarning]:
     """Yield the limits that a pause would reach at the current rates. Without an end, it reaches all."""
     ttl_seconds = plan.quota.message_ttl_seconds
-    if ttl_seconds is not None and _outlasts(plan, seconds := ttl_seconds - plan.lag_seconds):
-        yield PauseWarning(
-            "messages_expire", f"The topic's message TTL deletes unread messages{_describe_start(seconds)}."
-        )
+    if ttl_seconds is not None:
+        seconds = ttl_seconds - plan.lag_seconds
+        if _outlasts(plan, seconds):
+            message = f"The topic's message TTL deletes unread messages{_describe_start(seconds)}."
+            yield PauseWarning("messages_expire", message)
 
     if plan.holds_pruning:
         yield from _check_quotas(plan)
@@ -82,18 +82,21 @@ def _check_quotas(plan: PausePlan) -> Iterator[PauseWarning]:
         )
 
 
-def _seconds_to_fill(plan: PausePlan, room_bytes: int) -> float:
+def _seconds_to_fill(plan: PausePlan, room_bytes: int) -> float | None:
+    """Return when the room is used up at the current rate, or None if no messages are arriving."""
     if room_bytes <= 0:
         return 0
-    return room_bytes / plan.byte_rate_in if plan.byte_rate_in else inf
+    return room_bytes / plan.byte_rate_in if plan.byte_rate_in else None
 
 
-def _outlasts(plan: PausePlan, seconds: float) -> bool:
-    return plan.duration_seconds is None or plan.duration_seconds >= seconds
+def _outlasts(plan: PausePlan, seconds: float | None) -> bool:
+    if plan.duration_seconds is None:
+        return True
+    return seconds is not None and plan.duration_seconds >= seconds
 
 
-def _describe_start(seconds: float) -> str:
-    if seconds == inf:
+def _describe_start(seconds: float | None) -> str:
+    if seconds is None:
         return " if enough messages arrive"
     for unit, unit_seconds in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
         if seconds >= 2 * unit_seconds:

@@ -58,12 +58,13 @@ def next_term(term: int, reports: Mapping[str, PeerReport], *, had_consumers: bo
 
     While a peer has consumers too, the two would otherwise outbid each other in every exchange.
     """
-    rivals = [
-        report.term
-        for report in reports.values()
-        if not (had_consumers and report.activity and report.activity.has_consumers)
-    ]
-    return min(MAX_TERM, max(term, max([ORIGINAL_TERM, *rivals]) + 1))
+    highest_term = ORIGINAL_TERM
+    for report in reports.values():
+        both_had_consumers = had_consumers and report.activity and report.activity.has_consumers
+        if not both_had_consumers:
+            highest_term = max(highest_term, report.term)
+
+    return min(MAX_TERM, max(term, highest_term + 1))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,17 +91,21 @@ class Sharing:
 
     @property
     def active_peer(self) -> str | None:
-        """The peer whose standby this is, according to the last reports."""
-        terms = {name: report.term for name, report in self.reports.items() if report.term > self.term}
-        return None if self.has_consumers else max(terms, key=terms.__getitem__, default=None)
+        """The peer for which this installation is a standby, according to the last reports."""
+        if self.has_consumers:
+            return None
+        higher_terms = {name: report.term for name, report in self.reports.items() if report.term > self.term}
+        return max(higher_terms, key=higher_terms.__getitem__, default=None)
 
     @property
     def consuming_peers(self) -> list[str]:
         """The peers that share the progress, and have recently reported consumers."""
-        recent = {name: report for name, report in self.reports.items() if report.is_recent(self.now_ms)}
+        recent_reports = {
+            name: report for name, report in self.reports.items() if report.is_recent(self.now_ms)
+        }
         return [
             name
-            for name, report in recent.items()
+            for name, report in recent_reports.items()
             if report.status == "shared" and report.activity and report.activity.has_consumers
         ]
 
@@ -115,10 +120,12 @@ class Sharing:
 
     @property
     def is_standby(self) -> bool | None:
-        """None if that is unknown."""
+        """Whether the consumers are expected on a peer, or None if that is unknown."""
         if self.active_peer:
             return True
-        return None if self.unknown_peers and not self.has_consumers else False
+        if self.unknown_peers and not self.has_consumers:
+            return None
+        return False
 
     @property
     def is_covered(self) -> bool:

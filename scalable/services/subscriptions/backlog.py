@@ -67,8 +67,14 @@ class SegmentBacklog:
 
     def as_blocker(self, ranges: Sequence[RangeBacklog]) -> Blockers:
         """Return what some of the ranges add to the wait of a descendant."""
-        messages, set_aside = sum(each.messages for each in ranges), sum(each.set_aside for each in ranges)
-        return Blockers(1, (self.segment.segment_id,), messages, set_aside) if ranges else NO_BLOCKERS
+        if not ranges:
+            return NO_BLOCKERS
+        return Blockers(
+            segments=1,
+            oldest_ids=(self.segment.segment_id,),
+            messages=sum(key_range.messages for key_range in ranges),
+            set_aside=sum(key_range.set_aside for key_range in ranges),
+        )
 
 
 @dataclass(frozen=True)
@@ -96,34 +102,60 @@ class Backlog:
         if key.is_whole or not self._divided:
             return self.blockers.get(key.segment_id, NO_BLOCKERS)
 
-        found = [whole := self._whole_blockers.get(key.segment_id, NO_BLOCKERS)]
-        for bit, ancestor in enumerate(self._divided):
-            if whole.marks >> bit & 1:
-                sharing = (each for each in ancestor.ranges if clip_ranges((each.key.span,), *key.span))
-                found.append(ancestor.as_blocker([each for each in sharing if not each.is_drained]))
-        return sum_blockers(found)
+        whole_blockers = self._whole_blockers.get(key.segment_id, NO_BLOCKERS)
+        all_blockers = [whole_blockers]
+
+        # Of a divided ancestor, only the undrained parts with the same bucket hashes count.
+        for bit, divided_segment in enumerate(self._divided):
+            is_ancestor = whole_blockers.marks & (1 << bit)
+            if is_ancestor:
+                blocking_parts = [
+                    part
+                    for part in divided_segment.ranges
+                    if not part.is_drained and clip_ranges((part.key.span,), *key.span)
+                ]
+                all_blockers.append(divided_segment.as_blocker(blocking_parts))
+        return sum_blockers(all_blockers)
 
     def find_blocking(self) -> set[int]:
         """Return the segments that a descendant's messages wait for."""
-        waiting = {key: Blockers(1) for key in self.blockers if self.segments[key].messages}
-        found = sum_earlier(reversed(self.undrained), waiting)
-        return {segment.segment_id for segment, later in found if later.segments} & self.unfinished
+        waiting = {
+            segment_id: Blockers(segments=1)
+            for segment_id in self.blockers
+            if self.segments[segment_id].messages
+        }
+
+        # In reverse order, the sums are over each segment's descendants instead of its ancestors.
+        sums = sum_earlier(reversed(self.undrained), waiting)
+        return {segment.segment_id for segment, descendants in sums if descendants.segments} & self.unfinished
 
     @cached_property
     def _divided(self) -> list[SegmentBacklog]:
-        return [self.segments[key] for key in self.unfinished if len(self.segments[key].ranges) > 1]
+        return [
+            self.segments[segment_id]
+            for segment_id in self.unfinished
+            if len(self.segments[segment_id].ranges) > 1
+        ]
 
     @cached_property
     def _whole_blockers(self) -> dict[int, Blockers]:
         """Like `blockers`, but the `_divided` ancestors are only marked. `MAX_DIVISIONS` bounds them."""
-        return self._sum_ancestors(
-            {each.segment.segment_id: Blockers(marks=1 << bit) for bit, each in enumerate(self._divided)}
-        )
+        marks = {
+            backlog.segment.segment_id: Blockers(marks=1 << bit) for bit, backlog in enumerate(self._divided)
+        }
+        return self._sum_ancestors(marks)
 
     def _sum_ancestors(self, overrides: dict[int, Blockers]) -> dict[int, Blockers]:
-        own = {key: self.segments[key].as_blocker(self.segments[key].ranges) for key in self.unfinished}
-        found = blocking_ancestors(self.undrained, own | overrides)
-        return {key: blockers for key, blockers in found.items() if key in self.unfinished}
+        """Sum up the ancestors of each unfinished segment. `overrides` replaces what some ancestors add."""
+        own_blockers = {}
+        for segment_id in self.unfinished:
+            backlog = self.segments[segment_id]
+            own_blockers[segment_id] = backlog.as_blocker(backlog.ranges)
+
+        sums = blocking_ancestors(self.undrained, own_blockers | overrides)
+        return {
+            segment_id: blockers for segment_id, blockers in sums.items() if segment_id in self.unfinished
+        }
 
     @property
     def messages(self) -> int:
@@ -140,15 +172,15 @@ class Backlog:
     @property
     def unacknowledged(self) -> dict[int, int]:
         """The unacknowledged message count by segment id."""
-        return {key: segment.messages for key, segment in self.segments.items()}
+        return {segment_id: segment.messages for segment_id, segment in self.segments.items()}
 
     @property
     def reachable(self) -> dict[int, int]:
         """The most messages of each segment that consumers can receive before any open transaction ends."""
         return {
-            key: each.messages + each.uncertain
-            for key, each in self.segments.items()
-            if key not in self.held_back
+            segment_id: segment.messages + segment.uncertain
+            for segment_id, segment in self.segments.items()
+            if segment_id not in self.held_back
         }
 
 
@@ -174,13 +206,16 @@ def build_backlogs(
     scan: Scan | None = None,
 ) -> list[Backlog]:
     """Like `read_backlogs`, for a caller that has read the cursors and the `DRAINED_SEGMENTS`."""
-    indexed, scan = index_backlogs(rows), scan or Scan()
+    indexed = index_backlogs(rows)
+    scan = scan or Scan()
     return [_backlog(subscription, topic.layout, indexed, drained, scan) for subscription in subscriptions]
 
 
 def _read_drained(subscriptions: Iterable[SubscriptionRecord]) -> Mapping[int, frozenset[int]]:
-    keys = [each.subscription_id for each in subscriptions if each.type is not SubscriptionType.QUEUE]
-    return subscription_metadata.read_drained(keys) if keys else {}
+    subscription_ids = [
+        record.subscription_id for record in subscriptions if record.type is not SubscriptionType.QUEUE
+    ]
+    return subscription_metadata.read_drained(subscription_ids) if subscription_ids else {}
 
 
 def index_backlogs(rows: Sequence[CursorBacklog]) -> dict[tuple[int, str], list[CursorBacklog]]:
@@ -209,20 +244,40 @@ def _backlog(
     if subscription.type is SubscriptionType.QUEUE:
         return Backlog(segments)
 
-    pinned = {key for key, segment in segments.items() if segment.stable_offset < segment.end_offset}
-    if pinned and is_reserved(subscription.name):
-        for key, count in _count_held(subscription.incarnation, pinned).items():
-            segments[key] = replace(segments[key], messages=segments[key].messages + count)
+    # Open transactions have written to these segments, so they cannot finish and their descendants wait.
+    pinned_ids = {
+        segment_id for segment_id, entry in segments.items() if entry.stable_offset < entry.end_offset
+    }
+    held_back_ids = frozenset(
+        child_id for parent_id in pinned_ids for child_id in layout.descendants(parent_id)
+    )
+    if pinned_ids and is_reserved(subscription.name):
+        for segment_id, count in _count_held(subscription.incarnation, pinned_ids).items():
+            segments[segment_id] = replace(
+                segments[segment_id], messages=segments[segment_id].messages + count
+            )
 
-    unacknowledged = {key: segment.messages for key, segment in segments.items()}
-    passed = {key for key, segment in segments.items() if all(each.is_drained for each in segment.ranges)}
-    finished = (drained_segments(layout, unacknowledged) | passed) - pinned
-    recorded = drained.get(subscription.subscription_id, frozenset())
+    recorded_ids = drained.get(subscription.subscription_id, frozenset())
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
-        finished = recorded
-    undrained = [each.segment for key, each in segments.items() if key not in recorded or key not in finished]
-    held_back = frozenset(child for key in pinned for child in layout.descendants(key))
-    return Backlog(segments, undrained, frozenset(segments) - finished, held_back)
+        finished_ids = recorded_ids
+    else:
+        finished_ids = _find_finished(layout, segments) - pinned_ids
+
+    undrained = [
+        entry.segment
+        for segment_id, entry in segments.items()
+        if segment_id not in recorded_ids or segment_id not in finished_ids
+    ]
+    return Backlog(segments, undrained, frozenset(segments) - finished_ids, held_back_ids)
+
+
+def _find_finished(layout: Layout, segments: Mapping[int, SegmentBacklog]) -> frozenset[int]:
+    """Return the sealed segments whose messages are all acknowledged or pending."""
+    unacknowledged = {segment_id: entry.messages for segment_id, entry in segments.items()}
+    passed_ids = {
+        segment_id for segment_id, entry in segments.items() if all(part.is_drained for part in entry.ranges)
+    }
+    return drained_segments(layout, unacknowledged) | passed_ids
 
 
 def count_backlogs(
@@ -230,21 +285,21 @@ def count_backlogs(
 ) -> Counter[str]:
     """Count the unacknowledged messages of some cursors, by subscription."""
     counts: Counter[str] = Counter()
-    pinned = defaultdict(set)
-    for (key, subscription), cursors in index_backlogs(rows).items():
-        if key in layout.segments and any(each.backlog for each in cursors):
-            with suppress(SegmentStoreMissing):
-                counts[subscription] += _segment_backlog(
-                    incarnation, layout.segments[key], tuple(cursors), scan
-                ).messages
-        if (
-            key in layout.segments
-            and is_reserved(subscription)
-            and cursors[0].stable_offset < cursors[0].end_offset
-        ):
-            pinned[subscription].add(key)
+    pinned_ids = defaultdict(set)
+    for (segment_id, subscription), cursors in index_backlogs(rows).items():
+        if segment_id not in layout.segments:
+            continue
 
-    for subscription, segment_ids in pinned.items():
+        if any(cursor.backlog for cursor in cursors):
+            with suppress(SegmentStoreMissing):
+                backlog = _segment_backlog(incarnation, layout.segments[segment_id], tuple(cursors), scan)
+                counts[subscription] += backlog.messages
+
+        is_pinned = cursors[0].stable_offset < cursors[0].end_offset
+        if is_pinned and is_reserved(subscription):
+            pinned_ids[subscription].add(segment_id)
+
+    for subscription, segment_ids in pinned_ids.items():
         counts[subscription] += sum(_count_held(incarnation, segment_ids).values())
     return counts
 
@@ -255,8 +310,12 @@ def _count_held(incarnation: int, segment_ids: Collection[int]) -> dict[int, int
     No consumer can read them yet, so they are not part of its backlog. But they are part of a replication
     link's, because the peer lacks them.
     """
-    found = get_storage().find_held(incarnations=[incarnation])
-    return {key: held.messages for (_, key), held in found.items() if key in segment_ids}
+    held_by_segment = get_storage().find_held(incarnations=[incarnation])
+    return {
+        segment_id: held.messages
+        for (_, segment_id), held in held_by_segment.items()
+        if segment_id in segment_ids
+    }
 
 
 def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
@@ -265,13 +324,13 @@ def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
     The lag of a replication link includes the confirmed messages behind an open transaction.
     """
     lags = list(get_storage().lags(incarnations=incarnations))
-    replicated = {lag.incarnation for lag in lags if is_reserved(lag.subscription)}
-    if not replicated:
+    replicated_incarnations = {lag.incarnation for lag in lags if is_reserved(lag.subscription)}
+    if not replicated_incarnations:
         return lags
 
-    found = get_storage().find_held(incarnations=list(replicated))
+    held_by_segment = get_storage().find_held(incarnations=list(replicated_incarnations))
     for index, lag in enumerate(lags):
-        held = found.get((lag.incarnation, lag.segment_id))
+        held = held_by_segment.get((lag.incarnation, lag.segment_id))
         if held and is_reserved(lag.subscription):
             lags[index] = lag._replace(
                 stable_offset=lag.stable_offset + held.messages,
@@ -291,10 +350,11 @@ def _segment_backlog(
 
     unread = Unacknowledged(incarnation, cursors, for_owner=True)
     count = DividedCount(unread, scan)
-    ordered = count.list_ranges()
-    uncertain = count.at_most - sum(each.messages for each in ordered)
-    ranges = tuple(each.add_set_aside(unread.set_aside[each.key.hashes]) for each in ordered)
-    messages = sum(each.messages for each in ranges)
+    ranges_without_pending = count.list_ranges()
+    uncertain = count.at_most - sum(part.messages for part in ranges_without_pending)
+
+    ranges = tuple(part.add_set_aside(unread.set_aside[part.key.hashes]) for part in ranges_without_pending)
+    messages = sum(part.messages for part in ranges)
     return SegmentBacklog(segment, cursors, messages, ranges, count.exact, uncertain)
 
 
@@ -304,21 +364,22 @@ def count_divided(
     """Count the backlog below a stable offset in the divided segments of `ends`, by id and subscription."""
     rows = get_storage().backlogs(incarnation=incarnation, subscription=subscription, segment_ids=ends)
     scan = Scan()
-    below = [replace(row, stable_offset=ends[row.segment_id]) for row in rows if not row.key_range.is_whole]
+    cut_cursors = [
+        replace(row, stable_offset=ends[row.segment_id]) for row in rows if not row.key_range.is_whole
+    ]
     return {
         key: DividedCount(Unacknowledged(incarnation, cursors), scan).messages
-        for key, cursors in index_backlogs(below).items()
+        for key, cursors in index_backlogs(cut_cursors).items()
     }
 
 
 def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
     """Describe the oldest message of each range that has a backlog, apart from pending messages."""
-    positions = {
-        each.key: (key, each.position)
-        for key, segment in backlog.segments.items()
-        for each in segment.ranges
-        if each.messages > each.set_aside and each.position < segment.stable_offset
-    }
+    positions: dict[KeyRange, tuple[int, int]] = {}
+    for segment_id, segment in backlog.segments.items():
+        for part in segment.ranges:
+            if part.messages > part.set_aside and part.position < segment.stable_offset:
+                positions[part.key] = (segment_id, part.position)
 
     heads = get_storage().find_heads(incarnation=incarnation, positions=set(positions.values()))
     return {key: heads[position] for key, position in positions.items() if position in heads}
@@ -345,20 +406,22 @@ def compute_usage(
     subscription: SubscriptionRecord, backlog: Backlog, rows: Usages
 ) -> dict[int, SegmentUsage]:
     """Return a subscription's usage by segment. A deleted cursor counts as zero."""
-    queue = subscription.type is SubscriptionType.QUEUE
+    is_queue = subscription.type is SubscriptionType.QUEUE
     usages = {}
-    for key, segment in backlog.segments.items():
+    for segment_id, segment in backlog.segments.items():
         cursors = [
-            rows[key, cursor.subscription, cursor.hashes]
+            rows[segment_id, cursor.subscription, cursor.hashes]
             for cursor in segment.cursors
-            if (key, cursor.subscription, cursor.hashes) in rows
+            if (segment_id, cursor.subscription, cursor.hashes) in rows
         ]
-        claimed = sum(cursor.claimed for cursor in cursors) if queue else None
-        usages[key] = SegmentUsage(_backlog_bytes(segment, cursors), claimed)
+        claimed = sum(cursor.claimed for cursor in cursors) if is_queue else None
+        usages[segment_id] = SegmentUsage(_backlog_bytes(segment, cursors), claimed)
     return usages
 
 
 def _backlog_bytes(segment: SegmentBacklog, cursors: Sequence[CursorUsage]) -> int:
     # Each cursor of a divided segment knows the mean size of the messages that it has yet to pass.
-    counts = {each.key.hashes: each.messages for each in segment.ranges}
-    return sum(each.estimate_bytes(counts[each.hashes], end_offset=segment.end_offset) for each in cursors)
+    counts = {part.key.hashes: part.messages for part in segment.ranges}
+    return sum(
+        cursor.estimate_bytes(counts[cursor.hashes], end_offset=segment.end_offset) for cursor in cursors
+    )

@@ -22,7 +22,7 @@ from scalable.domain.ranges import (
     merge_ranges,
     subtract_ranges,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.services.decoding import Scan
 from scalable.storage.pulsar import payloads
 from scalable.storage.registry import get_storage
@@ -55,8 +55,9 @@ def read_batches(
     """Yield the batches that overlap the offsets, until the caller has spent the scan's budget on them."""
     offset = offsets.start
     while offset < offsets.stop and not scan.is_spent:
-        size_bytes, batches = min(page_bytes, scan.size_bytes), min(page_batches, offsets.stop - offset)
-        page = get_storage().read(key, offset=offset, max_bytes=size_bytes, max_batches=batches, kept=True)
+        max_bytes = min(page_bytes, scan.size_bytes)
+        max_batches = min(page_batches, offsets.stop - offset)
+        page = get_storage().read(key, offset=offset, max_bytes=max_bytes, max_batches=max_batches, kept=True)
         if not page.batches:
             return
 
@@ -72,8 +73,8 @@ class Unacknowledged:
 
     Attributes:
         by_cursor: The offsets of each cursor.
-        offsets: Those that any cursor has.
-        agreed: Those that all have. Their messages are unacknowledged, whatever the keys.
+        offsets: The offsets that any cursor has.
+        agreed: The offsets that all cursors have. Their messages are unacknowledged, whatever the keys.
         set_aside: The number of pending messages that `for_owner` leaves out, by the cursor's hashes.
         is_complete: False if acknowledgements are missing, because there are too many or the ranges changed.
     """
@@ -88,41 +89,83 @@ class Unacknowledged:
     ) -> None:
         """With `for_owner`, leave out the pending messages. Raises SegmentStoreMissing.
 
-        Alternatively, `max_ranges` ends the offsets where any cursor has had that many pending ranges.
+        Alternatively, `max_ranges` ends the offsets where any cursor has had that many unacknowledged runs.
         """
-        self.cursors, self.store = cursors, SegmentKey(incarnation, cursors[0].segment_id)
+        self.cursors = cursors
+        self.store = SegmentKey(incarnation, cursors[0].segment_id)
+        self.set_aside = {cursor.hashes: cursor.set_aside for cursor in cursors}
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
-        end, limit, runs = cursors[0].stable_offset, MAX_UNACKNOWLEDGED_RANGES // len(cursors), {}
-        firsts = {each.hashes: each.ordered_offset if for_owner else each.next_offset for each in cursors}
-        self.set_aside = {each.hashes: each.set_aside for each in cursors}
-        scattered = [
-            each
-            for each in cursors
-            if (each.acknowledged or each.set_aside) and firsts[each.hashes] < each.frontier
+
+        end = cursors[0].stable_offset
+        first_offsets = {
+            cursor.hashes: cursor.ordered_offset if for_owner else cursor.next_offset for cursor in cursors
+        }
+
+        # These cursors have passed offsets beyond their first one. Only another query can tell which.
+        scattered_cursors = [
+            cursor
+            for cursor in cursors
+            if (cursor.acknowledged or cursor.set_aside) and first_offsets[cursor.hashes] < cursor.frontier
         ]
-        if scattered and max_ranges:
-            heads = get_storage().list_unacknowledged(
-                self.store, subscription=cursors[0].subscription, max_ranges=max_ranges
-            )
-            end = min([end, *(each[-1][1] for each in heads.values())])
-            runs = {hashes: subtract_ranges([(0, end)], tuple(each)) for hashes, each in heads.items()}
-        elif scattered and for_owner:
-            # Messages may have been set aside or returned since `cursors` were read.
-            for hashes, offsets, count in get_storage().read_passed(
-                self.store, subscription=cursors[0].subscription, max_ranges=limit
-            ):
-                runs[hashes], self.set_aside[hashes] = merge_ranges(offsets), count
-            firsts |= {each.hashes: each.next_offset for each in cursors if each.hashes in runs}
-        elif scattered:
-            found = get_storage().cursors(self.store, subscription=cursors[0].subscription, max_ranges=limit)
-            runs = {each.hashes: merge_ranges([(0, each.position), *each.acknowledged]) for each in found}
-        self.is_complete = all(each.hashes in runs and len(runs[each.hashes]) < limit for each in scattered)
+        run_limit = MAX_UNACKNOWLEDGED_RANGES // len(cursors)
+        passed_runs: dict[Hashes, Ranges] = {}
+        if scattered_cursors and max_ranges:
+            passed_runs, end = self._read_first_runs(max_ranges, end)
+        elif scattered_cursors and for_owner:
+            passed_runs = self._read_owner_runs(run_limit)
+            # Messages may have been set aside or returned since `cursors` were read. The runs are newer.
+            first_offsets |= {
+                cursor.hashes: cursor.next_offset for cursor in cursors if cursor.hashes in passed_runs
+            }
+        elif scattered_cursors:
+            passed_runs = self._read_acknowledged_runs(run_limit)
+
+        self.is_complete = all(
+            cursor.hashes in passed_runs and len(passed_runs[cursor.hashes]) < run_limit
+            for cursor in scattered_cursors
+        )
         self.by_cursor = [
-            subtract_ranges([(firsts[each.hashes], end)], runs.get(each.hashes, ())) for each in cursors
+            subtract_ranges([(first_offsets[cursor.hashes], end)], passed_runs.get(cursor.hashes, ()))
+            for cursor in cursors
         ]
         self.offsets = merge_ranges(chain.from_iterable(self.by_cursor))
-        passed = merge_ranges(run for each in self.by_cursor for run in subtract_ranges([(0, end)], each))
-        self.agreed = subtract_ranges(self.offsets, passed)
+
+        passed_by_any: list[Range] = []
+        for unacknowledged in self.by_cursor:
+            passed_by_any += subtract_ranges([(0, end)], unacknowledged)
+        self.agreed = subtract_ranges(self.offsets, merge_ranges(passed_by_any))
+
+    def _read_first_runs(self, max_ranges: int, end: int) -> tuple[dict[Hashes, Ranges], int]:
+        """Return each cursor's first acknowledged runs, and the offset up to which all those are complete."""
+        unacknowledged = get_storage().list_unacknowledged(
+            self.store, subscription=self.cursors[0].subscription, max_ranges=max_ranges
+        )
+        for runs in unacknowledged.values():
+            _, last_end = runs[-1]
+            end = min(end, last_end)
+
+        passed_runs = {
+            hashes: subtract_ranges([(0, end)], tuple(runs)) for hashes, runs in unacknowledged.items()
+        }
+        return passed_runs, end
+
+    def _read_owner_runs(self, max_ranges: int) -> dict[Hashes, Ranges]:
+        """Return each cursor's acknowledged or pending runs. Update `set_aside` from the same snapshot."""
+        rows = get_storage().read_passed(
+            self.store, subscription=self.cursors[0].subscription, max_ranges=max_ranges
+        )
+
+        passed_runs = {}
+        for hashes, runs, pending_count in rows:
+            passed_runs[hashes] = merge_ranges(runs)
+            self.set_aside[hashes] = pending_count
+        return passed_runs
+
+    def _read_acknowledged_runs(self, max_ranges: int) -> dict[Hashes, Ranges]:
+        states = get_storage().cursors(
+            self.store, subscription=self.cursors[0].subscription, max_ranges=max_ranges
+        )
+        return {state.hashes: merge_ranges([(0, state.position), *state.acknowledged]) for state in states}
 
     def read_visible(self) -> Ranges:
         """Return the `offsets` that are neither aborted nor redriven for another subscription."""
@@ -146,11 +189,13 @@ class Unacknowledged:
             hashes = record_bucket_hashes(batch.payload, base_offset=batch.base_offset)
         except BatchInvalid:
             span = batch.base_offset, batch.base_offset + batch.count
-            left = [count_offsets(clip_ranges(each, *span)) for each in self.by_cursor]
-            return [left.index(max(left))] * batch.count
+            unacknowledged_counts = [count_offsets(clip_ranges(runs, *span)) for runs in self.by_cursor]
+            slowest_index = unacknowledged_counts.index(max(unacknowledged_counts))
+            return [slowest_index] * batch.count
         return [bisect_right(self._starts, hash16) for hash16 in hashes]
 
     def has(self, index: int, offset: int) -> bool:
+        """Return whether an offset is unacknowledged in the cursor with this index."""
         ranges = self.by_cursor[index]
         after = bisect_right(ranges, (offset + 1, 0))
         return after > 0 and offset < ranges[after - 1][1]
@@ -161,11 +206,14 @@ class Unacknowledged:
         for first, end in self.read_visible():
             for batch in read_batches(self.store, range(max(first, position), end), scan, **page_limits):
                 scan.charge(batch.payload)
-                position, indexes = batch.base_offset + batch.count, self.find_cursors(batch)
-                yield (
-                    batch,
-                    [at for at, index in enumerate(indexes, batch.base_offset) if self.has(index, at)],
-                )
+                position = batch.base_offset + batch.count
+                indexes = self.find_cursors(batch)
+                offsets = [
+                    offset
+                    for offset, index in enumerate(indexes, batch.base_offset)
+                    if self.has(index, offset)
+                ]
+                yield batch, offsets
 
 
 class CommonBacklog(NamedTuple):
@@ -177,17 +225,19 @@ class CommonBacklog(NamedTuple):
 
 def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> dict[int, CommonBacklog]:
     """Compare the subscriptions that `is_counted` selects, by segment id. Raises SegmentStoreMissing."""
-    found: dict[int, CommonBacklog] = {}
-    cursors = (
-        each for each in get_storage().backlogs(incarnation=incarnation) if is_counted(each.subscription)
-    )
-    for (segment_id, _), own in groupby(cursors, lambda each: (each.segment_id, each.subscription)):
-        unread = Unacknowledged(incarnation, list(own))
+    all_cursors = get_storage().backlogs(incarnation=incarnation)
+    counted_cursors = (cursor for cursor in all_cursors if is_counted(cursor.subscription))
+
+    backlogs: dict[int, CommonBacklog] = {}
+    for (segment_id, _), cursors in groupby(
+        counted_cursors, lambda cursor: (cursor.segment_id, cursor.subscription)
+    ):
+        unread = Unacknowledged(incarnation, list(cursors))
         offsets = unread.read_visible()
-        if segment_id in found:
-            offsets = intersect_ranges(offsets, found[segment_id].offsets)
-        found[segment_id] = CommonBacklog(offsets, unread.cursors[0].stable_offset)
-    return found
+        if segment_id in backlogs:
+            offsets = intersect_ranges(offsets, backlogs[segment_id].offsets)
+        backlogs[segment_id] = CommonBacklog(offsets, unread.cursors[0].stable_offset)
+    return backlogs
 
 
 class RangeBacklog(NamedTuple):
@@ -221,17 +271,25 @@ class DividedCount:
     """
 
     def __init__(self, unread: Unacknowledged, scan: Scan) -> None:
-        self._unread, self._scan = unread, scan
-        self._seen, self._waiting = Counter[int](), Counter[int]()
+        self._unread = unread
+        self._scan = scan
+
+        # By the index of the cursor: the messages that were read, the unacknowledged ones among them, and the
+        # offset of the oldest of those.
+        self._seen = Counter[int]()
+        self._waiting = Counter[int]()
         self._oldest: dict[int, int] = {}
         self._unknown = unread.read_visible()
+        """The offsets that may be unacknowledged, and whose messages were not read yet."""
+
+        # Only the offsets on which the cursors disagree must be read for an exact total.
         self._sample(subtract_ranges(self._unknown, unread.agreed), WINDOWS)
         self.exact = unread.is_complete and not subtract_ranges(self._unknown, unread.agreed)
         self.at_most = self._waiting.total() + count_offsets(self._unknown)
 
     @property
     def messages(self) -> int:
-        return self.at_most if self.exact else sum(each.messages for each in self._estimate())
+        return self.at_most if self.exact else sum(part.messages for part in self._estimate())
 
     def list_ranges(self) -> tuple[RangeBacklog, ...]:
         """Also sample the messages that no cursor has reached, and return the backlog of each range."""
@@ -239,55 +297,74 @@ class DividedCount:
         return self._estimate()
 
     def _estimate(self) -> tuple[RangeBacklog, ...]:
-        cursors = self._unread.cursors
-        # A range's first message is no evidence of a rate, because the sample starts at a stuck one.
-        weights = [
-            max(0, self._seen[index] - 1) + each.key_range.size / KEYSPACE_SIZE
-            for index, each in enumerate(cursors)
-        ]
-        unknown, total = (
-            [intersect_ranges(each, self._unknown) for each in self._unread.by_cursor],
-            sum(weights),
-        )
-        shares = [count_offsets(each) * weight / total for each, weight in zip(unknown, weights, strict=True)]
-        if any(shares) and not self._waiting:  # A backlog of 0 would mean that the segment is drained.
-            shares[shares.index(max(shares))] = max(1, *shares)
+        """Return each range's counted messages, plus its estimated share of the unknown offsets."""
+        unknown_by_cursor = [intersect_ranges(runs, self._unknown) for runs in self._unread.by_cursor]
+        shares = self._estimate_shares(unknown_by_cursor)
+
+        # Rounding the running total keeps the sum of the shares.
+        totals = [round(total) for total in accumulate(shares, initial=0.0)]
+        estimates = [after - before for before, after in pairwise(totals)]
 
         ranges = []
-        for index, (below, above) in enumerate(pairwise(map(round, accumulate(shares, initial=0.0)))):
-            oldest = self._oldest.get(index, cursors[index].stable_offset)
-            position = min(oldest, unknown[index][0][0]) if unknown[index] else oldest
-            ranges.append(RangeBacklog.of(cursors[index], self._waiting[index] + above - below, position))
+        for index, cursor in enumerate(self._unread.cursors):
+            position = self._oldest.get(index, cursor.stable_offset)
+            if unknown_by_cursor[index]:
+                first_unknown, _ = unknown_by_cursor[index][0]
+                position = min(position, first_unknown)
+            ranges.append(RangeBacklog.of(cursor, self._waiting[index] + estimates[index], position))
         return tuple(ranges)
+
+    def _estimate_shares(self, unknown_by_cursor: Sequence[Ranges]) -> list[float]:
+        """Estimate how many of each cursor's unknown offsets have the keys of its range."""
+        # A range's first message is no evidence of a rate, because the sample starts at a stuck one.
+        weights = [
+            max(0, self._seen[index] - 1) + cursor.key_range.size / KEYSPACE_SIZE
+            for index, cursor in enumerate(self._unread.cursors)
+        ]
+        total_weight = sum(weights)
+        shares = [
+            count_offsets(runs) * weight / total_weight
+            for runs, weight in zip(unknown_by_cursor, weights, strict=True)
+        ]
+
+        if any(shares) and not self._waiting:  # A backlog of 0 would mean that the segment is drained.
+            largest_share = max(shares)
+            shares[shares.index(largest_share)] = max(1, largest_share)
+        return shares
 
     def _sample(self, offsets: Ranges, count: int) -> None:
         """Cut the offsets into about `count` windows, and read the start of each."""
         windows = _find_windows(offsets, count)
         with payloads.optional(), suppress(PulsarUnavailable, StoredBatchLost):  # The rest is then estimated.
             for window in windows:
-                factor = ceil(count / len(windows))
-                self._read(
-                    window,
-                    Budget(
-                        size_bytes=factor * WINDOW_BYTES,
-                        records=factor * WINDOW_RECORDS,
-                        batches=factor * WINDOW_BATCHES,
-                    ),
+                factor = ceil(count / len(windows))  # Fewer windows get more each.
+                budget = Budget(
+                    size_bytes=factor * WINDOW_BYTES,
+                    records=factor * WINDOW_RECORDS,
+                    batches=factor * WINDOW_BATCHES,
                 )
+                self._read(window, budget)
 
     def _read(self, window: Range, budget: Budget) -> None:
-        while (todo := clip_ranges(self._unknown, *window)) and not self._is_spent(budget):
-            first = end = todo[0][0]
-            nearby = clip_ranges(todo, first, first + budget.records)
+        """Count the unknown messages from the start of a window on, until the budget is spent."""
+        _, window_end = window
+        while not self._is_spent(budget):
+            unknown_runs = clip_ranges(self._unknown, *window)
+            if not unknown_runs:
+                return
+
+            first, _ = unknown_runs[0]
+            _, nearby_end = clip_ranges(unknown_runs, first, first + budget.records)[-1]
             page = get_storage().read(
                 self._unread.store,
                 offset=first,
                 max_bytes=WINDOW_BYTES,
-                max_batches=min(WINDOW_BATCHES, nearby[-1][1] - first),
+                max_batches=min(WINDOW_BATCHES, nearby_end - first),
             )
 
+            end = first
             for batch in page.batches:
-                if batch.base_offset >= window[1] or self._is_spent(budget):
+                if batch.base_offset >= window_end or self._is_spent(budget):
                     break
                 budget.charge(batch.payload)
                 self._scan.charge(batch.payload)
@@ -298,15 +375,18 @@ class DividedCount:
                 return
             self._unknown = subtract_ranges(self._unknown, ((first, end),))
 
-    def _is_spent(self, window: Budget) -> bool:
-        return window.is_spent or self._scan.is_spent
+    def _is_spent(self, budget: Budget) -> bool:
+        return budget.is_spent or self._scan.is_spent
 
     def _count(self, batch: StoredBatch, first: int) -> None:
-        base, indexes = batch.base_offset, self._unread.find_cursors(batch)
+        base_offset = batch.base_offset
+        indexes = self._unread.find_cursors(batch)
         self._seen.update(indexes)
-        for run in clip_ranges(self._unknown, max(first, base), base + batch.count):
+
+        for run in clip_ranges(self._unknown, max(first, base_offset), base_offset + batch.count):
             for offset in range(*run):
-                if self._unread.has(index := indexes[offset - base], offset):
+                index = indexes[offset - base_offset]
+                if self._unread.has(index, offset):
                     self._waiting[index] += 1
                     self._oldest[index] = min(offset, self._oldest.get(index, offset))
 
@@ -319,9 +399,18 @@ def _find_windows(offsets: Ranges, count: int) -> list[Range]:
     """
     if not offsets:
         return []
-    step = max(WINDOW_BATCHES, 1 << (ceil(count_offsets(offsets) / count) - 1).bit_length())
-    starts, skip = [offsets[0][0]], step - offsets[0][0] % step
+
+    window_size = ceil(count_offsets(offsets) / count)
+    next_power_of_two = 1 << (window_size - 1).bit_length()
+    step = max(WINDOW_BATCHES, next_power_of_two)
+
+    # `distance` is the number of offsets before the next start. It carries over the gaps between the runs.
+    first_offset, _ = offsets[0]
+    starts = [first_offset]
+    distance = step - first_offset % step
     for first, end in offsets:
-        starts += range(first + skip, end, step)
-        skip = (first + skip - end) % step
-    return list(pairwise([*starts, offsets[-1][1]]))
+        starts += range(first + distance, end, step)
+        distance = (first + distance - end) % step
+
+    _, last_end = offsets[-1]
+    return list(pairwise([*starts, last_end]))

@@ -113,37 +113,41 @@ def create_subscription(
             problem=f"exclusive assignment requires a STREAM subscription, not {kind.value}",
         )
 
-    found = subscriptions.find_by_name(name, subscription)
-    if found is not None:
-        _check_incarnation(found.incarnation, name, incarnation)
+    record = subscriptions.find_by_name(name, subscription)
+    if record is not None:
+        _check_incarnation(record.incarnation, name, incarnation)
 
-    if found is None or roles or (replicated and not found.replicated):
-        chosen = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
+    if record is None or roles or (replicated and not record.replicated):
+        chosen_roles = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
         with transaction.atomic():
             topic, results = topics.lock_with(name, (subscriptions.NAMED,), subscription=subscription)
             _check_incarnation(topic.incarnation, name, incarnation)
 
             # A concurrent request may have created it.
-            found = results[subscriptions.NAMED] or _create(
-                topic, subscription, kind, start, exclusive, holds_pruning, chosen, limited=limited
+            record = results[subscriptions.NAMED] or _create(
+                topic, subscription, kind, start, exclusive, holds_pruning, chosen_roles, limited=limited
             )
-            subscriptions.check_type(found, kind)
-            if replicated and not found.replicated:
-                found = set_replicated(name=name, subscription=subscription, replicated=True, subject=subject)
+            subscriptions.check_type(record, kind)
+            if replicated and not record.replicated:
+                record = set_replicated(
+                    name=name, subscription=subscription, replicated=True, subject=subject
+                )
             if roles:
-                found = subscription_roles.assign(subject, name, found.subscription_id, chosen)
+                record = subscription_roles.assign(subject, name, record.subscription_id, chosen_roles)
+
         if kind is SubscriptionType.STREAM and start != "earliest":
             # Otherwise the first join would drain the history while it locks the whole topic's lease.
-            reconcile_subscription(subscription_id=found.subscription_id)
+            reconcile_subscription(subscription_id=record.subscription_id)
 
-    subscription_roles.require(subject, name, found)
-    subscriptions.check_type(found, kind)
-    return found
+    subscription_roles.require(subject, name, record)
+    subscriptions.check_type(record, kind)
+    return record
 
 
 def set_roles(*, name: TopicName, subscription: str, roles: Collection[str], subject: Subject) -> None:
     """Replace a subscription's roles. Raises TopicNotFound, InvalidName or an error of `assign`."""
-    subscription_roles.assign(subject, name, _find(name, subscription, None, None).subscription_id, roles)
+    record = _find(name, subscription, incarnation=None, subscription_id=None)
+    subscription_roles.assign(subject, name, record.subscription_id, roles)
 
 
 @transaction.atomic
@@ -160,24 +164,25 @@ def set_replicated(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or InvalidParameter.
     """
     topic = topics.lock(name)
-    found = subscriptions.lock(_find(name, subscription, topic.incarnation, None).subscription_id)
-    subscription_roles.require(subject, name, found)
+    record = _find(name, subscription, topic.incarnation, subscription_id=None)
+    locked = subscriptions.lock(record.subscription_id)
+    subscription_roles.require(subject, name, locked)
 
     if replicated:
-        _check_replicable(found)
-        progress.enable(found.subscription_id, created_by_peer=created_by_peer)
-        cover_deleted(TopicStreams(topic.incarnation), found)
+        _check_replicable(locked)
+        progress.enable(locked.subscription_id, created_by_peer=created_by_peer)
+        cover_deleted(TopicStreams(topic.incarnation), locked)
     else:
-        progress.disable(found.subscription_id)
+        progress.disable(locked.subscription_id)
 
-    if replicated != found.replicated:
+    if replicated != locked.replicated:
         audit.record(
             "subscription.replication",
             f"{name}/subscriptions/{subscription}",
-            before={"replicated": found.replicated},
+            before={"replicated": locked.replicated},
             after={"replicated": replicated},
         )
-    return replace(found, replicated=replicated)
+    return replace(locked, replicated=replicated)
 
 
 def _check_replicable(subscription: SubscriptionRecord) -> None:
@@ -188,14 +193,14 @@ def _check_replicable(subscription: SubscriptionRecord) -> None:
             requested_type="STREAM or QUEUE",
         )
 
-    count = sum(each.replicated for each in subscriptions.list_for_topic(subscription.incarnation))
+    count = sum(1 for record in subscriptions.list_for_topic(subscription.incarnation) if record.replicated)
     if not subscription.replicated and count >= MAX_REPLICATED_SUBSCRIPTIONS:
         problem = f"a topic can have at most {MAX_REPLICATED_SUBSCRIPTIONS} replicated subscriptions"
         raise InvalidParameter(parameter="replicated", value=True, problem=problem)
 
 
-def _check_incarnation(found: int, name: TopicName, incarnation: int | None) -> None:
-    if incarnation not in {None, found}:
+def _check_incarnation(current: int, name: TopicName, expected: int | None) -> None:
+    if expected is not None and expected != current:
         raise TopicDeleted(topic=str(name))
 
 
@@ -219,10 +224,10 @@ def find_subscription(
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionTypeMismatch or TopicDeleted.
     """
-    found = _find(name, subscription, incarnation, subscription_id)
-    subscriptions.check_type(found, kind)
-    subscription_roles.require(subject, name, found)
-    return found
+    record = _find(name, subscription, incarnation, subscription_id)
+    subscriptions.check_type(record, kind)
+    subscription_roles.require(subject, name, record)
+    return record
 
 
 @replayable
@@ -241,14 +246,14 @@ def find_assigned(
     Pass a `consumer` and its `session_id` to `verify_session` in the same statement.
     """
     reject_reserved(validate_part(subscription, "subscription"))
-    found, registered_id = subscriptions.find_with_session(name, subscription, consumer)
-    found = _require_expected(found, name, subscription, incarnation, subscription_id)
+    record, registered_id = subscriptions.find_with_session(name, subscription, consumer)
+    record = _require_expected(record, name, subscription, incarnation, subscription_id)
 
-    if found.type is not SubscriptionType.CHECKPOINT:
-        subscriptions.check_type(found, SubscriptionType.STREAM)
-    subscription_roles.require(subject, name, found)
+    if record.type is not SubscriptionType.CHECKPOINT:
+        subscriptions.check_type(record, SubscriptionType.STREAM)
+    subscription_roles.require(subject, name, record)
     _check_session(consumer, session_id, registered_id)
-    return found
+    return record
 
 
 def find_acknowledging(
@@ -260,33 +265,35 @@ def find_acknowledging(
     subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""
-    found = _find(name, subscription, incarnation, subscription_id)
-    if found.type is not SubscriptionType.QUEUE:
-        subscriptions.check_type(found, SubscriptionType.STREAM)
-    subscription_roles.require(subject, name, found)
-    return found
+    record = _find(name, subscription, incarnation, subscription_id)
+    if record.type is not SubscriptionType.QUEUE:
+        subscriptions.check_type(record, SubscriptionType.STREAM)
+    subscription_roles.require(subject, name, record)
+    return record
 
 
 def _find(
     name: TopicName, subscription: str, incarnation: int | None, subscription_id: int | None
 ) -> SubscriptionRecord:
     reject_reserved(validate_part(subscription, "subscription"))
-    found = subscriptions.find_by_name(name, subscription)
-    return _require_expected(found, name, subscription, incarnation, subscription_id)
+    record = subscriptions.find_by_name(name, subscription)
+    return _require_expected(record, name, subscription, incarnation, subscription_id)
 
 
 def _require_expected(
-    found: SubscriptionRecord | None,
+    record: SubscriptionRecord | None,
     name: TopicName,
     subscription: str,
     incarnation: int | None,
     subscription_id: int | None,
 ) -> SubscriptionRecord:
     """Raises TopicNotFound, TopicDeleted or SubscriptionNotFound."""
-    _check_incarnation(found.incarnation if found else subscriptions.get_incarnation(name), name, incarnation)
-    if found is None or subscription_id not in {None, found.subscription_id}:
+    current_incarnation = record.incarnation if record else subscriptions.get_incarnation(name)
+    _check_incarnation(current_incarnation, name, incarnation)
+
+    if record is None or subscription_id not in {None, record.subscription_id}:
         raise SubscriptionNotFound(subscription=subscription)
-    return found
+    return record
 
 
 def delete_subscription(
@@ -299,23 +306,23 @@ def delete_subscription(
     reject_reserved(validate_part(subscription, "subscription"))
     with transaction.atomic():
         topic = topics.lock(name)
-        found = subscriptions.find(topic.incarnation, subscription)
-        if found is None:
+        record = subscriptions.find(topic.incarnation, subscription)
+        if record is None:
             raise SubscriptionNotFound(subscription=subscription)
-        subscription_roles.require(subject, name, found)
+        subscription_roles.require(subject, name, record)
 
-        clients = "" if force else describe_clients(topic.incarnation, subscription_id=found.subscription_id)
+        clients = "" if force else describe_clients(topic.incarnation, subscription_id=record.subscription_id)
         if clients:
             raise SubscriptionInUse(subscription=subscription, clients=clients)
 
-        subscriptions.delete(found.subscription_id)
+        subscriptions.delete(record.subscription_id)
         audit.record(
             "subscription.delete",
             f"{name}/subscriptions/{subscription}",
-            before={"type": found.type.value, "exclusive": found.exclusive},
+            before={"type": record.type.value, "exclusive": record.exclusive},
         )
-        delete_cursors(found, topic.layout)
-        events.publish(events.AssignmentChanged(found.subscription_id, topic.incarnation))
+        delete_cursors(record, topic.layout)
+        events.publish(events.AssignmentChanged(record.subscription_id, topic.incarnation))
 
 
 @replayable
@@ -339,21 +346,23 @@ def verify_ownership(
             find_owned_parts(stored.owned, claim.key, consumer=consumer, generation=claim.generation)
         except ScalableError as error:
             outcomes[claim] = error
-    if valid := [claim for claim in claims if claim not in outcomes]:
-        outcomes.update(zip(valid, _find_starts(subscription, consumer, valid), strict=True))
+
+    # The cursors are read only for valid claims. Otherwise a consumer could make the node load any cursor.
+    valid_claims = [claim for claim in claims if claim not in outcomes]
+    if valid_claims:
+        outcomes.update(zip(valid_claims, _find_starts(subscription, consumer, valid_claims), strict=True))
     return [outcomes[claim] for claim in claims]
 
 
 def _find_starts(
     subscription: SubscriptionRecord, consumer: str, claims: Sequence[OwnershipClaim]
 ) -> Iterator[ReadPosition | ScalableError]:
-    is_checkpoint = subscription.type is SubscriptionType.CHECKPOINT
-    segment_ids = {claim.key.segment_id for claim in claims}
-    released = (
-        subscriptions.checkpoint_positions(subscription.subscription_id, segment_ids) if is_checkpoint else {}
-    )
+    released_positions: Mapping[int, int] = {}
+    if subscription.type is SubscriptionType.CHECKPOINT:
+        segment_ids = {claim.key.segment_id for claim in claims}
+        released_positions = subscriptions.checkpoint_positions(subscription.subscription_id, segment_ids)
 
-    cursors, reserved = get_storage().cursors_and_reservations(
+    cursors_by_claim, reserved_ranges = get_storage().cursors_and_reservations(
         incarnation=subscription.incarnation,
         subscription=subscription.name,
         subscription_id=subscription.subscription_id,
@@ -361,9 +370,9 @@ def _find_starts(
         max_ranges=ACKNOWLEDGED_PAGE_RANGES,
     )
 
-    for claim, parts in zip(claims, cursors, strict=True):
+    for claim, cursors in zip(claims, cursors_by_claim, strict=True):
         try:
-            yield _find_start(subscription, consumer, claim, parts, released, reserved)
+            yield _find_start(subscription, consumer, claim, cursors, released_positions, reserved_ranges)
         except ScalableError as error:
             yield error
 
@@ -373,45 +382,53 @@ def _find_start(
     consumer: str,
     claim: OwnershipClaim,
     cursors: Sequence[CursorState] | None,
-    released: Mapping[int, int],
-    reserved: Collection[KeyRange],
+    released_positions: Mapping[int, int],
+    reserved_ranges: Collection[KeyRange],
 ) -> ReadPosition:
-    segment_id, generation = claim.key.segment_id, claim.generation
+    """Return where to read a claimed range. It has several `cursors` if it was divided since the claim."""
+    segment_id = claim.key.segment_id
     if cursors is None:
         raise SegmentStoreMissing(segment_id=segment_id)
-    cursor = min(cursors, key=lambda each: (each.generation, each.position), default=None)
-    if cursor is None:
+    if not cursors:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
+
+    # Parts with a higher generation have moved to other owners.
+    cursor = min(cursors, key=lambda part: (part.generation, part.position))
+    own_parts = [part for part in cursors if part.generation == cursor.generation]
 
     if claim.begin_at is not None and claim.begin_at > cursor.position:
         validate_position(SegmentKey(subscription.incarnation, segment_id), claim.begin_at)
 
     # The previous owner in a checkpoint group may have read beyond the cursor.
-    position, ranges = max(cursor.position, released.get(segment_id, 0)), cursor.acknowledged
-    # The owner may not know of a division yet, and a skip can apply to one part.
-    parts = [each for each in cursors if each.generation == cursor.generation]
-    for each in parts if parts[1:] else ():
-        ranges = intersect_ranges(ranges, merge_ranges([(0, each.position), *each.acknowledged]))
-    known_until = min(
-        each.acknowledged[-1][1] if len(each.acknowledged) == ACKNOWLEDGED_PAGE_RANGES else maxsize
-        for each in parts
-    )
-
+    position = max(cursor.position, released_positions.get(segment_id, 0))
     if claim.begin_at is not None:
         is_stream = subscription.type is SubscriptionType.STREAM
         position = max(claim.begin_at, position) if is_stream else claim.begin_at
-    return ReadPosition(
-        segment_id, generation, position, ranges, known_until, any(map(claim.key.overlaps, reserved))
-    )
+
+    # The owner may not know of a division yet, and a skip can apply to one part.
+    acknowledged = cursor.acknowledged
+    if len(own_parts) > 1:
+        for part in own_parts:
+            acknowledged = intersect_ranges(
+                acknowledged, merge_ranges([(0, part.position), *part.acknowledged])
+            )
+
+    # A full page of acknowledged runs may be followed by more.
+    page_ends = [
+        part.acknowledged[-1][1] for part in own_parts if len(part.acknowledged) == ACKNOWLEDGED_PAGE_RANGES
+    ]
+    known_until = min(page_ends, default=maxsize)
+
+    is_reserved = any(map(claim.key.overlaps, reserved_ranges))
+    return ReadPosition(segment_id, claim.generation, position, acknowledged, known_until, is_reserved)
 
 
 @replayable
 def verify_session(subscription_id: int, consumer: str, session_id: str) -> None:
     """Raise SessionSuperseded if another session holds the consumer's name. An empty id is not checked."""
     if session_id:
-        _check_session(
-            consumer, session_id, subscriptions.session_ids(subscription_id, [consumer]).get(consumer)
-        )
+        registered_ids = subscriptions.session_ids(subscription_id, [consumer])
+        _check_session(consumer, session_id, registered_ids.get(consumer))
 
 
 def _check_session(consumer: str, session_id: str, registered_id: str | None) -> None:
@@ -425,37 +442,37 @@ def owned(*, subscription: SubscriptionRecord, segment_ids: Collection[int] = ()
 
     Raises SubscriptionNotFound if the subscription was deleted but its topic still exists.
     """
-    found = subscriptions.current_ownerships(subscription.subscription_id, segment_ids).owned
-    if not found:
+    ownerships = subscriptions.current_ownerships(subscription.subscription_id, segment_ids).owned
+    if not ownerships:
         _require_existing(subscription)
-    return found
+    return ownerships
 
 
 def lost_segments(
     owned: Owned, consumer: str, generations: Mapping[KeyRange, int]
 ) -> dict[KeyRange, GenerationSuperseded | SegmentNotOwned]:
     """Return an error for each key range in `generations` that the consumer has lost."""
-    lost: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
-    keys = [] if generations.keys() <= owned.keys() else sorted(owned)
+    # Only a range that has been divided or joined needs a search, so sorting is usually unnecessary.
+    sorted_ranges = [] if generations.keys() <= owned.keys() else sorted(owned)
 
+    errors: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
     for key, generation in generations.items():
-        parts = {part: owned[part] for part in ([key] if key in owned else find_overlapping(keys, key))}
+        part_ranges = [key] if key in owned else find_overlapping(sorted_ranges, key)
+        parts = {part: owned[part] for part in part_ranges}
         try:
             find_owned_parts(parts, key, consumer=consumer, generation=generation)
         except (GenerationSuperseded, SegmentNotOwned) as error:
             # A drained range has no owner, but its last one may still be reading up to the end.
-            if not any(
-                key.contains(part) and each == Ownership(generation=generation)
-                for part, each in parts.items()
-            ):
-                lost[key] = error
-    return lost
+            vacated = Ownership(generation=generation)
+            if not any(key.contains(part) and ownership == vacated for part, ownership in parts.items()):
+                errors[key] = error
+    return errors
 
 
 def _require_existing(subscription: SubscriptionRecord) -> None:
-    found = subscriptions.find(subscription.incarnation, subscription.name)
-    deleted = found is None or found.subscription_id != subscription.subscription_id
-    if deleted and topics.find_name(subscription.incarnation) is not None:
+    record = subscriptions.find(subscription.incarnation, subscription.name)
+    is_deleted = record is None or record.subscription_id != subscription.subscription_id
+    if is_deleted and topics.find_name(subscription.incarnation) is not None:
         raise SubscriptionNotFound(subscription=subscription.name)
 
 
@@ -501,14 +518,14 @@ def _start_cursors(topic: TopicRecord, created: SubscriptionRecord, start: Start
     positions = resolve_start(topic, start, extents)
     create_cursors(created, topic.layout, positions)
     # Its progress now covers messages from before its start, so only its copies on peers may follow it.
-    if any(position > extents[key].start_offset for key, position in positions.items()):
+    if any(position > extents[segment_id].start_offset for segment_id, position in positions.items()):
         progress.write_pairing(created.subscription_id, Pairing(exclusive=True))
 
     if created.type is SubscriptionType.CHECKPOINT:
         # Otherwise its members would have to report the end of each earlier segment, one after another.
-        stores = read_segment_extents(topic.incarnation, topic.layout)
-        drained = find_drained(Checkpoint(topic.incarnation, positions), stores)
-        reconcile_after_seek(created, segment_ids=(), ended=drained)
+        segment_extents = read_segment_extents(topic.incarnation, topic.layout)
+        drained_ids = find_drained(Checkpoint(topic.incarnation, positions), segment_extents)
+        reconcile_after_seek(created, segment_ids=(), ended=drained_ids)
 
 
 # Connected clients
@@ -534,5 +551,7 @@ def describe_clients(
     clients = [f"consumer {name}" for name in sorted(consumers.difference(ignored))]
     if subscription_id is None:
         clients += [f"producer {producer.name}" for producer in presence.list_producers(incarnation)]
-    named, more = ", ".join(clients[:MAX_NAMED_CLIENTS]), len(clients) - MAX_NAMED_CLIENTS
-    return f"{named} and {more} more" if more > 0 else named
+
+    named_clients = ", ".join(clients[:MAX_NAMED_CLIENTS])
+    other_count = len(clients) - MAX_NAMED_CLIENTS
+    return f"{named_clients} and {other_count} more" if other_count > 0 else named_clients

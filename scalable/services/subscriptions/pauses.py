@@ -49,9 +49,9 @@ def check_pause(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
     SubscriptionReserved, InvalidParameter or UpgradeIncomplete.
     """
-    found = _find(name, subscription)
-    _check(name, found, until_ms, subject)
-    return found
+    record = _find(name, subscription)
+    _check(name, record, until_ms, subject)
+    return record
 
 
 def is_confirmed(version: int) -> bool:
@@ -79,10 +79,10 @@ def remove_ended() -> None:
 
 def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
     reject_reserved(validate_part(subscription, "subscription"))
-    found = subscriptions.find(subscriptions.get_incarnation(name), subscription)
-    if found is None:
+    record = subscriptions.find(subscriptions.get_incarnation(name), subscription)
+    if record is None:
         raise SubscriptionNotFound(subscription=subscription)
-    return found
+    return record
 
 
 def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | None, subject: Subject) -> None:
@@ -96,7 +96,8 @@ def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | No
 def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None:
     """Refuse the subscriptions whose messages are not read by consumers, and so would go on flowing."""
     if subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
-        problem, remedy = "it is reserved for the server", "Pause the subscription of an application."
+        problem = "it is reserved for the server"
+        remedy = "Pause the subscription of an application."
     elif engine := subscriptions.find_job_engine(subscription.subscription_id):
         problem = f"a {engine.title()} job holds it, and reads the topic by itself"
         remedy = "Stop the job instead. The subscription keeps its messages meanwhile."

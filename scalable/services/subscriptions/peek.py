@@ -67,19 +67,24 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
     """
     validate_part(subscription, "subscription")
     topic = topics.read(name)
-    found = subscriptions.find(topic.incarnation, subscription)
-    if found is None:
+    record = subscriptions.find(topic.incarnation, subscription)
+    if record is None:
         raise SubscriptionNotFound(subscription=subscription)
 
-    backlog = read_backlog(found, topic.layout)
+    backlog = read_backlog(record, topic.layout)
     counts = next_messages(topic.layout, backlog.reachable, count)
+
     scan = Scan(size_bytes=MAX_SCAN_BYTES)
-    messages, size_bytes = [], 0
-    for message in chain.from_iterable(
-        _messages(found, backlog.segments[segment_id], share, scan) for segment_id, share in counts.items()
-    ):
+    next_in_order = chain.from_iterable(
+        _messages(record, backlog.segments[segment_id], share, scan) for segment_id, share in counts.items()
+    )
+
+    messages = []
+    size_bytes = 0
+    for message in next_in_order:
         messages.append(message)
-        if (size_bytes := size_bytes + page_bytes(message.record)) >= MAX_PAGE_BYTES:
+        size_bytes += page_bytes(message.record)
+        if size_bytes >= MAX_PAGE_BYTES:
             break
     return PeekResult(tuple(messages), complete=len(messages) >= sum(counts.values()))
 
@@ -89,24 +94,28 @@ def _messages(
 ) -> Iterator[PeekedMessage]:
     page_batches = count if len(backlog.cursors) == 1 else PAGE_BATCHES
     unread = Unacknowledged(subscription.incarnation, backlog.cursors, max_ranges=max(count, PAGE_BATCHES))
+
     for batch, offsets in unread.read_messages(scan, page_bytes=PAGE_BYTES, page_batches=page_batches):
-        found = _decode(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
-        yield from found
-        if not (count := count - len(found)):
+        messages = _decode(backlog.segment.segment_id, batch, offsets[:count]) if offsets else []
+        yield from messages
+        count -= len(messages)
+        if not count:
             return
 
 
 def _decode(segment_id: int, batch: StoredBatch, offsets: Sequence[int]) -> list[PeekedMessage]:
     """Return the messages at these offsets, or none if the batch is corrupt."""
     try:
-        header, records = decode_header(batch.payload), decode_batch(batch.payload)
+        header = decode_header(batch.payload)
+        records = decode_batch(batch.payload)
     except BatchInvalid:
         return []
 
     messages = []
     for offset in offsets:
         record = records[offset - batch.base_offset]
-        shown = replace(record, value=record.value and record.value[:VALUE_BYTES])
+        shown_value = None if record.value is None else record.value[:VALUE_BYTES]
+        shown = replace(record, value=shown_value)
         size_bytes = len(record.value or b"")
         messages.append(
             PeekedMessage(

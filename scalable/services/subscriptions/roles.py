@@ -71,21 +71,22 @@ def assign(
 
     Raises SubscriptionNotFound, SubscriptionForbidden, InvalidName or InvalidParameter.
     """
-    locked, chosen = subscriptions.lock(subscription_id), _parse(roles)
+    locked = subscriptions.lock(subscription_id)
+    new_roles = _parse(roles)
     require(subject, name, locked)
 
-    if not chosen:
+    if not new_roles:
         raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
     # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
-    if subject is not None and not _may_use(subject, name, chosen):
+    if subject is not None and not _may_use(subject, name, new_roles):
         problem = f"only an administrator or another of its roles can remove {subject.role}"
-        raise InvalidParameter(parameter="roles", value=list(chosen), problem=problem)
+        raise InvalidParameter(parameter="roles", value=list(new_roles), problem=problem)
 
-    if chosen == locked.roles:
+    if new_roles == locked.roles:
         return locked
-    assigned = _write(name, locked, chosen)
+    updated = _write(name, locked, new_roles)
     authorization.publish_rules_change()
-    return assigned
+    return updated
 
 
 def _may_use(subject: Subject, name: TopicName, roles: Collection[str]) -> bool:
@@ -95,11 +96,11 @@ def _may_use(subject: Subject, name: TopicName, roles: Collection[str]) -> bool:
 
 
 def _parse(roles: Collection[str]) -> tuple[str, ...]:
-    chosen = sorted({reject_workers_role(validate_role(role)) for role in roles})
-    if len(chosen) > MAX_SUBSCRIPTION_ROLES:
+    valid_roles = sorted({reject_workers_role(validate_role(role)) for role in roles})
+    if len(valid_roles) > MAX_SUBSCRIPTION_ROLES:
         problem = f"a subscription can have at most {MAX_SUBSCRIPTION_ROLES} roles"
-        raise InvalidParameter(parameter="roles", value=len(chosen), problem=problem)
-    return tuple(chosen)
+        raise InvalidParameter(parameter="roles", value=len(valid_roles), problem=problem)
+    return tuple(valid_roles)
 
 
 def _write(name: TopicName, locked: SubscriptionRecord, roles: tuple[str, ...]) -> SubscriptionRecord:

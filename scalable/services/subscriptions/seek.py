@@ -97,7 +97,13 @@ class SeekResult:
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The cursor moves and the remaining backlog of each segment. A skip knows how many it has `skipped`."""
+    """What a seek or skip will do.
+
+    Attributes:
+        moves: The new position of each cursor that moves.
+        remaining: The backlog afterwards, by segment id.
+        skipped: For a skip by count, the number of messages that it takes, by segment id.
+    """
 
     moves: Mapping[Cursor, Move]
     remaining: Mapping[int, int]
@@ -120,8 +126,9 @@ def seek(
     """
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        extents = {key: _extent(record, entry) for key, entry in backlog.segments.items()}
-        return _plan_seek(record, backlog, resolve_start(topic, start, extents), forward_only=_is_end(start))
+        extents = {segment_id: _extent(record, entry) for segment_id, entry in backlog.segments.items()}
+        positions = resolve_start(topic, start, extents)
+        return _plan_seek(record, backlog, positions, forward_only=_is_end(start))
 
     return _move(name, subscription, plan, verb="seek", preview=preview, subject=subject)
 
@@ -132,7 +139,7 @@ def clear_backlog(
     """Skip all messages below the stable offsets. Raises the same errors as `seek`."""
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
-        ends = {key: entry.stable_offset for key, entry in backlog.segments.items()}
+        ends = {segment_id: entry.stable_offset for segment_id, entry in backlog.segments.items()}
         return _plan_seek(record, backlog, ends, forward_only=True)
 
     return _move(name, subscription, plan, verb="clear_backlog", preview=preview, subject=subject)
@@ -173,29 +180,17 @@ def skip_message(
     roles.require(subject, name, record)
 
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
-    key_id, backlog = _read_key_id(store, offset), read_backlog(record, topic.layout)
-    hash16 = bucket_hash(key_id)
+    key_id = _read_key_id(store, offset)
+    backlog = read_backlog(record, topic.layout)
 
     with transaction.atomic():
         locked = subscriptions.lock(record.subscription_id)
         roles.require(subject, name, locked)
         lock_cursors(locked, subscriptions.read_layout(topic.incarnation))
-        _require_waiting(store, subscription, offset, hash16)
+        _require_waiting(store, subscription, offset, bucket_hash(key_id))
+
         if not preview:
-            cursors = get_storage().cursors(store, subscription=subscription, max_ranges=0)
-            hashes = max(each.hashes for each in cursors if each.hashes[0] <= hash16)
-            run = offset, offset + 1
-            get_storage().acknowledge_ranges(
-                store,
-                subscription=subscription,
-                hashes=hashes,
-                generation=None,
-                ranges=[run],
-                max_ahead=MAX_UNACKNOWLEDGED_RANGES,
-            )
-            _announce_skips(locked, {Cursor(store, subscription, hashes): run})
-            for each in (key_id, identify_delayed(key_id, (segment_id, offset))):
-                pending.release_skipped_key(locked, each)
+            _acknowledge_message(locked, store, offset, key_id)
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
             audit.record(
@@ -204,16 +199,42 @@ def skip_message(
                 after={"segmentId": segment_id, "offset": offset},
             )
             schedule_measurement_on_commit(topic.incarnation)
-    remaining = backlog.unacknowledged | {segment_id: max(0, backlog.unacknowledged.get(segment_id, 0) - 1)}
+
+    remaining = backlog.unacknowledged
+    remaining[segment_id] = max(0, remaining.get(segment_id, 0) - 1)
     return _build_result(topic, backlog, _Plan({}, remaining), applied=not preview)
 
 
+def _acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: int, key_id: int) -> None:
+    """Acknowledge a message in the cursor that has its key, and let the key's next message follow."""
+    storage = get_storage()
+    hash16 = bucket_hash(key_id)
+    cursors = storage.cursors(store, subscription=locked.name, max_ranges=0)
+    hashes = max(cursor.hashes for cursor in cursors if cursor.hashes[0] <= hash16)
+
+    run = (offset, offset + 1)
+    storage.acknowledge_ranges(
+        store,
+        subscription=locked.name,
+        hashes=hashes,
+        generation=None,
+        ranges=[run],
+        max_ahead=MAX_UNACKNOWLEDGED_RANGES,
+    )
+    _announce_skips(locked, {Cursor(store, locked.name, hashes): run})
+
+    # If the message is delayed, it is pending under a key id of its own.
+    pending.release_skipped_key(locked, key_id)
+    pending.release_skipped_key(locked, identify_delayed(key_id, (store.segment_id, offset)))
+
+
 def _read_key_id(store: SegmentKey, offset: int) -> int:
-    if batch := read_batch(store, offset):
-        return identify_key(
-            record_keys(batch.payload)[offset - batch.base_offset], (store.segment_id, offset)
-        )
-    raise InvalidParameter(parameter="offset", value=offset, problem="the segment has no such message")
+    batch = read_batch(store, offset)
+    if batch is None:
+        raise InvalidParameter(parameter="offset", value=offset, problem="the segment has no such message")
+
+    key = record_keys(batch.payload)[offset - batch.base_offset]
+    return identify_key(key, (store.segment_id, offset))
 
 
 def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: int) -> None:
@@ -243,9 +264,10 @@ def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> Non
         subscriptions.record_seek(locked)
 
     if locked.type is SubscriptionType.STREAM:
-        moved = {cursor.key.segment_id for cursor in moves}
-        delete_suspects(locked.subscription_id, moved)
-        reconcile_after_seek(pending.restore_order(locked), segment_ids=moved)
+        moved_segment_ids = {cursor.key.segment_id for cursor in moves}
+        delete_suspects(locked.subscription_id, moved_segment_ids)
+        locked = pending.restore_order(locked)
+        reconcile_after_seek(locked, segment_ids=moved_segment_ids)
     else:
         _wake_queue(locked)
 
@@ -263,25 +285,25 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         if entry is None:
             raise SegmentStoreMissing(segment_id=segment_id)
 
-        extents = {segment_id: _extent(record, entry)}
-        single_segment = replace(backlog, segments={segment_id: entry})
-        moved = _plan_seek(
-            record, single_segment, resolve_start(topic, start, extents), forward_only=_is_end(start)
-        )
-        return _Plan(moved.moves, {**backlog.unacknowledged, **moved.remaining})
+        positions = resolve_start(topic, start, {segment_id: _extent(record, entry)})
+        segment_backlog = replace(backlog, segments={segment_id: entry})
+        segment_plan = _plan_seek(record, segment_backlog, positions, forward_only=_is_end(start))
+        return _Plan(segment_plan.moves, {**backlog.unacknowledged, **segment_plan.remaining})
 
     verb = "clear_backlog" if start == "latest" else "seek"
     return _move(name, subscription, plan, verb=verb, preview=False, subject=None)
 
 
 def _list_cursors(subscription: SubscriptionRecord, entry: SegmentBacklog) -> list[Cursor]:
-    key = SegmentKey(subscription.incarnation, entry.segment.segment_id)
-    return [Cursor(key, subscription.name, cursor.hashes) for cursor in entry.cursors]
+    store = SegmentKey(subscription.incarnation, entry.segment.segment_id)
+    return [Cursor(store, subscription.name, cursor.hashes) for cursor in entry.cursors]
 
 
 def _extent(subscription: SubscriptionRecord, entry: SegmentBacklog) -> Extent:
+    # Only a queue can read the batches that a trim has kept below the start offset.
     is_queue = subscription.type is SubscriptionType.QUEUE
-    return Extent(entry.cursors[0].first_offset if is_queue else entry.start_offset, entry.stable_offset)
+    start_offset = entry.cursors[0].first_offset if is_queue else entry.start_offset
+    return Extent(start_offset, entry.stable_offset)
 
 
 def _is_end(start: Start) -> bool:
@@ -346,7 +368,7 @@ def _plan_and_move(
         audit.record(
             f"subscription.{verb}",
             f"{name}/subscriptions/{subscription}",
-            before={str(key): entry.position for key, entry in backlog.segments.items()},
+            before={str(segment_id): entry.position for segment_id, entry in backlog.segments.items()},
         )
         schedule_measurement_on_commit(topic.incarnation)
         return _build_result(topic, backlog, plan, applied=True)
@@ -357,15 +379,23 @@ def _count_skipped(
 ) -> int:
     """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
     lock_cursors(subscription, topic.layout)
+
     positions = {cursor: move.position for cursor, move in sorted(plan.moves.items())}
     ends = {cursor.key.segment_id: position for cursor, position in positions.items()}
-    starts = {key: min(each.position for each in backlog.segments[key].cursors) for key in ends}
-    forward = {cursor: end for cursor, end in positions.items() if end > starts[cursor.key.segment_id]}
-    passed = get_storage().count_unacknowledged_many(forward)
-    counts = {cursor.key.segment_id: count for cursor, count in passed.items()}
+    starts = {
+        segment_id: min(cursor.position for cursor in backlog.segments[segment_id].cursors)
+        for segment_id in ends
+    }
+    forward_moves = {cursor: end for cursor, end in positions.items() if end > starts[cursor.key.segment_id]}
+    counts_by_cursor = get_storage().count_unacknowledged_many(forward_moves)
+    counts = {cursor.key.segment_id: count for cursor, count in counts_by_cursor.items()}
+
+    # The cursors of a divided segment also count the offsets of other ranges, so their figures are replaced.
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
-        divided = count_divided(topic.incarnation, ends, subscription=subscription.name)
-        counts |= {key: plan.skipped.get(key, count) for (key, _), count in divided.items()}
+        divided_counts = count_divided(topic.incarnation, ends, subscription=subscription.name)
+        for (segment_id, _), count in divided_counts.items():
+            counts[segment_id] = plan.skipped.get(segment_id, count)
+
     return sum(counts.values())
 
 
@@ -396,65 +426,84 @@ def _plan_seek(
 ) -> _Plan:
     """Plan a move to `positions`. `forward_only` preserves concurrent acknowledgements."""
     moves: dict[Cursor, Move] = {}
-    spans = {}
+    remaining_offsets = {}
     for segment_id, entry in backlog.segments.items():
         # Clamp to the backlog that was read, so that messages appended since then are not skipped.
-        position = min(
-            max(positions[segment_id], _extent(subscription, entry).start_offset), entry.stable_offset
-        )
-        spans[segment_id] = range(position, entry.stable_offset)
+        extent = _extent(subscription, entry)
+        position = min(max(positions[segment_id], extent.start_offset), extent.end_offset)
+        remaining_offsets[segment_id] = range(position, entry.stable_offset)
+
         # A sealed segment that is drained before and after the seek needs no move.
-        if entry.position < entry.stable_offset or spans[segment_id] or entry.segment.is_active:
+        is_at_end = entry.position >= entry.stable_offset and position == entry.stable_offset
+        if entry.segment.is_active or not is_at_end:
             moves |= dict.fromkeys(_list_cursors(subscription, entry), Move(position, forward_only))
 
     remaining = get_storage().count_visible_many(
-        incarnation=subscription.incarnation, spans=spans, subscription=subscription.name
+        incarnation=subscription.incarnation, spans=remaining_offsets, subscription=subscription.name
     )
     return _Plan(moves, remaining)
 
 
 def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layout, total: int) -> _Plan:
+    """Plan to skip the next `total` messages.
+
+    The backlog of a divided segment can be an estimate. That must not decide what is skipped, or when the
+    segment is exhausted and its children follow. The oldest messages of such a segment are therefore read.
+    """
     scan = Scan(
         size_bytes=SKIP_BYTES,
         records=SKIP_RECORDS,
         batches=SKIP_RECORDS,
         cpu_seconds=SKIP_CPU_SECONDS,
     )
-    # An estimate must not decide what is skipped, or when a segment is exhausted and its children follow.
-    reachable = backlog.reachable
-    oldest = {
-        key: _Oldest(Unacknowledged(subscription.incarnation, backlog.segments[key].cursors), total, scan)
-        for key in reachable
-        if reachable[key] and len(backlog.segments[key].cursors) > 1
-    }
-    known = {key: count_offsets(each.offsets) for key, each in oldest.items() if each.is_all}
-    unknown = {key: maxsize for key in oldest if not backlog.segments[key].exact}
+
+    available_counts = backlog.reachable
+    oldest_by_segment: dict[int, _Oldest] = {}
+    exact_counts: dict[int, int] = {}
+    for segment_id, count in backlog.reachable.items():
+        entry = backlog.segments[segment_id]
+        if not count or len(entry.cursors) == 1:
+            continue
+
+        oldest = _Oldest(Unacknowledged(subscription.incarnation, entry.cursors), total, scan)
+        oldest_by_segment[segment_id] = oldest
+        if oldest.is_all:
+            exact_counts[segment_id] = count_offsets(oldest.offsets)
+        elif not entry.exact:
+            available_counts[segment_id] = maxsize  # No count exhausts it, so its children get none.
+
     moves: dict[Cursor, Move] = {}
-    skipped = next_messages(layout, reachable | unknown | known, total)
-    for key, count in skipped.items():
-        entry = backlog.segments[key]
+    skipped_counts = next_messages(layout, available_counts | exact_counts, total)
+    for segment_id, count in skipped_counts.items():
+        entry = backlog.segments[segment_id]
         cursors = _list_cursors(subscription, entry)
-        if (entry.exact or key in known) and count >= known.get(key, entry.messages):
+        is_count_exact = entry.exact or segment_id in exact_counts
+        if is_count_exact and count >= exact_counts.get(segment_id, entry.messages):
             moves |= dict.fromkeys(cursors, Move(entry.stable_offset, forward_only=True))
-        elif key in oldest:
-            end, skipped[key] = oldest[key].take(count)
+        elif segment_id in oldest_by_segment:
+            end, taken_count = oldest_by_segment[segment_id].take(count)
+            skipped_counts[segment_id] = taken_count
             moves |= _skip_below(cursors, entry, end)
         else:
             moves[cursors[0]] = Move(_position_after_skip(cursors[0], entry, count), forward_only=True)
 
     remaining = {
-        key: max(0, each - skipped.get(key, 0)) for key, each in (backlog.unacknowledged | known).items()
+        segment_id: max(0, count - skipped_counts.get(segment_id, 0))
+        for segment_id, count in (backlog.unacknowledged | exact_counts).items()
     }
-    return _Plan(moves, remaining, skipped)
+    return _Plan(moves, remaining, skipped_counts)
 
 
 def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> int:
-    passed = list(_invisible_ahead(cursor, entry))
-    if entry.cursors[0].acknowledged:  # Each range follows at least one unacknowledged message.
-        limit = min(count, MAX_UNACKNOWLEDGED_RANGES)
-        for state in get_storage().cursors(cursor.key, subscription=cursor.name, max_ranges=limit):
-            passed += [(0, state.position), *state.acknowledged]
-    return min(position_after(entry.position, passed, count), entry.stable_offset)
+    """Return the position of an undivided segment's cursor after `count` more messages."""
+    ignored_runs = list(_invisible_ahead(cursor, entry))
+    if entry.cursors[0].acknowledged:
+        # Each acknowledged run follows an unacknowledged message, so at most `count` runs matter.
+        max_ranges = min(count, MAX_UNACKNOWLEDGED_RANGES)
+        for state in get_storage().cursors(cursor.key, subscription=cursor.name, max_ranges=max_ranges):
+            ignored_runs += [(0, state.position), *state.acknowledged]
+
+    return min(position_after(entry.position, ignored_runs, count), entry.stable_offset)
 
 
 def _invisible_ahead(cursor: Cursor, entry: SegmentBacklog) -> Ranges:
@@ -466,8 +515,10 @@ def _invisible_ahead(cursor: Cursor, entry: SegmentBacklog) -> Ranges:
 
 
 def _skip_below(cursors: list[Cursor], entry: SegmentBacklog, end: int) -> dict[Cursor, Move]:
-    behind = (cursor for cursor, row in zip(cursors, entry.cursors, strict=True) if row.next_offset < end)
-    return dict.fromkeys(behind, Move(end, forward_only=True))
+    cursors_behind = (
+        cursor for cursor, row in zip(cursors, entry.cursors, strict=True) if row.next_offset < end
+    )
+    return dict.fromkeys(cursors_behind, Move(end, forward_only=True))
 
 
 class _Oldest:
@@ -480,44 +531,56 @@ class _Oldest:
 
     def __init__(self, unread: Unacknowledged, limit: int, scan: Scan) -> None:
         visible = unread.read_visible()
+
+        # Where the cursors disagree, only a message's key tells whether it is acknowledged.
         disputed = subtract_ranges(visible, unread.agreed)
-        found, position, end = list[int](), 0, disputed[-1][1] if disputed else 0
-        for batch, offsets in unread.read_messages(scan) if disputed else ():
-            found += offsets
-            if (position := batch.base_offset + batch.count) >= end or len(found) >= limit:
-                break
-        self.is_all, self._scanned_to = position >= end, position
-        rest = clip_ranges(visible, position, maxsize) if self.is_all else ()
-        self.offsets = merge_ranges([*((offset, offset + 1) for offset in found), *rest])
+        disputed_end = disputed[-1][1] if disputed else 0
+
+        found_offsets: list[int] = []
+        self._scanned_to = 0
+        if disputed:
+            for batch, offsets in unread.read_messages(scan):
+                found_offsets += offsets
+                self._scanned_to = batch.base_offset + batch.count
+                if self._scanned_to >= disputed_end or len(found_offsets) >= limit:
+                    break
+
+        # After the last disputed offset, every visible message is unacknowledged.
+        self.is_all = self._scanned_to >= disputed_end
+        runs = [(offset, offset + 1) for offset in found_offsets]
+        if self.is_all:
+            runs += clip_ranges(visible, self._scanned_to, maxsize)
+        self.offsets = merge_ranges(runs)
 
     def take(self, count: int) -> tuple[int, int]:
         """Return the offset after up to `count` messages, and their number."""
-        position = taken = 0
+        position = 0
+        taken_count = 0
         for first, end in self.offsets:
-            if taken < count:
-                position = min(end, first + count - taken)
-                taken += position - first
-        return (position if taken == count else self._scanned_to), taken
+            if taken_count < count:
+                position = min(end, first + count - taken_count)
+                taken_count += position - first
+
+        if taken_count < count:
+            return self._scanned_to, taken_count
+        return position, taken_count
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:
     targets: dict[int, int] = {}
     for cursor, move in plan.moves.items():
-        key = cursor.key.segment_id
-        targets[key] = min(move.position, targets.get(key, move.position))
+        segment_id = cursor.key.segment_id
+        targets[segment_id] = min(move.position, targets.get(segment_id, move.position))
 
-    return SeekResult(
-        applied,
-        topic.epoch,
-        tuple(
-            SegmentMove(
-                segment_id=key,
-                state=entry.segment.state,
-                from_position=entry.position,
-                to_position=targets.get(key, entry.position),
-                backlog_before=entry.messages,
-                backlog_after=plan.remaining[key],
-            )
-            for key, entry in backlog.segments.items()
-        ),
+    segment_moves = tuple(
+        SegmentMove(
+            segment_id=segment_id,
+            state=entry.segment.state,
+            from_position=entry.position,
+            to_position=targets.get(segment_id, entry.position),
+            backlog_before=entry.messages,
+            backlog_after=plan.remaining[segment_id],
+        )
+        for segment_id, entry in backlog.segments.items()
     )
+    return SeekResult(applied, topic.epoch, segment_moves)

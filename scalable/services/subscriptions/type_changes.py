@@ -30,21 +30,21 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
     SubscriptionForbidden, KeyRangesApart, TypeChangeBlocked, or NotFound after a concurrent deletion.
     """
     reject_reserved(validate_part(subscription, "subscription"))
-    found = subscriptions.find_by_name(name, subscription)
-    if found is None or found.type is kind:
+    record = subscriptions.find_by_name(name, subscription)
+    if record is None or record.type is kind:
         return
-    _check_subscription(name, found, kind, subject)
+    _check_subscription(name, record, kind, subject)
 
     try:
         if kind is SubscriptionType.QUEUE:
-            key_ranges.make_whole(found)
+            key_ranges.make_whole(record)
     except KeyRangesApart:
-        if key_ranges.list_divided(found.subscription_id):  # Otherwise another new consumer was faster.
+        if key_ranges.list_divided(record.subscription_id):  # Otherwise another new consumer was faster.
             raise
 
     with transaction.atomic():
         topic = topics.lock(name)
-        before = subscriptions.lock(found.subscription_id)
+        before = subscriptions.lock(record.subscription_id)
         if before.type is kind:
             return
 
@@ -54,7 +54,9 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
 
         pending.restore_order(before)
         segment_ids = list(topic.layout.segments)
-        cursors = [Cursor(SegmentKey(topic.incarnation, key), subscription) for key in segment_ids]
+        cursors = [
+            Cursor(SegmentKey(topic.incarnation, segment_id), subscription) for segment_id in segment_ids
+        ]
         move_cursors(dict.fromkeys(cursors, REVOKE_CLAIMS))
 
         after = subscriptions.write_type(before.subscription_id, kind)
@@ -104,7 +106,8 @@ def _check_cursors(locked: SubscriptionRecord) -> None:
         )
 
     cursors = get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name)
-    if locked.type is SubscriptionType.QUEUE and any(each.position < each.start_offset for each in cursors):
+    has_kept_messages = any(cursor.position < cursor.start_offset for cursor in cursors)
+    if locked.type is SubscriptionType.QUEUE and has_kept_messages:
         raise TypeChangeBlocked(
             subscription=locked.name,
             problem="retention has passed its oldest messages, which only a queue can still read",
