@@ -91,10 +91,12 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
             quotas.rejections["disk"] += 1
             raise DiskFull from error
         raise
+
     if isinstance(outcome, Unexplained):
         (outcome,) = explain([Rejection(name, request.incarnation, outcome)])
     if isinstance(outcome, Exception):
         raise outcome
+
     get_storage().add_targets(request, outcome)
     results = zip(request.batches, outcome, strict=True)
     for segment_id in {batch.segment_id for batch, result in results if not result.duplicate}:
@@ -127,6 +129,7 @@ def admit_and_append_group(
         return [TopicDeleted(topic=str(name)) for _ in requests]
     except (QuotaExceeded, DiskFull) as error:
         return reject_new(requests, error, wait=wait)
+
     # The request that crosses a limit is the last one that this measurement admits.
     ends = accumulate(sum(len(batch.payload) for batch in request.batches) for request in requests)
     admitted = requests[: bisect_left([*ends], free_bytes) + 1]
@@ -181,10 +184,12 @@ MAX_SUCCESSORS = 64
 
 def terminated_error(incarnation: int, segment_id: int) -> SegmentTerminated:
     """Build an error that lists the descendants, so that the producer can reroute immediately."""
+    # The lineage begins with the segment itself. One further row shows that there are too many descendants.
     epoch, lineage = watch.read_descendants(incarnation, segment_id, limit=MAX_SUCCESSORS + 2)
     if lineage and lineage[0].is_active:
         # The Segments API terminated this segment. It has no children until the next layout change.
         return SegmentTerminated(segment_id=segment_id, epoch=epoch + 1)
+
     url = settings.SCALABLE_NODE_URL
     successors = [to_builtins(segment_frame(segment, node_url=url)) for segment in lineage[1:]]
     if len(successors) > MAX_SUCCESSORS:

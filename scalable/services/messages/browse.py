@@ -178,6 +178,7 @@ def browse(
     ):
         page.decoder = decoder if decode else None
         page.run(count, matcher.call, budget or Scan())
+
     return MessagePage(
         messages=page.messages,
         cursor=page.cursor(),
@@ -219,6 +220,7 @@ def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range])
         else get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
         for time_ms in (filters.since_ms, filters.until_ms)
     )
+
     selected = {}
     for segment_id in topic.layout.segments if filters.segment_id is None else [filters.segment_id]:
         hashes, span = topic.layout.get(segment_id).hash_range, retained.get(segment_id)
@@ -275,6 +277,7 @@ class _Page:
             raise TopicDeleted(topic=str(self.topic.name))
         if cursor.filters != self.checksum:
             raise invalid_cursor(text, "repeat the filters of the request that returned it")
+
         verify_counters(
             name=self.topic.name,
             timeline=cursor.timeline,
@@ -285,6 +288,7 @@ class _Page:
             cursor.positions.get(segment_id, 0) > span.stop for segment_id, span in retained.items()
         ):
             raise invalid_cursor(text, "it is ahead of the topic, so start again without it")
+
         self.backward = cursor.backward
         self.skipped = not cursor.positions.keys() <= retained.keys()
         for segment_id in list(self.unread):
@@ -336,6 +340,7 @@ class _Page:
             }
         )
         lineage.prepare()
+
         unfinished = [segment_id for segment_id, span in self.unread.items() if span]
         queues = self._queues = self._list_batches(unfinished, limit=1)
         heads: list[tuple[int, BatchSummary]] = []
@@ -416,6 +421,7 @@ class _Page:
                 self.undecoded += 1
                 continue
             header = header or decode_header(stored.payload)
+
             decoded = NOT_ENCODED
             if self.decoder and stored.outcome == "committed":
                 decoded = self.decoder.decode(record, header.attributes, stored_at_ms)
@@ -431,6 +437,7 @@ class _Page:
                     decoded,
                 )
             )
+
             self._size_bytes += page_bytes(record)
             is_spent = self.decoder and self.decoder.is_spent
             if len(self.messages) == count or is_spent or self._size_bytes >= MAX_PAGE_BYTES:

@@ -101,6 +101,7 @@ def read(
         max_bytes=PAGE_BYTES,
         max_batches=PAGE_BATCHES if max_messages else 0,
     )
+
     if not page.logs:
         raise _missing_error(name, incarnation, segment_id)
     if subscription is not None and any(log.cursor_incarnation is None for log in page.logs.values()):
@@ -128,6 +129,7 @@ def settle_window(
         if window.seek_id not in (None, seek_id):
             window = LogWindow()
             continue
+
         examined |= logs
         window = replace(window, seek_id=seek_id).advance(logs)
         if window.offsets.keys() <= examined.keys():
@@ -222,6 +224,7 @@ def acknowledge(request: AckRequest) -> None:
             known = subscriptions.session_ids(subscription.subscription_id, [owner.consumer])
             if known.get(owner.consumer) != owner.session_id:
                 raise SessionSuperseded(consumer=owner.consumer)
+
         reached = _store(subscription, _find_ranges([request])[0], request.cursor_incarnations)
     _report_drained(subscription, reached)
 
@@ -250,6 +253,7 @@ def _store(
         storage.lock_cursors(
             incarnation=incarnation, segment_ids=list(offsets), subscription=subscription.name
         )
+
     for segment_id, ranges in offsets.items():
         with suppress(SegmentStoreMissing):  # Retention has just pruned it.
             reached[segment_id] = storage.acknowledge_ranges(
@@ -303,6 +307,7 @@ def _acknowledged_parts(ack: EntryAck, batch: range | None) -> Iterator[tuple[in
     first = ack.id.offset
     if batch is None or (ack.records is None and first != batch.start):
         return
+
     count = ack.records or len(batch)
     if not ack.excluded:
         yield first, first + count
@@ -372,9 +377,11 @@ def _require_new(
     """Refuse an id that adds no message. It may repeat others, as the Go client's ack sets do."""
     incarnation, acks = request.subscription.incarnation, [*request.entries, *request.cumulative]
     batches = get_storage().find_entries({(incarnation, ack.id) for ack in acks})
+
     for ack, count in Counter(acks).items():
         key, batch = ack.id.segment_id, batches.get((incarnation, ack.id))
         parts = tuple(_acknowledged_parts(ack, batch))
+
         if batch and ack.excluded and not parts:
             raise partial_entry_error()
         if count > 1:

@@ -32,9 +32,11 @@ def edit_message(copy: NewMessage, changes: MessageChanges, encoder: Encoder) ->
     if record.key != original.key:  # Pulsar's clients would still get the old key from these.
         kept = {name: value for name, value in record.properties.items() if name not in reserved.KEY_NAMES}
         record = replace(record, properties=kept)
+
     edited = copy._replace(record=record, deliver_at_ms=changes.deliver_at_ms)
     if not changes.has_value:
         return edited
+
     if original.is_encrypted:
         raise ValueUnencodable(problem="it is encrypted, so only a Pulsar client can send a new one")
     edited = edited._replace(record=replace(record, value=changes.read_value()))
@@ -51,6 +53,7 @@ def read_copy(
     if not found or found[0].offset != offset:
         problem = f"{name} has no message {segment_id}:{offset}"
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
+
     record, attributes = found[0].record, found[0].header.attributes
     key = schema_key(record, attributes, found[0].stored_at_ms)
     copy = copy_message(record, attributes).with_version(WriterSchemas(name, subject).renumber(key, name))

@@ -71,6 +71,7 @@ def schema_key(record: Record, attributes: BatchAttributes, stored_at_ms: int) -
         return own, Original(topic, stated)
     if own is not None and dead_letters.ORIGINAL_TOPIC in properties:
         return own, None
+
     # Pulsar's C++ and Python clients give a dead letter the consumer's schema, instead of the writer's.
     position = None
     if entry := dead_letters.original_entry(properties):
@@ -94,15 +95,18 @@ class ValueDecoder:
         own, original = key
         if original and original.version is None and not self._has_schemas(original.topic):
             key = own, None  # This saves a call of the parent for each dead letter.
+
         schema, value = self._get_decoder(key), record.value or b""
         if not value.startswith(GZIP_MAGIC):
             return _apply(schema, record)
+
         try:
             plain = _unzip(value)
         except (ValueError, zlib.error) as error:
             decoded = _apply(schema, record)  # An encoding can begin with the same bytes.
             problem = f"Cannot decompress the value: {error}."
             return decoded if decoded.text is not None else DecodedValue(problem=problem)
+
         if (decoded := _apply(schema, replace(record, value=plain))).text is not None:
             return decoded
         try:
@@ -175,12 +179,14 @@ class ValueEncoder:
         """Return the encoded record, or the problem. An edited record has an `original`."""
         if original and is_gzip(original.value):
             original = replace(original, value=_unzip(original.value or b""))
+
         try:
             if original and (loss := self._get_check(version)(original)):
                 return f"an edit in JSON would lose {loss}. Edit its bytes, or publish a new message"
             encoded = self._get_encoder(version)(record)
         except ValueUnencodable as error:
             return error.problem.encode(errors="replace").decode()
+
         # A schema's defaults can make a value far larger than its JSON.
         self._room_bytes -= len(encoded.value or b"") + len(encoded.key or "")
         return (

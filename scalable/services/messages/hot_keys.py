@@ -47,6 +47,7 @@ def find_hot_keys(*, name: TopicName, segment_id: int, count: int) -> HotKeys:
     """
     topic = topics.read(name)
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
+
     counts, sizes, times_ms = Counter[str | None](), Counter[str | None](), []
     for batch, payload in _read(store, _list_newest(store)):
         with suppress(BatchInvalid):  # The sample is valid without it.
@@ -55,6 +56,7 @@ def find_hot_keys(*, name: TopicName, segment_id: int, count: int) -> HotKeys:
                 for key, value in zip(block.keys, block.values, strict=True):
                     sizes[key] += len(key or "") + len(value or b"")
             times_ms.append(batch.stored_at_us // 1_000)
+
     sampled, size_bytes = counts.total(), sizes.total() or 1
     keys = (HotKey(key, seen, seen / sampled, sizes[key] / size_bytes) for key, seen in counts.items())
     busiest = heapq.nlargest(count, keys, key=lambda each: max(each.share, each.byte_share))
@@ -67,6 +69,7 @@ def _list_newest(store: SegmentKey) -> list[BatchSummary]:
     listed = storage.list_batches(
         incarnation=store.incarnation, positions=positions, backward=True, limit=SAMPLE_BATCHES
     )
+
     committed = [batch for batch in listed if not batch.aborted]
     return [
         batch

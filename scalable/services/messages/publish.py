@@ -78,6 +78,7 @@ def publish(
     largest = max(message.size_bytes for message in messages)
     if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
         raise MessageTooLarge(size_bytes=largest, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
+
     topic = topics.read_active(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
@@ -103,6 +104,7 @@ def _store(
         for segment_id, indexes in routes.items()
         for group in _group([messages[index] for index in indexes])
     ]
+
     batches = [
         NewBatch(
             frame.segment_id, frame.batch, check_batch(frame.batch), target=target, transaction=transaction
@@ -159,6 +161,7 @@ def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
         if group and (group_bytes + size_bytes > BATCH_BYTES or _kind(message) != _kind(group[0])):
             yield group
             group, group_bytes = [], 0
+
         group.append(message)
         group_bytes += size_bytes
     yield group
@@ -176,6 +179,7 @@ def _encode(segment: Segment, group: Sequence[NewMessage], transaction: Transact
         deliver_at_ms=group[0].deliver_at_ms,
         attributes=group[0].attributes,
     )
+
     hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
     parts = count_parts(segment.hash_range, hashes) if hashes else None
     transaction_id = transaction.transaction_id.bytes if transaction else None

@@ -45,6 +45,7 @@ def claim(
     results = get_storage().claim_segments(request)
     if not results:
         raise _not_found_error(topic, subscription, request.segment_ids[0])
+
     for event in _list_drain_events(subscription, results):
         events.publish(event)
     return results
@@ -71,6 +72,7 @@ async def try_acknowledge(
     """
     merged = [_merge_by_segment(*each) for each in requests]
     written = await get_storage().try_acknowledge_claims(execute, merged)
+
     return [
         _find_written(acks, sent, segment_ids)
         for (_, acks), sent, segment_ids in zip(requests, merged, written, strict=True)

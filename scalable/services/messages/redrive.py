@@ -189,6 +189,7 @@ def redrive_by_reason(
         # The selection exceeded a request's limits, so the next request searches the same page.
         result = result._replace(skipped=0, before_ms=before_ms)
         return ReasonProgress(result, cursor, scanned=0, unscanned=page.scanned + page.remaining)
+
     result = result._replace(skipped=len(page.messages) - len(own), before_ms=before_ms)
     return ReasonProgress(result, page.cursor, scanned=page.scanned, unscanned=page.remaining)
 
@@ -236,6 +237,7 @@ class _Route:
             # Most of Pulsar's clients name no subscription, but the name of a default topic does.
             is_stated = properties.keys() & {dead_letters.ORIGINAL_TOPIC, dead_letters.PULSAR_SUBSCRIPTION}
             return bool(is_stated) or not self._belongs_to_sibling
+
         # A message of the maximum size has no space for the properties that name its origin. Pulsar's
         # clients can name a retry topic, or a topic that has been migrated to another name.
         return (
@@ -254,6 +256,7 @@ class _Route:
         """Give a dead letter the producer name and the schema version of its original."""
         if not self.carries(letter):
             return letter
+
         record, _, attributes = letter
         own, original = schema_key(record, attributes, 0)
         if (
@@ -391,9 +394,12 @@ class _Attempt(ABC):
             route.lock()
             if not self._is_current():
                 raise _CursorMoved
+
             if self._skips_others and not route.is_shared():
                 route.share()
+
             yield
+
             if route.is_shared():
                 for segment_id, offsets in _by_segment(self._redriven).items():
                     route.mark_redriven(segment_id, _to_ranges(offsets))
@@ -446,6 +452,7 @@ class _Bulk(_Attempt):
         if cursors := get_storage().backlogs(incarnation=incarnation, subscription=self._route.cursor):
             with_gaps = {cursor.segment_id for cursor in cursors if cursor.acknowledged}
             return {cursor.segment_id: cursor.next_offset for cursor in cursors}, with_gaps
+
         stores = get_storage().segment_stats(incarnation=incarnation)  # This is the first redrive.
         return {segment_id: stats.first_offset for segment_id, stats in stores.items()}, set()
 
@@ -540,6 +547,7 @@ def _to_ranges(offsets: Iterable[int]) -> Ranges:
 def _take(route: _Route, letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:
     """Restore as many dead letters as one request may publish."""
     page, size_bytes, deadline = Letters(), 0, cpu_time() + MAX_CPU_SECONDS
+
     for letter_id, letter in letters:
         page[letter_id] = route.restore(letter_id, letter)
         size_bytes += letter.size_bytes + len(letter.record.key or "")
@@ -554,6 +562,7 @@ def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[L
         attributes, records = decode_header(batch.payload).attributes, decode_batch(batch.payload)
     except BatchInvalid as error:
         raise error.stored_at(segment_id, batch.base_offset) from error
+
     for offset, record in enumerate(records, start=batch.base_offset):
         yield LetterId(segment_id, offset), copy_message(record, attributes)
 

@@ -108,6 +108,7 @@ class Matcher:
             return False
         if record.is_encrypted:
             return None
+
         decoded, problem = self._decode(record, schema_key(record, attributes, stored_at_ms))
         value = record.value.decode(errors="replace") if decoded is None else decoded
         is_match = (not needs_text or self._is_in(value)) and self._has_fields(value)
@@ -129,11 +130,13 @@ class Matcher:
         fields = self._search.fields
         if not fields:
             return True
+
         # Parsing is slow. Without escapes, a match must contain the expected text as it is.
         if "\\" not in value and not all(expected in value for _, expected in fields):
             return False
         if len(value) > MAX_JSON_CHARACTERS:
             return None
+
         try:
             document = _parse_json(value)
             return all(_leads_to(document, path, expected) for path, expected in fields)
@@ -155,6 +158,7 @@ def _leads_to(node: object, path: str, expected: str) -> bool:
         return any(_leads_to(item, path, expected) for item in node)
     if not isinstance(node, dict):
         return not path and expected == (node if isinstance(node, str) else json.dumps(node))
+
     name, _, rest = path.partition(".")
     if rest and path in node:  # The name itself has a dot.
         return _leads_to(node[path], "", expected)

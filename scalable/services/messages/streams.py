@@ -124,6 +124,7 @@ def find_storage_times_ms(key: SegmentKey, batches: Sequence[StoredBatch]) -> li
         )
         if not listed:
             return times_ms + [milliseconds(database_now())] * len(remaining)
+
         ends = [each.end_offset for each in listed]
         indexes = (bisect_right(ends, each.base_offset) for each in remaining)
         times_ms += (listed[index].stored_at_us // 1000 for index in indexes if index < len(listed))
@@ -211,6 +212,7 @@ def _acknowledge_parts(key: SegmentKey, ack: CursorAck, generation: int) -> int:
     cursors = get_storage().cursors(key, subscription=ack.subscription, max_ranges=0)
     if not cursors:
         raise SubscriptionNotFound(subscription=ack.subscription)
+
     positions = []
     for each in cursors:
         if (
@@ -219,6 +221,7 @@ def _acknowledge_parts(key: SegmentKey, ack: CursorAck, generation: int) -> int:
         ):
             with suppress(GenerationSuperseded):
                 positions.append(_acknowledge_alone(replace(ack, hashes=each.hashes)))
+
     if not positions:
         current = max(each.generation for each in cursors)
         raise GenerationSuperseded(
@@ -238,6 +241,7 @@ def producer_state(*, name: TopicName, producer: str | None, role: str) -> Produ
     Raises TopicNotFound or LimitExceeded.
     """
     incarnation = subscriptions.get_incarnation(name)
+
     last_sequence = NO_SEQUENCE
     if producer is not None:
         last_sequence = get_storage().last_sequence(incarnation=incarnation, producer=producer, role=role)
@@ -260,6 +264,7 @@ def positions(*, name: TopicName, finished: Ranges = ()) -> Positions:
     timeline, incarnation = current_timeline(), subscriptions.get_incarnation(name)
     layout, count = topics.read_unfinished(incarnation, finished)
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
+
     # A segment has no store if it was pruned since the layout was read.
     count -= len(layout.segments) - len(stores)
     segments = tuple((layout.get(key), stores[key]) for key in sorted(stores))

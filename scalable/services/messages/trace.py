@@ -90,6 +90,7 @@ def trace(
     listed = [each for each in subscriptions.list_for_topic(incarnation) if subscription in (None, each.name)]
     if subscription is not None and not listed:
         raise SubscriptionNotFound(subscription=subscription)
+
     page = browse(
         name=name,
         filters=Filters(key=key),
@@ -101,14 +102,17 @@ def trace(
         decode=decode,
     )
     page.messages[:] = map(_conceal_uncommitted, page.messages)
+
     topic, shown = topics.read(name), listed[:MAX_SUBSCRIPTIONS]
     if topic.incarnation != incarnation:
         raise TopicDeleted(topic=str(name))
     deliveries = list(_Deliveries(topic, shown, key).describe(page.messages)) if page.messages else []
+
     # A worker acknowledges after it has stored the dead letter, so reading in this order misses none.
     letters = _DeadLetters(name, key, may_read, dead_letter_topic)
     names = [each.name for each in shown if each.type is not SubscriptionType.CHECKPOINT]
     unchecked = frozenset(each for each in names if not letters.mark(each, page.messages, deliveries))
+
     hash16 = segment_hash(key_hash(key))
     path = [each for _, each in sorted(topic.layout.segments.items()) if each.hash_range.contains(hash16)]
     return Trace(path, page, deliveries, shown, unchecked, len(listed) - len(shown))
@@ -164,12 +168,14 @@ class _Deliveries:
             return Delivery("uncommitted" if is_open else "aborted", transaction_id=message.transaction_id)
         if state.is_excluded:
             return Delivery("excluded")
+
         if state.is_acknowledged:
             # A trim moves the cursor of a stream past the batches that it keeps for queues.
             may_be_missed = state.is_trimmed and not is_queue and subscription.missed_messages
             return Delivery("expired" if may_be_missed else "acknowledged")
         if state.reserved_by:
             return Delivery("acknowledging", state.deliveries, transaction_id=state.reserved_by)
+
         if blocker := self._find_blocker(message, in_ancestors=not is_queue):
             return Delivery("blocked", transaction_id=blocker)
         if is_queue:
@@ -183,6 +189,7 @@ class _Deliveries:
             return Delivery("delayed", due_at_ms=state.due_at_ms)
         if (key := self._pending.get(subscription.name)) and (found := self._describe_pending(key, location)):
             return found
+
         unit = KeyRange(location[0], (self._bucket_hash, self._bucket_hash))
         if self._backlogs[subscription.name].find_blockers(unit).segments:
             return Delivery("waiting_for_parent")
@@ -249,9 +256,11 @@ class _DeadLetters:
         ]
         if not done:
             return True
+
         letters, is_complete = self._find(
             subscription, since_ms=min(message.stored_at_ms for message, _ in done)
         )
+
         for message, states in done:
             if letter := letters.get(f"{message.segment_id}:{message.offset}"):
                 states[subscription] = Delivery("dead_lettered", dead_letter=letter)
@@ -269,6 +278,7 @@ class _DeadLetters:
             if self._chosen:
                 raise
             return {}, True  # A worker creates the default topic with its first dead letter.
+
         letters = {
             each.record.properties.get(dead_letters.ORIGINAL_MESSAGE_ID, ""): DeadLetter(
                 topic, each.segment_id, each.offset

@@ -99,11 +99,13 @@ class WriterSchemas:
             return self._name, own if original.version is None else None
         if original.version is not None:
             return original.topic, original.version
+
         # The result would confirm a guess of the original's value.
         if original.position and self._find_origin(original.topic, Permission.READ):
             version, checksums = self._read_batch(incarnation, *original.position)
             if original.checksum in checksums and version is not None:
                 return original.topic, version
+
         if own is not None:
             return self._name, own
         return original.topic, find_version_at(incarnation, original.stored_at_ms)
@@ -150,6 +152,7 @@ class PageDecoder(ExitStack):
         """The result is empty for a null, encrypted or plain value."""
         if record.value is None or record.is_encrypted:
             return NOT_ENCODED
+
         started_at, key, decoded = cpu_time(), schema_key(record, attributes, stored_at_ms), NOT_ENCODED
         if self._read_schema(key) is not NOT_ENCODED or record.value.startswith(GZIP_MAGIC):
             release_connection()
@@ -157,6 +160,7 @@ class PageDecoder(ExitStack):
                 decoded = self._process.call(record, key)
             except LimitExceeded:
                 decoded = TOO_COSTLY
+
         self._cpu_seconds -= cpu_time() - started_at
         self._size_bytes -= len(msgspec.json.encode(decoded.text))
         return decoded
@@ -193,6 +197,7 @@ class Encoder(ExitStack):
         compress = original is not None and is_gzip(original.value) and not is_gzip(record.value)
         if record.value is not None and (found := self.find(version)):
             record, version = self._call(record, version, original), found.version
+
         if compress and record.value is not None:
             record = replace(record, value=gzip.compress(record.value, compresslevel=1))
         return message._replace(record=record).with_version(version)
@@ -207,6 +212,7 @@ class Encoder(ExitStack):
             with suppress(LimitExceeded):
                 result = self._process.call(record, version, original)
             self._cpu_seconds -= cpu_time() - started_at
+
         if isinstance(result, str):
             raise ValueUnencodable(problem=result)
         return result

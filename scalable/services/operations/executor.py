@@ -91,6 +91,7 @@ def drive_operation(*, operation_id: str, runner: str, probe: Probe = _no_probe)
     )
     if leased is None:
         return
+
     try:
         _Attempt(leased.operation, leased.lease, probe).run()
     except SUPERSEDED_ERRORS as error:
@@ -138,6 +139,7 @@ class _Attempt:
     def _commit(self) -> None:
         operation, started_at = self.operation, perf_counter()
         self.probe(Phase.COMMITTED, ProbePoint.BEFORE_EFFECT)
+
         with transaction.atomic():
             # The lock also prevents new subscriptions, which would have no cursors in the children.
             topic = topics.lock_incarnation(operation.incarnation)
@@ -148,12 +150,15 @@ class _Attempt:
                 topic, layout, kind=operation.kind, started_at_ms=operation.created_at_ms
             )
             self.probe(Phase.COMMITTED, ProbePoint.AFTER_EFFECT)
+
             operation = _with_phase(replace(operation, epoch=layout.epoch), Phase.COMMITTED, started_at)
             operations.advance(self.lease, operation, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
             _publish_layout(operation, revision)
+
             # Seal last, because the parents' producers block from here until the commit.
             paused_at = perf_counter()
             self._seal_parents()
+
         # These durations are known only after the commit, so the next phase saves them.
         timings = {Phase.COMMITTED.value: _elapsed_ms(started_at), WRITE_PAUSE: _elapsed_ms(paused_at)}
         self.operation = replace(operation, timings={**operation.timings, **timings})
@@ -174,12 +179,14 @@ class _Attempt:
         self.probe(Phase.NOTIFIED, ProbePoint.BEFORE_EFFECT)
         if not self.is_attached:
             reconcile_subscriptions(topic_id=self.operation.incarnation)
+
         with transaction.atomic():
             self.probe(Phase.NOTIFIED, ProbePoint.AFTER_EFFECT)
             topics.touch(self.operation.incarnation)
             operation = _with_phase(self.operation, Phase.NOTIFIED, started_at)
             operations.succeed(self.lease, operation)
             publish_operation(operation, has_ended=True)
+
         self.operation = operation
         self.probe(Phase.NOTIFIED, ProbePoint.AFTER_RECORDING)
 
@@ -215,6 +222,7 @@ class _Attempt:
         """Record the error. An operation that has committed its layout is retried indefinitely."""
         attempts = self.operation.attempts
         permanent = isinstance(error, PERMANENT_ERRORS) or attempts >= MAX_ATTEMPTS
+
         if permanent and may_abort(self.operation.phase):
             with transaction.atomic():
                 topics.touch(self.operation.incarnation)
@@ -278,10 +286,12 @@ def sweep_stores() -> list[SegmentKey]:
     # A migration's stores have no segments yet. Read migrations first, in case one completes meanwhile.
     staged = {each.incarnation for each in migration.unfinished()}
     keys = {key for key in keys if key.incarnation not in staged}
+
     incarnations = sorted({key.incarnation for key in keys})
     for start in range(0, len(incarnations), TOPICS_PER_PAGE):
         page = incarnations[start : start + TOPICS_PER_PAGE]
         keys -= {SegmentKey(*pair) for pair in topics.segment_ids(page)}
+
     orphans = sorted(keys)
     for incarnation, group in groupby(orphans, key=attrgetter("incarnation")):
         segment_ids = [key.segment_id for key in group]

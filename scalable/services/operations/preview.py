@@ -99,6 +99,7 @@ def find_split_points(
     """
     topic = topics.read(name)
     split_planner(segment_id, None)(topic.layout)  # Rejects a segment that cannot be split.
+
     segment = topic.layout.segments[segment_id]
     heat = _measured(topic, [segment], milliseconds(database_now())).get(segment_id)
     return balanced_cuts(segment.hash_range, heat or [1.0], parts), "history" if heat else "width"
@@ -109,11 +110,13 @@ def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> P
     if name.tenant == SYSTEM_TENANT:
         raise SegmentsProtected(topic=str(name))
     topic.check_epoch(expected_epoch)
+
     plan, now_ms = planner(topic.layout), milliseconds(database_now())
     if is_attached(name.tenant):
         check_supported(plan, topic.layout)
     after = topic.layout.apply(plan, now_ms)
     children, basis = _children(topic, plan, now_ms)
+
     assigned = [record for record in subscriptions.list_for_topic(topic.incarnation) if _is_assigned(record)]
     moves = tuple((record, _reassignments(record, after, plan)) for record in assigned[:SUBSCRIPTIONS_LIMIT])
     return Preview(topic.epoch, plan, children, basis, moves, len(assigned))
@@ -128,6 +131,7 @@ def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tupl
     known = loads_for_decision(incarnation=topic.incarnation, rate_window_seconds=0, now_ms=now_ms).loads
     if not all(parent.segment_id in known for parent in parents):
         return tuple(Child(child, None) for child in plan.children), "unknown"
+
     parts = _measured(topic, parents, now_ms)
     children = tuple(
         Child(

@@ -146,12 +146,14 @@ def retry_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     operation = operation_metadata.read_for_topic(name, operation_id)
     if operation.outcome is Outcome.SUCCEEDED:
         raise OperationNotRetriable(operation_id=operation_id, problem="it has already succeeded")
+
     if operation.outcome is None:
         with transaction.atomic():
             operation_metadata.make_due(operation_id)
             audit.record("operation.retry", name, actor=actor, after={"operationId": operation_id})
             events.publish(events.OperationRequested(operation_id))
         return operation
+
     return _request(
         name=name,
         parent_ids=operation.plan.parent_ids,
@@ -231,11 +233,13 @@ def _begin(
     """
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, pending)
+
     if is_attached(topic.name.tenant):
         _check_attached(topic, plan)
         topics.touch(topic.incarnation)  # Pulsar allocates the ids.
     else:
         topics.reserve(topic, topic.layout.reserve(plan))
+
     operation = operation_metadata.insert(
         incarnation=topic.incarnation,
         topic=topic.name,
@@ -244,11 +248,13 @@ def _begin(
         reason=reason,
         explanation=explanation,
     )
+
     if plan.kind is not OperationKind.MERGE:  # A merge adds a segment too, but is the way to have fewer.
         # Pending merges are left out, because they can still be aborted.
         splits = [each for each in (plan, *pending) if each.kind is plan.kind is OperationKind.SPLIT]
         added = sum(len(each.children) - 1 for each in splits)
         limits.check_operation(topic, active_segments=len(topic.layout.active) + added)
+
     audit.record(
         f"operation.{operation.kind.value.lower()}",
         topic.name,
@@ -297,6 +303,7 @@ def abort_operation(*, name: TopicName, operation_id: str, actor: str) -> Operat
     with transaction.atomic():
         topic = topics.lock(name)
         operation = operation_metadata.lock(operation_id, incarnation=topic.incarnation)
+
         if operation.outcome is not Outcome.ABORTED:
             if operation.outcome is not None or not may_abort(operation.phase):
                 raise OperationNotAbortable(operation_id=operation_id, phase=operation.phase.value)

@@ -45,6 +45,7 @@ def create_default_topic(*, name: TopicName, subscription: str, subject: Subject
     if not _exists(topic):
         with suppress(TopicExists):
             _create(topic, name, subject)
+
     if find_other_writer(topic, name):
         problem = f"It holds the dead letters of another topic. {_REMEDY}"
         raise DeadLetterFailed(topic=str(topic), problem=problem)
@@ -82,6 +83,7 @@ def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
         grants.grant(scope=scope, role=role, actions=[Permission.PRODUCE], actor=subject.role, limited=False)
         properties = {dead_letters.TOPIC_PROPERTY: "true"}
         create_topic(name=topic, properties=properties, recreate=False, actor=subject.role)
+
         _check_name_is_free(topic, source, _exists_or_is_migrating)
         limit = 0 if dead_letters.is_dead_letter_topic(source) else dead_letters.MAX_TOPICS
         if not is_admin and count_role_grants(role, tenant=source.tenant, namespace=source.namespace) > limit:

@@ -106,13 +106,16 @@ def insert_topic(
     if topics.delete_tombstone(name) and not recreate:
         raise TopicDeleted(topic=str(name))
     check_dead_letter_names(name)
+
     create_stores(topic, layout.active)
     links.create_links(topic)
+
     has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
     if is_for_dead_letters := has_marker or dead_letters.is_dead_letter_topic(name):
         extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
     if incarnation is None:
         limits.check_topic(topic, is_for_dead_letters=is_for_dead_letters)
+
     audit.record(
         "topic.create",
         name,
@@ -209,6 +212,7 @@ def delete_topic(
         if incarnation not in {None, topic.incarnation}:
             raise TopicDeleted(topic=str(name))
         topic.check_epoch(expected_epoch)
+
         if not force and (clients := describe_clients(topic.incarnation)):
             raise TopicInUse(topic=str(name), clients=clients)
         running = operations.unfinished([topic.incarnation])
@@ -216,11 +220,13 @@ def delete_topic(
             raise SegmentClaimed(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )
+
         links.prepare_deletion(topic, force=force)
         usage_history.keep_deleted_topic(topic.incarnation)
         topics.delete(topic.incarnation)
         topics.insert_tombstone(name)
         grants.delete_within(scope=Scope(name.tenant, name.namespace, name.name))
+
         audit.record(
             "topic.delete",
             name,
@@ -229,6 +235,7 @@ def delete_topic(
         )
         events.publish(events.TopicDeleted(topic.incarnation, str(name)))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))
+
     keys = get_storage().keys(incarnation=topic.incarnation)
     delete_stores(topic.incarnation, [key.segment_id for key in keys])
 
@@ -242,6 +249,7 @@ def set_properties(
         topic.check_epoch(expected_epoch)
         limits.check_properties(topic, properties)
         revision = topics.write_properties(topic.incarnation, properties)
+
         audit.record("topic.properties", name, before=topic.properties, after=dict(properties))
         events.publish(events.TopicChanged(topic.incarnation, str(name), revision))
         events.publish(events.NamespaceChanged(name.tenant, name.namespace))

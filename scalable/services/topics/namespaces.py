@@ -45,12 +45,14 @@ def create_namespace(*, tenant: str, namespace: str) -> None:
     validate_part(namespace, "namespace")
     if tenant == SYSTEM_TENANT:
         raise NamespaceProtected(namespace=f"{tenant}/{namespace}")
+
     with transaction.atomic():
         access.prevent_tenant_deletion(tenant)
         found, is_new = namespace_metadata.insert(tenant, namespace)
         if is_new:
             limits.check_namespace(tenant)
             audit.record("namespace.create", found)
+
     if found.deleting:
         raise NamespaceDeleting(namespace=str(found))
 
@@ -68,14 +70,17 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
         if found.tenant == SYSTEM_TENANT:
             raise NamespaceProtected(namespace=str(found))
         migration.require_none(namespace_id=found.namespace_id)
+
         topics = namespace_metadata.count_topics(found.namespace_id)
         if topics and not settings.SCALABLE_TOPICS_ENABLED:
             raise TopicsDisabled(namespace=str(found), topics=topics)
         if topics and not force and not found.deleting:
             raise NamespaceNotEmpty(namespace=str(found), topics=topics)
+
         if not found.deleting:
             namespace_metadata.begin_deleting(found.namespace_id)
             audit.record("namespace.delete", found, actor=actor, before={"topics": topics})
+
     return _delete_topics(found, actor)
 
 
@@ -98,6 +103,7 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
         found = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
         if not found:
             return _delete_row(namespace)
+
         for name, incarnation in found:
             with suppress(TopicNotFound, TopicDeleted):  # Another process may have deleted the topic.
                 delete_topic(name=name, incarnation=incarnation, force=True, actor=actor)

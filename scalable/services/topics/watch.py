@@ -109,10 +109,12 @@ def find_for_consumer(*, name: TopicName, identity: Identity, request_id: int) -
     """
     if not _may_create(name):
         return find_incarnation(name=name)
+
     digest = _digest(name, identity)
     last = topics.find_last_request(digest)
     is_known = last is not None and 0 < request_id - last < MAX_REQUEST_GAP
     is_new = not is_known and topics.is_tombstone_requested(name, seconds=ARRIVAL_SECONDS)
+
     try:
         incarnation = find_incarnation(name=name, recreate=is_new)
     except TopicNotFound:  # After any other error, a new consumer is still new when it retries.
@@ -130,6 +132,7 @@ def find_for_watch(*, name: TopicName, client: Identity, session_id: int) -> int
     """
     if not _may_create(name):
         return find_incarnation(name=name)
+
     watch, members = _digest(name, (*client, session_id)), _digest(name, client)
     is_new = all(topics.find_last_request(each) is None for each in (watch, members))
     incarnation = find_incarnation(name=name, recreate=is_new)
@@ -149,6 +152,7 @@ def _digest(name: TopicName, identity: Identity) -> str:
 def _may_create(name: TopicName) -> bool:
     if settings.SCALABLE_READ_ONLY or name.tenant == SYSTEM_TENANT or is_attached(name.tenant):
         return False
+
     policy = None
     with suppress(NamespaceNotFound):
         policy = get_switch(name=NamespaceName(name.tenant, name.namespace), switch="auto_create_topics")
@@ -297,6 +301,7 @@ def _detail(incarnation: int, name: TopicName) -> TopicDetail:
         rate_window_seconds=policy.policy.rate_window_seconds,
         now_ms=milliseconds(timezone.now()),
     ).to_json()
+
     newest_operations = operations.newest(name, limit=RECENT_OPERATIONS, unfinished_only=False)
     newest_decisions = autoscale.newest_decisions(name, limit=1)
     return TopicDetail(
