@@ -82,7 +82,9 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
     transaction error.
     """
     try:
-        outcome = None if admitted else admit_and_append_group(name, [request], wait="fully")[0]
+        outcome = None
+        if not admitted:
+            (outcome,) = admit_and_append_group(name, [request], wait="fully")
         if outcome is None or isinstance(outcome, UploadRequired):
             uploaded = request if name.tenant == SYSTEM_TENANT else upload(request)
             (outcome,) = append_group([uploaded], wait="fully")
@@ -99,7 +101,8 @@ def append(name: TopicName, request: AppendRequest, *, admitted: bool = False) -
 
     get_storage().add_targets(request, outcome)
     results = zip(request.batches, outcome, strict=True)
-    for segment_id in {batch.segment_id for batch, result in results if not result.duplicate}:
+    appended_segment_ids = {batch.segment_id for batch, result in results if not result.duplicate}
+    for segment_id in appended_segment_ids:
         events.publish(events.SegmentAppended(request.incarnation, segment_id))
     return outcome
 
@@ -131,10 +134,13 @@ def admit_and_append_group(
         return reject_new(requests, error, wait=wait)
 
     # The request that crosses a limit is the last one that this measurement admits.
-    ends = accumulate(sum(len(batch.payload) for batch in request.batches) for request in requests)
-    admitted = requests[: bisect_left([*ends], free_bytes) + 1]
+    sizes = (sum(len(batch.payload) for batch in request.batches) for request in requests)
+    admitted_count = bisect_left(list(accumulate(sizes)), free_bytes) + 1
+    admitted = requests[:admitted_count]
+    deferred = requests[admitted_count:]
+
     outcomes = [UploadRequired() for _ in admitted] if in_pulsar else append_group(admitted, wait=wait)
-    return [*outcomes, *(AdmissionDeferred() for _ in requests[len(admitted) :])]
+    return [*outcomes, *(AdmissionDeferred() for _ in deferred)]
 
 
 def reject_new(
@@ -142,27 +148,35 @@ def reject_new(
 ) -> list[AppendOutcome]:
     """Answer requests for which there is no space."""
     # A retry of stored batches needs no space. Rejecting it would report them as not stored.
-    retries = list(map(_is_retry, requests))
-    repeated = iter(append_group([*compress(requests, retries)], wait=wait) if any(retries) else ())
-    return [next(repeated) if is_retry else error for is_retry in retries]
+    retry_flags = [_is_retry(request) for request in requests]
+    retries = list(compress(requests, retry_flags))
+    retry_outcomes = iter(append_group(retries, wait=wait) if retries else ())
+    return [next(retry_outcomes) if is_retry else error for is_retry in retry_flags]
 
 
 def explain(rejections: Sequence[Rejection]) -> list[Exception]:
     """Add what the topic's layout knows to each error. A failed lookup affects only its own segment."""
     explained: dict[tuple[int, int], Exception] = {}
     for name, incarnation, error in rejections:
-        if (key := (incarnation, error.segment_id)) not in explained:
-            is_sealed = isinstance(error, SegmentTerminated)
-            try:
-                explained[key] = terminated_error(*key) if is_sealed else not_found_error(name, *key)
-            except (Error, ScalableError) as failure:
-                explained[key] = failure
+        key = (incarnation, error.segment_id)
+        if key in explained:
+            continue
+        try:
+            if isinstance(error, SegmentTerminated):
+                explained[key] = terminated_error(incarnation, error.segment_id)
+            else:
+                explained[key] = not_found_error(name, incarnation, error.segment_id)
+        except (Error, ScalableError) as failure:
+            explained[key] = failure
+
     return [explained[incarnation, error.segment_id] for _, incarnation, error in rejections]
 
 
 def _is_retry(request: AppendRequest) -> bool:
+    """Return whether the producer has already stored the first sequence of every batch."""
     if request.producer is None:
         return False
+
     for batch in request.batches:
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:

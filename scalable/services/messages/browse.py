@@ -43,7 +43,7 @@ from scalable.wire.records.batch import (
 
 # Cursors
 #
-# The client holds it, so the server keeps no state.
+# The client holds the cursor, so the server keeps no state.
 
 MAX_DECODED_BYTES = 1024 * 1024
 
@@ -165,12 +165,15 @@ def browse(
     # Read the layout first, so that the end offset of every sealed segment is final.
     topic = topics.read(name)
     retained, growing = _read_stored(topic) if uncommitted else _read_visible(topic, filters)
-    page = _Page(topic, filters, search, growing, _select(topic, filters, retained), backward, uncommitted)
+    selected = _select(topic, filters, retained)
+
+    page = _Page(topic, filters, search, growing, selected, backward, uncommitted)
     page.reads_ahead = read_ahead or filters.key is not None or bool(search)
-    ends = {segment_id: range(span.stop, span.stop) for segment_id, span in page.unread.items()}
+    tail_offsets = {segment_id: range(span.stop, span.stop) for segment_id, span in selected.items()}
     if cursor is not None:
         page.resume(cursor, retained)
-    unread = page.remaining
+    remaining_before = page.remaining
+
     writers = WriterSchemas(name, subject)
     with (
         LimitedProcess(partial(Matcher, search, filters.key), writers.read) as matcher,
@@ -182,9 +185,9 @@ def browse(
     return MessagePage(
         messages=page.messages,
         cursor=page.cursor(),
-        tail_cursor=_Page(topic, filters, search, growing, ends, backward=False).cursor(),
+        tail_cursor=_Page(topic, filters, search, growing, tail_offsets, backward=False).cursor(),
         skipped=page.skipped,
-        scanned=unread - page.remaining,
+        scanned=remaining_before - page.remaining,
         remaining=page.remaining,
         undecoded=page.undecoded,
     )
@@ -195,45 +198,64 @@ def _read_visible(topic: TopicRecord, filters: Filters) -> tuple[dict[int, range
 
     To keep each key in order, an open transaction in a sealed segment holds back its descendants.
     """
-    layout, stores = topic.layout, get_storage().segment_stats(incarnation=topic.incarnation)
-    pinned = {key for key, stats in stores.items() if stats.is_pinned and key in layout.segments}
-    held_back = {child for key in pinned if filters.segment_id is None for child in layout.descendants(key)}
-    readable = {
-        key: range(stats.first_offset, stats.first_offset if key in held_back else stats.stable_offset)
-        for key, stats in stores.items()
+    layout = topic.layout
+    stores = get_storage().segment_stats(incarnation=topic.incarnation)
+
+    pinned_ids = {
+        segment_id
+        for segment_id, stats in stores.items()
+        if stats.is_pinned and segment_id in layout.segments
     }
-    return readable, pinned | held_back | {segment.segment_id for segment in layout.active}
+    held_back_ids: set[int] = set()
+    if filters.segment_id is None:
+        for segment_id in pinned_ids:
+            held_back_ids.update(layout.descendants(segment_id))
+
+    readable = {}
+    for segment_id, stats in stores.items():
+        end_offset = stats.first_offset if segment_id in held_back_ids else stats.stable_offset
+        readable[segment_id] = range(stats.first_offset, end_offset)
+
+    active_ids = {segment.segment_id for segment in layout.active}
+    return readable, pinned_ids | held_back_ids | active_ids
 
 
 def _read_stored(topic: TopicRecord) -> tuple[dict[int, range], set[int]]:
     """Like `_read_visible`, as if all transactions had committed."""
     stores = get_storage().segment_stats(incarnation=topic.incarnation)
-    stored = {key: range(stats.first_offset, stats.end_offset) for key, stats in stores.items()}
+    stored = {segment_id: range(stats.first_offset, stats.end_offset) for segment_id, stats in stores.items()}
     return stored, {segment.segment_id for segment in topic.layout.active}
 
 
 def _select(topic: TopicRecord, filters: Filters, retained: Mapping[int, range]) -> dict[int, range]:
     """Return the offsets that can match the filters, by segment id."""
-    since, until = (
-        {}
-        if time_ms is None
-        else get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
-        for time_ms in (filters.since_ms, filters.until_ms)
-    )
+    since_offsets = _find_offsets_at(topic, filters.since_ms)
+    until_offsets = _find_offsets_at(topic, filters.until_ms)
+    segment_ids = list(topic.layout.segments) if filters.segment_id is None else [filters.segment_id]
 
     selected = {}
-    for segment_id in topic.layout.segments if filters.segment_id is None else [filters.segment_id]:
-        hashes, span = topic.layout.get(segment_id).hash_range, retained.get(segment_id)
-        if span is not None and filters.may_match(hashes.start, hashes.end):
-            stop = min(span.stop, until.get(segment_id, span.stop))
-            start = max(span.start, filters.offset, since.get(segment_id, 0))
+    for segment_id in segment_ids:
+        hash_range = topic.layout.get(segment_id).hash_range
+        span = retained.get(segment_id)
+        if span is not None and filters.may_match(hash_range.start, hash_range.end):
+            stop = min(span.stop, until_offsets.get(segment_id, span.stop))
+            start = max(span.start, filters.offset, since_offsets.get(segment_id, 0))
             selected[segment_id] = range(min(start, stop), stop)
     return selected
 
 
+def _find_offsets_at(topic: TopicRecord, time_ms: int | None) -> Mapping[int, int]:
+    if time_ms is None:
+        return {}
+    return get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
+
+
 @dataclass(slots=True)
 class _Page:
-    """The state of one request. Each range in `unread` shrinks from the side that is being read."""
+    """The state of one request. Each range in `unread` shrinks from the side that is being read.
+
+    `growing` has the ids of the segments in which more messages can become readable.
+    """
 
     topic: TopicRecord
     filters: Filters
@@ -272,7 +294,24 @@ class _Page:
         ).encode()
 
     def resume(self, text: str, retained: Mapping[int, range]) -> None:
+        """Continue at a cursor from an earlier response."""
         cursor = BrowseCursor.decode(text)
+        self._check_cursor(cursor, text, retained)
+
+        self.backward = cursor.backward
+        self.skipped = any(segment_id not in retained for segment_id in cursor.positions)
+        for segment_id in list(self.unread):
+            is_new = self.topic.layout.get(segment_id).created_epoch > cursor.epoch
+            if segment_id not in cursor.positions and not is_new:
+                del self.unread[segment_id]  # An earlier page has finished it.
+                continue
+
+            position = cursor.positions.get(segment_id, 0)
+            if not self.backward and position < retained[segment_id].start:
+                self.skipped = True
+            self._advance(segment_id, position)
+
+    def _check_cursor(self, cursor: BrowseCursor, text: str, retained: Mapping[int, range]) -> None:
         if cursor.incarnation != self.topic.incarnation:
             raise TopicDeleted(topic=str(self.topic.name))
         if cursor.filters != self.checksum:
@@ -284,39 +323,32 @@ class _Page:
             incarnation=cursor.incarnation,
             counters={**offset_counters(cursor.positions), "epoch": cursor.epoch},
         )
-        if cursor.epoch > self.topic.epoch or any(
+
+        is_past_end = any(
             cursor.positions.get(segment_id, 0) > span.stop for segment_id, span in retained.items()
-        ):
+        )
+        if cursor.epoch > self.topic.epoch or is_past_end:
             raise invalid_cursor(text, "it is ahead of the topic, so start again without it")
 
-        self.backward = cursor.backward
-        self.skipped = not cursor.positions.keys() <= retained.keys()
-        for segment_id in list(self.unread):
-            if (
-                segment_id in cursor.positions
-                or self.topic.layout.get(segment_id).created_epoch > cursor.epoch
-            ):
-                position = cursor.positions.get(segment_id, 0)
-                self.skipped |= not self.backward and position < retained[segment_id].start
-                self._advance(segment_id, position)
-            else:
-                del self.unread[segment_id]
-
     def run(self, count: int, match: MatchBatch, budget: Scan) -> None:
-        for number, batch in enumerate(self._merge(), start=1):
+        """Add matching messages until the page is full, the budget is spent or nothing is left."""
+        for batch_count, batch in enumerate(self._merge(), start=1):
             span = self.unread[batch.segment_id]
             offsets = range(max(span.start, batch.base_offset), min(span.stop, batch.end_offset))
-            self.skipped |= not self.backward and offsets.start > span.start
+            if not self.backward and offsets.start > span.start:  # The offsets before it were deleted.
+                self.skipped = True
+
             if stored := self._read(batch, budget):
-                ordered = offsets[::-1] if self.backward else offsets
-                found = self._find(stored.payload, batch, ordered, count, match)
-                if found is None:
+                ordered_offsets = offsets[::-1] if self.backward else offsets
+                matches = self._find(stored.payload, batch, ordered_offsets, count, match)
+                if matches is None:
                     self.skipped = True
-                elif (last := self._add(batch, stored, found, count)) is not None:
-                    self._advance(batch.segment_id, last if self.backward else last + 1)
+                elif (last_offset := self._add(batch, stored, matches, count)) is not None:
+                    self._advance(batch.segment_id, last_offset if self.backward else last_offset + 1)
                     return
+
             self._advance(batch.segment_id, offsets.start if self.backward else offsets.stop)
-            if number >= MAX_SCAN_BATCHES or budget.is_spent:
+            if batch_count >= MAX_SCAN_BATCHES or budget.is_spent:
                 return
 
     def _position(self, segment_id: int) -> int:
@@ -341,39 +373,56 @@ class _Page:
         )
         lineage.prepare()
 
-        unfinished = [segment_id for segment_id, span in self.unread.items() if span]
-        queues = self._queues = self._list_batches(unfinished, limit=1)
+        unfinished_ids = [segment_id for segment_id, span in self.unread.items() if span]
+        self._queues = self._list_batches(unfinished_ids, limit=1)
+
+        # A heap with the next batch of each segment that waits for no other.
         heads: list[tuple[int, BatchSummary]] = []
 
         def push_next(segment_id: int) -> None:
-            if self.unread.get(segment_id) and not queues[segment_id]:
-                queues.update(self._list_batches([segment_id], limit=SUMMARIES_PER_QUERY))
-            if self.unread.get(segment_id) and queues[segment_id]:
-                batch = queues[segment_id].popleft()
-                heapq.heappush(heads, (-batch.stored_at_us if self.backward else batch.stored_at_us, batch))
-            else:
-                if span := self.unread.get(segment_id):  # The remaining messages were deleted.
-                    self.skipped |= not self.backward
-                    self._advance(segment_id, span.start if self.backward else span.stop)
+            batch = self._pop_next_batch(segment_id)
+            if batch is None:
                 lineage.done(segment_id)
+            else:
+                sort_key = -batch.stored_at_us if self.backward else batch.stored_at_us
+                heapq.heappush(heads, (sort_key, batch))
 
         while lineage.is_active():
-            ready = lineage.get_ready()
-            for segment_id in ready:
+            ready_ids = lineage.get_ready()
+            for segment_id in ready_ids:
                 push_next(segment_id)
-            if not ready:
+            if not ready_ids:
                 _, batch = heapq.heappop(heads)
                 yield batch
                 push_next(batch.segment_id)
 
+    def _pop_next_batch(self, segment_id: int) -> BatchSummary | None:
+        """Return a segment's next batch, or None if the segment is finished."""
+        span = self.unread.get(segment_id)
+        if not span:
+            return None
+
+        if not self._queues[segment_id]:
+            self._queues.update(self._list_batches([segment_id], limit=SUMMARIES_PER_QUERY))
+        if self._queues[segment_id]:
+            return self._queues[segment_id].popleft()
+
+        # The remaining messages were deleted.
+        if not self.backward:
+            self.skipped = True
+        self._advance(segment_id, span.start if self.backward else span.stop)
+        return None
+
     def _list_batches(self, segment_ids: list[int], *, limit: int) -> dict[int, deque[BatchSummary]]:
-        queues: dict[int, deque[BatchSummary]] = {segment_id: deque() for segment_id in segment_ids}
-        for batch in get_storage().list_batches(
+        batches = get_storage().list_batches(
             incarnation=self.topic.incarnation,
             positions={segment_id: self._position(segment_id) for segment_id in segment_ids},
             backward=self.backward,
             limit=limit,
-        ):
+        )
+
+        queues: dict[int, deque[BatchSummary]] = {segment_id: deque() for segment_id in segment_ids}
+        for batch in batches:
             queues[batch.segment_id].append(batch)
         return queues
 
@@ -399,7 +448,8 @@ class _Page:
         self, payload: bytes, batch: BatchSummary, offsets: range, count: int, match: MatchBatch
     ) -> Matches | None:
         """Return the wanted records at these offsets, or None if the batch is corrupt."""
-        key, base_offset = self.filters.key, batch.base_offset
+        key = self.filters.key
+        base_offset = batch.base_offset
         try:
             if key is not None and not _has_key(payload, key):
                 return Matches({})
@@ -411,12 +461,19 @@ class _Page:
             return None
         except LimitExceeded:
             return Matches(dict.fromkeys(offsets))
-        return Matches({at: each for at in offsets if key in (None, (each := records[at - base_offset]).key)})
 
-    def _add(self, batch: BatchSummary, stored: ListedBatch, found: Matches, count: int) -> int | None:
+        records_by_offset: dict[int, Record | None] = {}
+        for offset in offsets:
+            record = records[offset - base_offset]
+            if key is None or record.key == key:
+                records_by_offset[offset] = record
+        return Matches(records_by_offset)
+
+    def _add(self, batch: BatchSummary, stored: ListedBatch, matches: Matches, count: int) -> int | None:
         """Add records until the page is full. If it ends in this batch, return its last offset."""
-        header, stored_at_ms = None, batch.stored_at_us // 1_000
-        for offset, record in found.records.items():
+        header = None
+        stored_at_ms = batch.stored_at_us // 1_000
+        for offset, record in matches.records.items():
             if record is None:
                 self.undecoded += 1
                 continue
@@ -442,7 +499,7 @@ class _Page:
             is_spent = self.decoder and self.decoder.is_spent
             if len(self.messages) == count or is_spent or self._size_bytes >= MAX_PAGE_BYTES:
                 return offset
-        return found.stopped_at
+        return matches.stopped_at
 
     def _fetch(self, batch: BatchSummary) -> ListedBatch | None:
         """Return None if the batch was deleted or skipped after it was listed."""
@@ -451,7 +508,7 @@ class _Page:
             following = filter(self._is_wanted, self._queues[segment_id]) if self.reads_ahead else ()
             self._read_ahead[segment_id] = get_storage().read_listed(
                 SegmentKey(self.topic.incarnation, segment_id),
-                base_offsets=[each.base_offset for each in (batch, *following)],
+                base_offsets=[summary.base_offset for summary in (batch, *following)],
                 max_bytes=READ_AHEAD_BYTES // len(self._queues),
             )
         return self._read_ahead[segment_id].pop(batch.base_offset, None)
@@ -459,8 +516,12 @@ class _Page:
 
 def _has_key(payload: bytes, key: str) -> bool:
     """Decode only the keys of the key's entry bucket, which is much faster than decoding the records."""
-    header, hash16 = check_batch(payload), bucket_hash(key_hash(key))
-    return header.mode is Mode.KEYED and any(
+    header = check_batch(payload)
+    if header.mode is not Mode.KEYED:
+        return False
+
+    hash16 = bucket_hash(key_hash(key))
+    return any(
         key in decode_keys(header, index, payload)
         for index, entry in enumerate(header.buckets)
         if entry.start <= hash16 <= entry.end

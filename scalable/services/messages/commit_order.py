@@ -45,6 +45,9 @@ from scalable.storage.types import (
 PAGE_BYTES = 1024 * 1024
 PAGE_BATCHES = 512
 
+_Offsets = defaultdict[int, list[tuple[int, int]]]
+"""Runs of offsets by segment id."""
+
 
 class EntryAck(NamedTuple):
     """An acknowledgement of one entry, which has this many `records`, or is a whole batch if that is None.
@@ -75,7 +78,9 @@ def start_commit_timestamps(*, name: TopicName) -> None:
     if not storage.has_commit_timestamps(incarnation=subscriptions.get_incarnation(name)):
         with transaction.atomic():
             topic = topics.lock(name)
-            parents = {key: segment.parent_ids for key, segment in topic.layout.segments.items()}
+            parents = {
+                segment_id: segment.parent_ids for segment_id, segment in topic.layout.segments.items()
+            }
             storage.start_commit_timestamps(incarnation=topic.incarnation, parents=parents)
 
 
@@ -149,16 +154,15 @@ def locate(
 
 
 def _missing_error(name: TopicName, incarnation: int, segment_id: int | None) -> ScalableError:
-    return (
-        TopicDeleted(topic=str(name))
-        if segment_id is None
-        else not_found_error(name, incarnation, segment_id)
-    )
+    if segment_id is None:
+        return TopicDeleted(topic=str(name))
+    return not_found_error(name, incarnation, segment_id)
 
 
 def filter_stored(ids: Sequence[EntryId], *, incarnation: int) -> list[EntryId]:
     """Return the ids whose timestamp and offset belong to a stored batch."""
-    return [each for _, each in get_storage().find_entries([(incarnation, each) for each in ids])]
+    batches = get_storage().find_entries([(incarnation, entry_id) for entry_id in ids])
+    return [entry_id for _, entry_id in batches]
 
 
 def last_entry(*, incarnation: int, segment_id: int | None) -> EntryId | None:
@@ -169,8 +173,8 @@ def first_entry(logs: Mapping[int, CommitOrderLog], *, incarnation: int) -> Entr
     """Return the id of the first batch at the offsets of these logs, whether or not it is visible."""
     if (head := find_first(logs)) is None:
         return None
-    within = incarnation, EntryId.of(*head)
-    batch = get_storage().find_entries([within]).get(within)
+    lookup_key = incarnation, EntryId.of(*head)
+    batch = get_storage().find_entries([lookup_key]).get(lookup_key)
     return EntryId.of(head.timestamp_us, head.segment_id, batch.start if batch else head.offset)
 
 
@@ -181,18 +185,25 @@ def has_inherited_reservations(subscription: SubscriptionRecord) -> bool:
 
 def try_acknowledge(requests: Sequence[AckRequest]) -> list[Acknowledged | None]:
     """Store the requests of many owners in one commit. Return None for those that need `acknowledge`."""
-    offsets = _find_ranges(requests)
+    offsets_by_request = _find_ranges(requests)
+    subscription_ids = {request.subscription.subscription_id for request in requests}
+
     with transaction.atomic():
-        sessions = subscriptions.try_lock_sessions({each.subscription.subscription_id for each in requests})
-        units = {
-            index: _to_cursor_acks(requests[index], offsets[index], unit=index)
-            for index, (subscription, owner, *_) in enumerate(requests)
-            if owner and (subscription.subscription_id, owner.consumer, owner.session_id) in sessions
-        }
-        positions = get_storage().try_acknowledge([ack for unit in units.values() for ack in unit])
-    outcomes = zip(units, check_drained(list(units.values()), positions), strict=True)
-    stored = {index: outcome for index, outcome in outcomes if None not in outcome.positions}
-    return [stored.get(index) for index in range(len(requests))]
+        sessions = subscriptions.try_lock_sessions(subscription_ids)
+
+        acks_by_index: dict[int, list[CursorAck]] = {}
+        for index, request in enumerate(requests):
+            owner = request.owner
+            if owner and (request.subscription.subscription_id, owner.consumer, owner.session_id) in sessions:
+                acks_by_index[index] = _to_cursor_acks(request, offsets_by_request[index], unit=index)
+        positions = get_storage().try_acknowledge([ack for acks in acks_by_index.values() for ack in acks])
+
+    outcomes = check_drained(list(acks_by_index.values()), positions)
+    results: list[Acknowledged | None] = [None] * len(requests)
+    for index, outcome in zip(acks_by_index, outcomes, strict=True):
+        if None not in outcome.positions:
+            results[index] = outcome
+    return results
 
 
 def _to_cursor_acks(request: AckRequest, offsets: Mapping[int, Ranges], *, unit: int) -> list[CursorAck]:
@@ -217,16 +228,18 @@ def acknowledge(request: AckRequest) -> None:
     Raises SessionSuperseded unless its owner is registered, CursorReset if a cursor has another incarnation,
     SubscriptionNotFound or PositionInvalid.
     """
-    subscription, owner = request.subscription, request.owner
+    subscription = request.subscription
+    owner = request.owner
     with transaction.atomic():
         subscriptions.lock(subscription.subscription_id)
         if owner is not None:
-            known = subscriptions.session_ids(subscription.subscription_id, [owner.consumer])
-            if known.get(owner.consumer) != owner.session_id:
+            session_ids = subscriptions.session_ids(subscription.subscription_id, [owner.consumer])
+            if session_ids.get(owner.consumer) != owner.session_id:
                 raise SessionSuperseded(consumer=owner.consumer)
 
-        reached = _store(subscription, _find_ranges([request])[0], request.cursor_incarnations)
-    _report_drained(subscription, reached)
+        (offsets,) = _find_ranges([request])
+        positions = _store(subscription, offsets, request.cursor_incarnations)
+    _report_drained(subscription, positions)
 
 
 def acknowledge_covered(
@@ -240,15 +253,17 @@ def acknowledge_covered(
     with suppress(PositionInvalid):
         with transaction.atomic():
             subscriptions.lock(subscription.subscription_id)
-            reached = _store(subscription, covered, cursor_incarnations)
-        _report_drained(subscription, reached)
+            positions = _store(subscription, covered, cursor_incarnations)
+        _report_drained(subscription, positions)
 
 
 def _store(
     subscription: SubscriptionRecord, offsets: Mapping[int, Ranges], cursor_incarnations: Mapping[int, int]
 ) -> dict[int, int]:
     """Return the new positions. The caller holds the subscription's lock."""
-    storage, incarnation, reached = get_storage(), subscription.incarnation, {}
+    storage = get_storage()
+    incarnation = subscription.incarnation
+    positions = {}
     if len(offsets) > 1:
         storage.lock_cursors(
             incarnation=incarnation, segment_ids=list(offsets), subscription=subscription.name
@@ -256,7 +271,7 @@ def _store(
 
     for segment_id, ranges in offsets.items():
         with suppress(SegmentStoreMissing):  # Retention has just pruned it.
-            reached[segment_id] = storage.acknowledge_ranges(
+            positions[segment_id] = storage.acknowledge_ranges(
                 SegmentKey(incarnation, segment_id),
                 subscription=subscription.name,
                 generation=None,
@@ -264,46 +279,61 @@ def _store(
                 incarnation=cursor_incarnations.get(segment_id),
                 max_ahead=MAX_UNACKNOWLEDGED_RANGES,
             ).position
-    return reached
+    return positions
 
 
-def _report_drained(subscription: SubscriptionRecord, reached: Mapping[int, int]) -> None:
+def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, int]) -> None:
     """Call this after the commit. The worker that commits a later seal then sees the acknowledgements."""
-    if get_storage().find_ended(incarnation=subscription.incarnation, positions=reached):
+    if get_storage().find_ended(incarnation=subscription.incarnation, positions=positions):
         reconcile_subscription(subscription_id=subscription.subscription_id)
 
 
 def _find_ranges(requests: Sequence[AckRequest]) -> Sequence[Mapping[int, Ranges]]:
     """Return each request's offsets by segment id."""
-    found: list[dict[int, list[tuple[int, int]]]] = [defaultdict(list) for _ in requests]
-    acks = [
-        (ranges, request.subscription.incarnation, ack)
-        for ranges, request in zip(found, requests, strict=True)
-        for ack in (*request.entries, *request.cumulative)
-    ]
-    batches = get_storage().find_entries({(incarnation, ack.id) for _, incarnation, ack in acks})
-    for ranges, incarnation, ack in acks:
-        for part in _acknowledged_parts(ack, batches.get((incarnation, ack.id))):
-            ranges[ack.id.segment_id].append(part)
-    cumulative = [
-        (ranges, request, max(request.cumulative, key=lambda ack: ack.id))
-        for ranges, request in zip(found, requests, strict=True)
-        if request.cumulative
-    ]
-    targets = [
-        (each.subscription.incarnation, each.subscription.name, each.unacknowledged, last.id)
-        for _, each, last in cumulative
-    ]
-    for (ranges, _, last), ends in zip(cumulative, get_storage().find_unacknowledged(targets), strict=True):
-        if last.records is not None and last.id.segment_id in ends:  # The entry can start within its batch.
-            ends[last.id.segment_id] = min(ends[last.id.segment_id], last.id.offset)
+    entry_keys = set()
+    for request in requests:
+        for ack in (*request.entries, *request.cumulative):
+            entry_keys.add((request.subscription.incarnation, ack.id))
+    batches = get_storage().find_entries(entry_keys)
+
+    offsets_by_request: list[_Offsets] = []
+    for request in requests:
+        offsets: _Offsets = defaultdict(list)
+        for ack in (*request.entries, *request.cumulative):
+            batch = batches.get((request.subscription.incarnation, ack.id))
+            for part in _acknowledged_parts(ack, batch):
+                offsets[ack.id.segment_id].append(part)
+        offsets_by_request.append(offsets)
+
+    _add_earlier_offsets(requests, offsets_by_request)
+    return offsets_by_request
+
+
+def _add_earlier_offsets(requests: Sequence[AckRequest], offsets_by_request: Sequence[_Offsets]) -> None:
+    """Add the offsets, in any segment, that come before each request's last cumulative acknowledgement."""
+    last_acks = []
+    targets = []
+    for request, offsets in zip(requests, offsets_by_request, strict=True):
+        if request.cumulative:
+            last_ack = max(request.cumulative, key=lambda ack: ack.id)
+            last_acks.append((last_ack, offsets))
+            subscription = request.subscription
+            targets.append((subscription.incarnation, subscription.name, request.unacknowledged, last_ack.id))
+    ends_by_target = get_storage().find_unacknowledged(targets)
+
+    for (last_ack, offsets), ends in zip(last_acks, ends_by_target, strict=True):
+        last_id = last_ack.id
+        if (
+            last_ack.records is not None and last_id.segment_id in ends
+        ):  # The entry can start within its batch.
+            ends[last_id.segment_id] = min(ends[last_id.segment_id], last_id.offset)
         for segment_id, end in ends.items():
             if end:
-                ranges[segment_id].append((0, end))
-    return found
+                offsets[segment_id].append((0, end))
 
 
 def _acknowledged_parts(ack: EntryAck, batch: range | None) -> Iterator[tuple[int, int]]:
+    """Yield the runs of offsets that an entry's acknowledgement covers. `batch` has its batch's offsets."""
     first = ack.id.offset
     if batch is None or (ack.records is None and first != batch.start):
         return
@@ -342,31 +372,42 @@ def reserve(request: AckRequest, *, subject: Subject, transaction_id: UUID) -> N
             raise error
 
         # A child gets a new generation when its parents have drained.
-        refused, reservations = reservations, _build_reservations(request, transaction_id)
-        if reservations == refused:
+        refused_reservations = reservations
+        reservations = _build_reservations(request, transaction_id)
+        if reservations == refused_reservations:
             raise error
 
 
 def _build_reservations(request: AckRequest, transaction_id: UUID) -> list[ReservationRequest]:
-    storage, subscription = get_storage(), request.subscription
-    incarnation, wanted = subscription.incarnation, _find_ranges([request])[0]
-    reserved = storage.list_segment_reservations(
-        wanted, incarnation=incarnation, subscription=subscription.name
+    storage = get_storage()
+    subscription = request.subscription
+    incarnation = subscription.incarnation
+    (wanted_offsets,) = _find_ranges([request])
+
+    stored = storage.list_segment_reservations(
+        wanted_offsets, incarnation=incarnation, subscription=subscription.name
     )
     if request.cumulative:  # It must conflict with the reservations of others, instead of passing them.
-        reserved = [reservation for reservation in reserved if reservation.transaction_id == transaction_id]
+        stored = [reservation for reservation in stored if reservation.transaction_id == transaction_id]
 
-    cursors = storage.find_reservable(wanted, incarnation=incarnation, subscription=subscription.name)
+    cursors = storage.find_reservable(wanted_offsets, incarnation=incarnation, subscription=subscription.name)
     reservations = {}
-    for key, (cursor_incarnation, generation, offsets) in cursors.items():
-        if request.cursor_incarnations.get(key, cursor_incarnation) != cursor_incarnation:
-            raise conflict_error(transaction_id, key, "superseded")
-        taken = merge_ranges(part for each in reserved if each.segment_id == key for part in each.offsets)
-        if free := subtract_ranges(offsets, taken):
-            position = free[0][1] if request.cumulative else 0
-            reservations[key] = ReservationRequest(
-                key, subscription.name, generation, free, position, 0, restarts=False
+    for segment_id, (cursor_incarnation, generation, offsets) in cursors.items():
+        if request.cursor_incarnations.get(segment_id, cursor_incarnation) != cursor_incarnation:
+            raise conflict_error(transaction_id, segment_id, "superseded")
+
+        reserved_runs: list[tuple[int, int]] = []
+        for reservation in stored:
+            if reservation.segment_id == segment_id:
+                reserved_runs += reservation.offsets
+
+        if free_runs := subtract_ranges(offsets, merge_ranges(reserved_runs)):
+            _, first_run_end = free_runs[0]
+            position = first_run_end if request.cumulative else 0
+            reservations[segment_id] = ReservationRequest(
+                segment_id, subscription.name, generation, free_runs, position, acknowledged=0, restarts=False
             )
+
     _require_new(request, transaction_id, reservations)
     return list(reservations.values())
 
@@ -375,16 +416,20 @@ def _require_new(
     request: AckRequest, transaction_id: UUID, reservations: Mapping[int, ReservationRequest]
 ) -> None:
     """Refuse an id that adds no message. It may repeat others, as the Go client's ack sets do."""
-    incarnation, acks = request.subscription.incarnation, [*request.entries, *request.cumulative]
+    incarnation = request.subscription.incarnation
+    acks = [*request.entries, *request.cumulative]
     batches = get_storage().find_entries({(incarnation, ack.id) for ack in acks})
 
     for ack, count in Counter(acks).items():
-        key, batch = ack.id.segment_id, batches.get((incarnation, ack.id))
+        segment_id = ack.id.segment_id
+        batch = batches.get((incarnation, ack.id))
         parts = tuple(_acknowledged_parts(ack, batch))
 
         if batch and ack.excluded and not parts:
             raise partial_entry_error()
         if count > 1:
-            raise conflict_error(transaction_id, key, "repeated")
-        if key not in reservations or not intersect_ranges(parts, tuple(reservations[key].ranges)):
-            raise conflict_error(transaction_id, key, "acknowledged")
+            raise conflict_error(transaction_id, segment_id, "repeated")
+        if segment_id not in reservations or not intersect_ranges(
+            parts, tuple(reservations[segment_id].ranges)
+        ):
+            raise conflict_error(transaction_id, segment_id, "acknowledged")

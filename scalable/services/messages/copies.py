@@ -30,8 +30,10 @@ def edit_message(copy: NewMessage, changes: MessageChanges, encoder: Encoder) ->
     stated = {name: getattr(changes, name) for name in ("key", "properties", "event_time_ms")}
     record = replace(original, **{name: value for name, value in stated.items() if value is not UNSET})
     if record.key != original.key:  # Pulsar's clients would still get the old key from these.
-        kept = {name: value for name, value in record.properties.items() if name not in reserved.KEY_NAMES}
-        record = replace(record, properties=kept)
+        properties = {
+            name: value for name, value in record.properties.items() if name not in reserved.KEY_NAMES
+        }
+        record = replace(record, properties=properties)
 
     edited = copy._replace(record=record, deliver_at_ms=changes.deliver_at_ms)
     if not changes.has_value:
@@ -40,23 +42,25 @@ def edit_message(copy: NewMessage, changes: MessageChanges, encoder: Encoder) ->
     if original.is_encrypted:
         raise ValueUnencodable(problem="it is encrypted, so only a Pulsar client can send a new one")
     edited = edited._replace(record=replace(record, value=changes.read_value()))
-    if changes.encode if changes.encode is not None else changes.value_base64 is UNSET:
-        return encoder.encode(edited, original=original)
-    return edited
+
+    # By default, a value is encoded with its schema unless it was given as bytes.
+    should_encode = changes.value_base64 is UNSET if changes.encode is None else changes.encode
+    return encoder.encode(edited, original=original) if should_encode else edited
 
 
 def read_copy(
     *, name: TopicName, segment_id: int, offset: int, changes: MessageChanges, subject: Subject
 ) -> NewMessage:
     """Return a copy for the same topic. Raises InvalidParameter, or errors of `browse` or `edit_message`."""
-    found = browse(name=name, filters=Filters(segment_id, offset), count=1).messages
-    if not found or found[0].offset != offset:
+    messages = browse(name=name, filters=Filters(segment_id, offset), count=1).messages
+    if not messages or messages[0].offset != offset:
         problem = f"{name} has no message {segment_id}:{offset}"
         raise InvalidParameter(parameter="offset", value=offset, problem=problem)
 
-    record, attributes = found[0].record, found[0].header.attributes
-    key = schema_key(record, attributes, found[0].stored_at_ms)
-    copy = copy_message(record, attributes).with_version(WriterSchemas(name, subject).renumber(key, name))
+    original = messages[0]
+    key = schema_key(original.record, original.header.attributes, original.stored_at_ms)
+    version = WriterSchemas(name, subject).renumber(key, name)
+    copy = copy_message(original.record, original.header.attributes).with_version(version)
     with Encoder(name) as encoder:
         edited = edit_message(copy, changes, encoder)
 

@@ -64,26 +64,33 @@ ReadSchema = Callable[[SchemaKey], Schema | DecodedValue]
 
 
 def schema_key(record: Record, attributes: BatchAttributes, stored_at_ms: int) -> SchemaKey:
-    own, properties = attributes.schema_version, record.properties
-    if not properties or (topic := dead_letters.original_topic(properties)) is None:
-        return own, None
-    if (stated := dead_letters.original_schema_version(properties)) is not None:
-        return own, Original(topic, stated)
-    if own is not None and dead_letters.ORIGINAL_TOPIC in properties:
-        return own, None
+    """Return what decides a message's schema. For a dead letter, that can be its original."""
+    own_version = attributes.schema_version
+    properties = record.properties
+    topic = dead_letters.original_topic(properties) if properties else None
+    if topic is None:
+        return own_version, None
+
+    stated_version = dead_letters.original_schema_version(properties)
+    if stated_version is not None:
+        return own_version, Original(topic, stated_version)
+    if own_version is not None and dead_letters.ORIGINAL_TOPIC in properties:
+        return own_version, None
 
     # Pulsar's C++ and Python clients give a dead letter the consumer's schema, instead of the writer's.
     position = None
     if entry := dead_letters.original_entry(properties):
-        position, stored_at_ms = (entry.segment_id, entry.offset), entry.timestamp_us // 1_000 or stored_at_ms
-    return own, Original(topic, None, position, zlib.crc32(record.value or b""), stored_at_ms)
+        position = (entry.segment_id, entry.offset)
+        stored_at_ms = entry.timestamp_us // 1_000 or stored_at_ms
+    return own_version, Original(topic, None, position, zlib.crc32(record.value or b""), stored_at_ms)
 
 
 class ValueDecoder:
     """Decodes the values of one topic during one request. It applies no schema of an `ignored` type."""
 
     def __init__(self, read_schema: ReadSchema, *, ignored: Collection[SchemaType] = ()) -> None:
-        self._read_schema, self._ignored = read_schema, ignored
+        self._read_schema = read_schema
+        self._ignored = ignored
         self._get_decoder = lru_cache(MAX_CACHED_SCHEMAS)(self._find_decoder)
         self._has_schemas = lru_cache(MAX_CACHED_SCHEMAS)(
             lambda topic: isinstance(read_schema((None, Original(topic, 0))), Schema)
@@ -92,11 +99,12 @@ class ValueDecoder:
 
     def __call__(self, record: Record, key: SchemaKey) -> DecodedValue:
         """Decompress the value if it is gzip, and apply its schema."""
-        own, original = key
+        own_version, original = key
         if original and original.version is None and not self._has_schemas(original.topic):
-            key = own, None  # This saves a call of the parent for each dead letter.
+            key = own_version, None  # This saves a call of the parent for each dead letter.
 
-        schema, value = self._get_decoder(key), record.value or b""
+        schema = self._get_decoder(key)
+        value = record.value or b""
         if not value.startswith(GZIP_MAGIC):
             return _apply(schema, record)
 
@@ -107,7 +115,8 @@ class ValueDecoder:
             problem = f"Cannot decompress the value: {error}."
             return decoded if decoded.text is not None else DecodedValue(problem=problem)
 
-        if (decoded := _apply(schema, replace(record, value=plain))).text is not None:
+        decoded = _apply(schema, replace(record, value=plain))
+        if decoded.text is not None:
             return decoded
         try:
             return DecodedValue(plain.decode(), decoded.problem)
@@ -167,7 +176,8 @@ class ValueEncoder:
     """Encodes the values of one topic during one request."""
 
     def __init__(self, find_schema: Callable[[int | None], SchemaVersion | None]) -> None:
-        self._find_schema, self._room_bytes = find_schema, MAX_UNCOMPRESSED_BYTES
+        self._find_schema = find_schema
+        self._room_bytes = MAX_UNCOMPRESSED_BYTES
         self._get_encoder = lru_cache(MAX_CACHED_SCHEMAS)(
             lambda version: build_encoder(self._get_schema(version))
         )
@@ -189,12 +199,10 @@ class ValueEncoder:
 
         # A schema's defaults can make a value far larger than its JSON.
         self._room_bytes -= len(encoded.value or b"") + len(encoded.key or "")
-        return (
-            encoded
-            if self._room_bytes >= 0
-            else f"the request expands to over {MAX_UNCOMPRESSED_BYTES} bytes"
-        )
+        if self._room_bytes < 0:
+            return f"the request expands to over {MAX_UNCOMPRESSED_BYTES} bytes"
+        return encoded
 
     def _get_schema(self, version: int | None) -> Schema:
-        found = self._find_schema(version)
-        return found.schema if found else Schema(SchemaType.NONE)
+        schema_version = self._find_schema(version)
+        return schema_version.schema if schema_version else Schema(SchemaType.NONE)

@@ -38,8 +38,8 @@ def count_reasons(*, name: TopicName, cursor: str | None = None) -> tuple[list[R
 
     counts = []
     for reason, letters in letters_by_reason.items():
-        done = sum((letter.segment_id, letter.offset) in redriven for letter in letters)
-        counts.append(ReasonCount(reason, messages=len(letters), redriven=done, newest=letters[0]))
+        redriven_count = sum(1 for letter in letters if (letter.segment_id, letter.offset) in redriven)
+        counts.append(ReasonCount(reason, messages=len(letters), redriven=redriven_count, newest=letters[0]))
     return sorted(counts, key=lambda count: -count.messages), page
 
 

@@ -48,7 +48,9 @@ def find_hot_keys(*, name: TopicName, segment_id: int, count: int) -> HotKeys:
     topic = topics.read(name)
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
 
-    counts, sizes, times_ms = Counter[str | None](), Counter[str | None](), []
+    counts = Counter[str | None]()
+    sizes = Counter[str | None]()
+    times_ms = []
     for batch, payload in _read(store, _list_newest(store)):
         with suppress(BatchInvalid):  # The sample is valid without it.
             for block in decode_blocks(decode_header(payload), payload, properties=False):
@@ -57,10 +59,11 @@ def find_hot_keys(*, name: TopicName, segment_id: int, count: int) -> HotKeys:
                     sizes[key] += len(key or "") + len(value or b"")
             times_ms.append(batch.stored_at_us // 1_000)
 
-    sampled, size_bytes = counts.total(), sizes.total() or 1
-    keys = (HotKey(key, seen, seen / sampled, sizes[key] / size_bytes) for key, seen in counts.items())
-    busiest = heapq.nlargest(count, keys, key=lambda each: max(each.share, each.byte_share))
-    return HotKeys(busiest, sampled, min(times_ms, default=None), max(times_ms, default=None))
+    total_count = counts.total()
+    total_bytes = sizes.total() or 1
+    keys = (HotKey(key, seen, seen / total_count, sizes[key] / total_bytes) for key, seen in counts.items())
+    busiest = heapq.nlargest(count, keys, key=lambda hot_key: max(hot_key.share, hot_key.byte_share))
+    return HotKeys(busiest, total_count, min(times_ms, default=None), max(times_ms, default=None))
 
 
 def _list_newest(store: SegmentKey) -> list[BatchSummary]:
@@ -71,24 +74,30 @@ def _list_newest(store: SegmentKey) -> list[BatchSummary]:
     )
 
     committed = [batch for batch in listed if not batch.aborted]
+    if not committed:
+        return []
+
+    newest = committed[0]
+    since_us = newest.stored_at_us - SAMPLE_SECONDS * 1_000_000
+    first_offset = newest.end_offset - SAMPLE_MESSAGES
     return [
-        batch
-        for batch in committed
-        if batch.stored_at_us >= committed[0].stored_at_us - SAMPLE_SECONDS * 1_000_000
-        and batch.end_offset > committed[0].end_offset - SAMPLE_MESSAGES
+        batch for batch in committed if batch.stored_at_us >= since_us and batch.end_offset > first_offset
     ]
 
 
 def _read(store: SegmentKey, batches: Sequence[BatchSummary]) -> Iterator[tuple[BatchSummary, bytes]]:
     """Yield the batches with their payloads, until the budget is spent or one has been deleted."""
-    budget, found = Scan(size_bytes=SAMPLE_BYTES), dict[int, ListedBatch]()
+    budget = Scan(size_bytes=SAMPLE_BYTES)
+    read_ahead: dict[int, ListedBatch] = {}
     for index, batch in enumerate(batches):
         if budget.is_spent:
             return
-        if batch.base_offset not in found:
-            offsets = [each.base_offset for each in batches[index:]]
-            found = get_storage().read_listed(store, base_offsets=offsets, max_bytes=READ_BYTES)
-        if (stored := found.get(batch.base_offset)) is None:
+
+        if batch.base_offset not in read_ahead:
+            offsets = [later_batch.base_offset for later_batch in batches[index:]]
+            read_ahead = get_storage().read_listed(store, base_offsets=offsets, max_bytes=READ_BYTES)
+        if (stored := read_ahead.get(batch.base_offset)) is None:
             return
+
         budget.charge(stored.payload)
         yield batch, stored.payload

@@ -57,8 +57,8 @@ def topic_sampling(*, incarnations: Sequence[int]) -> dict[int, TopicSampling]:
 
 def new_segments(*, above: int) -> Sequence[NewSegment]:
     """Return the next page of active segments in creation order, excluding system topics."""
-    found = load.active_segments(above=above, limit=NEW_SEGMENTS_LIMIT)
-    return [NewSegment(new.row_id, new.segment_id, _sampling(new.topic)) for new in found]
+    segments = load.active_segments(above=above, limit=NEW_SEGMENTS_LIMIT)
+    return [NewSegment(segment.row_id, segment.segment_id, _sampling(segment.topic)) for segment in segments]
 
 
 def publish_samples(*, node_id: str, batch: bytes) -> None:

@@ -51,7 +51,11 @@ class Published(NamedTuple):
     batches: list[Publish]
 
     def to_json(self) -> rest.Published:
-        return {"messageIds": [{"segmentId": key, "offset": offset} for key, offset in self.message_ids]}
+        return {
+            "messageIds": [
+                {"segmentId": segment_id, "offset": offset} for segment_id, offset in self.message_ids
+            ]
+        }
 
 
 Append = Callable[[TopicName, AppendRequest], list[AppendResult]]
@@ -75,9 +79,9 @@ def publish(
     The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
     MessageTooLarge, or any error of `appends.append`.
     """
-    largest = max(message.size_bytes for message in messages)
-    if largest > settings.SCALABLE_MAX_MESSAGE_BYTES:
-        raise MessageTooLarge(size_bytes=largest, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
+    largest_bytes = max(message.size_bytes for message in messages)
+    if largest_bytes > settings.SCALABLE_MAX_MESSAGE_BYTES:
+        raise MessageTooLarge(size_bytes=largest_bytes, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
 
     topic = topics.read_active(name)
     for _ in range(MAX_ATTEMPTS - 1):
@@ -85,8 +89,9 @@ def publish(
             return _store(topic, messages, append, transaction, target)
         except (SegmentTerminated, SegmentNotFound):
             # A segment is sealed in the transaction that creates its children, so they are visible now.
-            stale, topic = topic, topics.read_active(name)
-            if topic.epoch == stale.epoch:
+            stale_epoch = topic.epoch
+            topic = topics.read_active(name)
+            if topic.epoch == stale_epoch:
                 raise
     return _store(topic, messages, append, transaction, target)
 
@@ -99,22 +104,22 @@ def _store(
     target: str | None,
 ) -> Published:
     routes = _route(topic, messages)
-    encoded = [
-        _encode(topic.layout.get(segment_id), group, transaction)
-        for segment_id, indexes in routes.items()
-        for group in _group([messages[index] for index in indexes])
-    ]
+    frames = []
+    for segment_id, indexes in routes.items():
+        segment = topic.layout.get(segment_id)
+        groups = _group([messages[index] for index in indexes])
+        frames += [_encode(segment, group, transaction) for group in groups]
 
     batches = [
         NewBatch(
             frame.segment_id, frame.batch, check_batch(frame.batch), target=target, transaction=transaction
         )
-        for frame in encoded
+        for frame in frames
     ]
     request = AppendRequest(topic.incarnation, batches)
 
     def describe(results: Sequence[AppendResult]) -> Published:
-        return Published(topic.incarnation, _list_message_ids(routes, batches, results), encoded)
+        return Published(topic.incarnation, _list_message_ids(routes, batches, results), frames)
 
     if append is not None:
         return describe(append(topic.name, request))
@@ -131,14 +136,14 @@ def _list_message_ids(
     routes: Mapping[int, Sequence[int]], batches: Sequence[NewBatch], results: Sequence[AppendResult]
 ) -> list[tuple[int, int]]:
     """Return the ids in the order of the request. The batches are in the order of `routes`."""
-    stored = [
+    stored_ids = [
         (batch.segment_id, result.base_offset + position)
         for batch, result in zip(batches, results, strict=True)
         for position in range(batch.header.count)
     ]
     indexes = [index for routed in routes.values() for index in routed]
 
-    message_ids = dict(zip(indexes, stored, strict=True))
+    message_ids = dict(zip(indexes, stored_ids, strict=True))
     return [message_ids[index] for index in range(len(indexes))]
 
 
@@ -146,8 +151,9 @@ def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list
     """Return the message indexes for each segment. All keyless messages go to one random segment."""
     keyless_hash = secrets.randbelow(KEYSPACE_SIZE)
     routes = defaultdict(list)
-    for index, (record, *_) in enumerate(messages):
-        hash16 = keyless_hash if record.key is None else segment_hash(key_hash(record.key))
+    for index, message in enumerate(messages):
+        key = message.record.key
+        hash16 = keyless_hash if key is None else segment_hash(key_hash(key))
         routes[topic.layout.find_active(hash16).segment_id].append(index)
     return routes
 
@@ -160,7 +166,8 @@ def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
         size_bytes = message.size_bytes + len((message.record.key or "").encode())
         if group and (group_bytes + size_bytes > BATCH_BYTES or _kind(message) != _kind(group[0])):
             yield group
-            group, group_bytes = [], 0
+            group = []
+            group_bytes = 0
 
         group.append(message)
         group_bytes += size_bytes
@@ -168,6 +175,7 @@ def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
 
 
 def _kind(message: NewMessage) -> tuple[bool, int, BatchAttributes]:
+    """Return what the messages of one batch must have in common."""
     return message.record.key is None, message.deliver_at_ms, message.attributes
 
 

@@ -70,7 +70,7 @@ async def try_acknowledge(
 
     Pass the other entries to `acknowledge_all`.
     """
-    merged = [_merge_by_segment(*each) for each in requests]
+    merged = [_merge_by_segment(subscription, acks) for subscription, acks in requests]
     written = await get_storage().try_acknowledge_claims(execute, merged)
 
     return [
@@ -86,35 +86,49 @@ def acknowledge_all(
 
     Return the errors of `acknowledge` by index in `acks`. A rejected entry does not affect the others.
     """
-    waiting, errors = dict(enumerate(acks)), {}
+    waiting = dict(enumerate(acks))
+    errors = {}
     while waiting:
         indexes = list(islice(waiting, MAX_SEGMENTS))
-        first = indexes[0]
         page = [acks[index] for index in indexes]
         sent = _merge_by_segment(subscription, page)
-        for each in _find_written(page, sent, get_storage().acknowledge_claims(sent)):
-            del waiting[indexes[each]]
-        if first in waiting:
+        written_segment_ids = get_storage().acknowledge_claims(sent)
+        for position in _find_written(page, sent, written_segment_ids):
+            del waiting[indexes[position]]
+
+        # Each round settles at least its first entry. Alone, that is either stored or raises the reason.
+        first_index = indexes[0]
+        if first_index in waiting:
+            ack = waiting.pop(first_index)
             try:
-                acknowledge(subscription=subscription, **waiting.pop(first)._asdict())
+                acknowledge(
+                    subscription=subscription,
+                    segment_id=ack.segment_id,
+                    incarnation=ack.incarnation,
+                    ranges=ack.ranges,
+                )
             except ScalableError as error:
-                errors[first] = error
+                errors[first_index] = error
     return errors
 
 
 def _find_written(acks: Sequence[ClaimAck], sent: ClaimAcks, segment_ids: Sequence[int]) -> set[int]:
-    cursors = {ack.segment_id: ack.incarnation for ack in sent.acks if ack.segment_id in segment_ids}
-    return {i for i, ack in enumerate(acks) if cursors.get(ack.segment_id) == ack.incarnation}
+    """Return the indexes of the `acks` that were part of `sent`, and whose segments were written."""
+    incarnations = {ack.segment_id: ack.incarnation for ack in sent.acks if ack.segment_id in segment_ids}
+    return {index for index, ack in enumerate(acks) if incarnations.get(ack.segment_id) == ack.incarnation}
 
 
 def _merge_by_segment(subscription: SubscriptionRecord, acks: Sequence[ClaimAck]) -> ClaimAcks:
-    """Leave out those whose cursor incarnation differs from that of their segment's first."""
+    """Combine the entries of each segment. Omit those for another cursor incarnation than its first entry."""
     merged: dict[int, tuple[int, list[tuple[int, int]]]] = {}
     for ack in acks:
         incarnation, ranges = merged.setdefault(ack.segment_id, (ack.incarnation, []))
         if ack.incarnation == incarnation:
             ranges += ack.ranges
-    distinct = [ClaimAck(segment_id, *each) for segment_id, each in merged.items()]
+
+    distinct = [
+        ClaimAck(segment_id, incarnation, ranges) for segment_id, (incarnation, ranges) in merged.items()
+    ]
     return ClaimAcks(subscription.incarnation, subscription.name, distinct)
 
 
@@ -195,15 +209,15 @@ def update_claims(*, subscription: SubscriptionRecord, updates: Sequence[ClaimUp
 
         # The statement has waited for the first cursor, so that one is either written or missing.
         del waiting[segment_ids[0]]
-        released = set()
+        released_ids = set()
         for position, count in written.items():
             update = updates[page[position]]
             counts[page[position]] = count
             waiting.pop(update.segment_id, None)
             if count and not update.keeps_claims:
-                released.add(update.segment_id)
+                released_ids.add(update.segment_id)
 
-        for segment_id in released:
+        for segment_id in released_ids:
             _publish_change(subscription, segment_id)
     return counts
 
@@ -213,9 +227,9 @@ def _list_drain_events(
 ) -> list[events.QueueChanged]:
     """The other nodes' consumers must learn that a segment is drained."""
     return [
-        events.QueueChanged(subscription.subscription_id, key)
-        for key, each in results.items()
-        if each.drained
+        events.QueueChanged(subscription.subscription_id, segment_id)
+        for segment_id, result in results.items()
+        if result.drained
     ]
 
 
@@ -243,8 +257,8 @@ def _publish_change(subscription: SubscriptionRecord, segment_id: int) -> None:
 
 def _exists(subscription: SubscriptionRecord) -> bool:
     """Return whether the subscription still exists. A recreated subscription does not count."""
-    found = subscriptions.find(subscription.incarnation, subscription.name)
-    return found is not None and found.subscription_id == subscription.subscription_id
+    record = subscriptions.find(subscription.incarnation, subscription.name)
+    return record is not None and record.subscription_id == subscription.subscription_id
 
 
 def _not_found_error(topic: TopicName, subscription: SubscriptionRecord, segment_id: int) -> ScalableError:

@@ -174,23 +174,23 @@ def redrive_by_reason(
         cursor=cursor,
         subject=subject,
     )
-    own = {
+    own_ids = {
         LetterId(letter.segment_id, letter.offset)
         for letter in page.messages
         if route.carries(NewMessage(letter.record))
     }
-    waiting = own - route.find_done(own)
+    waiting_ids = own_ids - route.find_done(own_ids)
 
-    result = RedriveResult(redriven=len(waiting), skipped=0, remaining=0)
-    if waiting and not preview:
-        result = _retry(lambda: _Selected(route, dict.fromkeys(waiting)))
+    result = RedriveResult(redriven=len(waiting_ids), skipped=0, remaining=0)
+    if waiting_ids and not preview:
+        result = _retry(lambda: _Selected(route, dict.fromkeys(waiting_ids)))
 
     if result.remaining:
         # The selection exceeded a request's limits, so the next request searches the same page.
         result = result._replace(skipped=0, before_ms=before_ms)
         return ReasonProgress(result, cursor, scanned=0, unscanned=page.scanned + page.remaining)
 
-    result = result._replace(skipped=len(page.messages) - len(own), before_ms=before_ms)
+    result = result._replace(skipped=len(page.messages) - len(own_ids), before_ms=before_ms)
     return ReasonProgress(result, page.cursor, scanned=page.scanned, unscanned=page.remaining)
 
 
@@ -206,7 +206,10 @@ class _CursorMoved(Exception):
 
 
 class _Route:
-    """The way from a dead-letter topic back to a subscription's topic, which the subject may use."""
+    """The way from the dead-letter topic `source` back to a subscription of the topic `name`.
+
+    The constructor checks that the subject may use that subscription.
+    """
 
     def __init__(
         self,
@@ -218,10 +221,14 @@ class _Route:
         all_subscriptions: bool,
     ) -> None:
         _check_source(name, source)
-        self.name, self.subscription, self.source = name, subscription, source
+        self.name = name
+        self.subscription = subscription
         self.origin = subscriptions.find_acknowledging(name=name, subscription=subscription, subject=subject)
+
+        self.source = source
         self.incarnation = get_incarnation(source)
         self.cursor = dead_letters.redrive_subscription(name, subscription)
+        """The subscription on the dead-letter topic that records which dead letters are done."""
         self._writers = WriterSchemas(source, subject, origin=name)
 
         self.target = None if all_subscriptions else subscription
@@ -232,6 +239,7 @@ class _Route:
         return SegmentKey(self.incarnation, segment_id)
 
     def carries(self, letter: NewMessage) -> bool:
+        """Return whether a dead letter failed on this route's subscription."""
         properties = letter.record.properties
         if dead_letters.names_origin(properties, self.name, self.subscription):
             # Most of Pulsar's clients name no subscription, but the name of a default topic does.
@@ -248,8 +256,9 @@ class _Route:
 
     @cached_property
     def _belongs_to_sibling(self) -> bool:
-        names = [each.name for each in subscription_metadata.list_for_topic(self.origin.incarnation)]
-        owners = [each for each in names if dead_letters.is_default_topic(self.source, self.name, each)]
+        """Whether `source` is the default dead-letter topic of another subscription of the same topic."""
+        names = [record.name for record in subscription_metadata.list_for_topic(self.origin.incarnation)]
+        owners = [name for name in names if dead_letters.is_default_topic(self.source, self.name, name)]
         return bool(owners) and self.subscription not in owners
 
     def restore(self, letter_id: LetterId, letter: NewMessage) -> NewMessage:
@@ -258,14 +267,15 @@ class _Route:
             return letter
 
         record, _, attributes = letter
-        own, original = schema_key(record, attributes, 0)
-        if (
-            original
-            and (own, original.version, original.stored_at_ms) == (None, None, 0)
-            and self._has_schemas
-        ):
+        own_version, original = schema_key(record, attributes, stored_at_ms=0)
+        # If nothing states a version or a time, the dead letter's own storage time must choose the schema.
+        is_unstated = (
+            own_version is None and original and original.version is None and not original.stored_at_ms
+        )
+        if original and is_unstated and self._has_schemas:
             original = original._replace(stored_at_ms=self._find_time(letter_id))
-        version = self._writers.renumber((own, original), self.name)
+
+        version = self._writers.renumber((own_version, original), self.name)
         producer = record.properties.get(dead_letters.ORIGINAL_PRODUCER, attributes.producer_name)
         return letter._replace(
             attributes=replace(attributes, producer_name=producer[:MAX_NAME_LENGTH], schema_version=version)
@@ -277,40 +287,45 @@ class _Route:
 
     def _find_time(self, letter_id: LetterId) -> int:
         positions = {letter_id.segment_id: letter_id.offset}
-        found = get_storage().list_batches(
+        batches = get_storage().list_batches(
             incarnation=self.incarnation, positions=positions, backward=False, limit=1
         )
-        return found[0].stored_at_us // 1_000 if found else milliseconds(database_now())
+        return batches[0].stored_at_us // 1_000 if batches else milliseconds(database_now())
 
     def find_done(self, letter_ids: Iterable[LetterId]) -> set[LetterId]:
-        """Return those that a redrive or a trim has passed."""
-        return {
-            LetterId(segment_id, offset)
-            for segment_id, offsets in _by_segment(letter_ids).items()
-            for (_, offset), state in get_storage()
-            .offset_states(self.store(segment_id), cursors=[self.cursor], offsets=offsets)
-            .items()
-            if state.is_acknowledged
-        }
+        """Return the dead letters that a redrive or a trim has passed."""
+        done_ids = set()
+        for segment_id, offsets in _by_segment(letter_ids).items():
+            states = get_storage().offset_states(
+                self.store(segment_id), cursors=[self.cursor], offsets=offsets
+            )
+            for (_, offset), state in states.items():
+                if state.is_acknowledged:
+                    done_ids.add(LetterId(segment_id, offset))
+        return done_ids
 
     def lock(self) -> None:
         """Lock both topics, which serializes redrives, and create the cursors if this is the first."""
-        for each in sorted([self.origin.incarnation, self.incarnation]):
-            topics.lock_row(each)
+        for incarnation in sorted([self.origin.incarnation, self.incarnation]):
+            topics.lock_row(incarnation)
         self._subscribe(self.cursor, limited=True)
         if self.origin.replicated and self.is_shared():  # An unreplicated subscription may have created it.
             self._subscribe(dead_letters.REDRIVEN, limited=False)
 
     def is_shared(self) -> bool:
+        """Return whether the dead-letter topic has the subscription that records only real redrives."""
         return subscription_metadata.find(self.incarnation, dead_letters.REDRIVEN) is not None
 
     def share(self) -> None:
-        """Call this before the first skip. Until then, redrives have published all that they have passed."""
-        left = read_common_backlog(
+        """Create the subscription that records only real redrives. Call this before the first skip.
+
+        Until then, redrives have published all that they have passed, so their cursors tell where it starts.
+        """
+        backlogs = read_common_backlog(
             self.incarnation, lambda name: name.startswith(dead_letters.REDRIVE_PREFIX)
         )
         self._subscribe(dead_letters.REDRIVEN, limited=False)
-        for segment_id, (offsets, end) in left.items():
+        for segment_id, (offsets, end) in backlogs.items():
             self.mark_redriven(segment_id, subtract_ranges([(0, end)], offsets))
 
     def mark_redriven(self, segment_id: int, offsets: Ranges) -> None:
@@ -421,37 +436,50 @@ class _Bulk(_Attempt):
 
     def __init__(self, route: _Route, before_ms: int, max_messages: int) -> None:
         self._route = route
+
         ends = get_storage().offsets_at(incarnation=route.incarnation, time_ms=before_ms, kept=True)
-        positions, with_gaps = self._read_positions()
-        self._unread = {
-            segment_id: offsets
-            for segment_id, start in sorted(positions.items())
-            if (offsets := range(start, ends.get(segment_id, 0)))
-        }
+        positions, ids_with_gaps = self._read_positions()
+        self._unread: dict[int, range] = {}
+        for segment_id, position in sorted(positions.items()):
+            if offsets := range(position, ends.get(segment_id, 0)):
+                self._unread[segment_id] = offsets
+        unread_count = self._count_unread(ids_with_gaps)
+
+        page = _take(route, self._read_letters(), max_messages)
+        self._page = list(page)
+        self._done = route.find_done(page)
+
+        letter_ids = [letter_id for letter_id in page if letter_id not in self._done]
+        self._redriven = [letter_id for letter_id in letter_ids if route.carries(page[letter_id])]
+        self._skips_others = self._redriven != letter_ids
+        self._messages = [_to_copy(page[letter_id]) for letter_id in self._redriven]
+        self._result = RedriveResult(
+            redriven=len(self._redriven),
+            skipped=len(letter_ids) - len(self._redriven),
+            remaining=max(0, unread_count - len(letter_ids)),
+            before_ms=before_ms,
+        )
+
+    def _count_unread(self, ids_with_gaps: set[int]) -> int:
+        """Count the dead letters at the unread offsets, without those that a selected redrive has done."""
+        route = self._route
         counts = dict(
             get_storage().count_visible_many(
                 incarnation=route.incarnation, spans=self._unread, subscription=route.cursor
             )
         )
-        for segment_id in with_gaps & counts.keys():
+        for segment_id in ids_with_gaps & counts.keys():
             counts[segment_id] = get_storage().count_unacknowledged(
-                route.store(segment_id), subscription=route.cursor, before=ends[segment_id]
+                route.store(segment_id), subscription=route.cursor, before=self._unread[segment_id].stop
             )
-        page = _take(route, self._read_letters(), max_messages)
-        self._page, self._done = list(page), route.find_done(page)
-        letters = [letter_id for letter_id in page if letter_id not in self._done]
-        self._redriven = [letter_id for letter_id in letters if route.carries(page[letter_id])]
-        self._skips_others = self._redriven != letters
-        self._messages = [_to_copy(page[letter_id]) for letter_id in self._redriven]
-        redriven, remaining = len(self._messages), max(0, sum(counts.values()) - len(letters))
-        self._result = RedriveResult(redriven, len(letters) - redriven, remaining, before_ms)
+        return sum(counts.values())
 
     def _read_positions(self) -> tuple[dict[int, int], set[int]]:
         """Return the next offset by segment id, and the segments in which later offsets are done."""
         incarnation = self._route.incarnation
         if cursors := get_storage().backlogs(incarnation=incarnation, subscription=self._route.cursor):
-            with_gaps = {cursor.segment_id for cursor in cursors if cursor.acknowledged}
-            return {cursor.segment_id: cursor.next_offset for cursor in cursors}, with_gaps
+            ids_with_gaps = {cursor.segment_id for cursor in cursors if cursor.acknowledged}
+            return {cursor.segment_id: cursor.next_offset for cursor in cursors}, ids_with_gaps
 
         stores = get_storage().segment_stats(incarnation=incarnation)  # This is the first redrive.
         return {segment_id: stats.first_offset for segment_id, stats in stores.items()}, set()
@@ -460,14 +488,21 @@ class _Bulk(_Attempt):
         scan = Scan()
         for segment_id, offsets in self._unread.items():
             for batch in read_batches(self._route.store(segment_id), offsets, scan):
-                yield from (each for each in _decode(segment_id, batch, scan) if each[0].offset in offsets)
+                for letter_id, letter in _decode(segment_id, batch, scan):
+                    if letter_id.offset in offsets:
+                        yield letter_id, letter
 
     def _is_current(self) -> bool:
         positions, _ = self._read_positions()
-        return self._route.find_done(self._page) == self._done and all(
-            self._unread[segment_id].start <= positions.get(segment_id, -1) <= offsets[0]
-            for segment_id, offsets in _by_segment(self._page).items()
-        )
+        if self._route.find_done(self._page) != self._done:
+            return False
+
+        # Each cursor must still be between where it was and the page's first dead letter in its segment.
+        for segment_id, offsets in _by_segment(self._page).items():
+            position = positions.get(segment_id)
+            if position is None or not self._unread[segment_id].start <= position <= offsets[0]:
+                return False
+        return True
 
     def _acknowledge(self) -> Mapping[str, object]:
         for segment_id, offsets in _by_segment(self._page).items():
@@ -481,31 +516,40 @@ class _Selected(_Attempt):
 
     def __init__(self, route: _Route, selection: Mapping[LetterId, MessageChanges | None]) -> None:
         self._route = route
-        wanted = sorted(selection.keys() - route.find_done(selection))
-        page = _take(route, self._read_letters(wanted), MAX_MESSAGES)
+
+        wanted_ids = sorted(selection.keys() - route.find_done(selection))
+        page = _take(route, self._read_letters(wanted_ids), MAX_MESSAGES)
         self._page = self._redriven = list(page)
         self._edited = [letter_id for letter_id in page if selection[letter_id]]
-        with Encoder(route.name) as encoder:
-            self._messages = [
-                _to_copy(
-                    letter, edit_message(letter, changes, encoder) if (changes := selection[at]) else None
-                )
-                for at, letter in page.items()
-            ]
-        self._result = RedriveResult(len(page), len(selection) - len(wanted), len(wanted) - len(page))
 
-    def _read_letters(self, wanted: Sequence[LetterId]) -> Iterator[tuple[LetterId, NewMessage]]:
-        scan, decoded = Scan(), Letters()
-        for letter_id in wanted:
-            if letter_id not in decoded:
+        self._messages = []
+        with Encoder(route.name) as encoder:
+            for letter_id, letter in page.items():
+                changes = selection[letter_id]
+                edited = edit_message(letter, changes, encoder) if changes else None
+                self._messages.append(_to_copy(letter, edited))
+
+        self._result = RedriveResult(
+            redriven=len(page),
+            skipped=len(selection) - len(wanted_ids),
+            remaining=len(wanted_ids) - len(page),
+        )
+
+    def _read_letters(self, letter_ids: Sequence[LetterId]) -> Iterator[tuple[LetterId, NewMessage]]:
+        scan = Scan()
+        batch_letters = Letters()
+        for letter_id in letter_ids:
+            if letter_id not in batch_letters:
                 if scan.is_spent:
                     return
-                decoded = self._read_batch(letter_id, scan)
-            if letter_id not in decoded:
+                batch_letters = self._read_batch(letter_id, scan)
+
+            letter = batch_letters.get(letter_id)
+            if letter is None:
                 raise _invalid_selection(letter_id, f"{self._route.source} has no such message")
-            if not self._route.carries(decoded[letter_id]):
+            if not self._route.carries(letter):
                 raise _invalid_selection(letter_id, f"it did not fail on {self._route.subscription}")
-            yield letter_id, decoded[letter_id]
+            yield letter_id, letter
 
     def _read_batch(self, letter_id: LetterId, scan: Scan) -> Letters:
         store = self._route.store(letter_id.segment_id)
@@ -546,7 +590,9 @@ def _to_ranges(offsets: Iterable[int]) -> Ranges:
 
 def _take(route: _Route, letters: Iterable[tuple[LetterId, NewMessage]], max_messages: int) -> Letters:
     """Restore as many dead letters as one request may publish."""
-    page, size_bytes, deadline = Letters(), 0, cpu_time() + MAX_CPU_SECONDS
+    page = Letters()
+    size_bytes = 0
+    deadline = cpu_time() + MAX_CPU_SECONDS
 
     for letter_id, letter in letters:
         page[letter_id] = route.restore(letter_id, letter)
@@ -559,7 +605,8 @@ def _take(route: _Route, letters: Iterable[tuple[LetterId, NewMessage]], max_mes
 def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[LetterId, NewMessage]]:
     scan.charge(batch.payload)
     try:
-        attributes, records = decode_header(batch.payload).attributes, decode_batch(batch.payload)
+        attributes = decode_header(batch.payload).attributes
+        records = decode_batch(batch.payload)
     except BatchInvalid as error:
         raise error.stored_at(segment_id, batch.base_offset) from error
 
@@ -570,9 +617,11 @@ def _decode(segment_id: int, batch: StoredBatch, scan: Scan) -> Iterator[tuple[L
 def _to_copy(letter: NewMessage, edited: NewMessage | None = None) -> NewMessage:
     """Replace the properties that describe a dead letter's failure by the id of its original."""
     copy = edited or letter
-    stated = copy.record.properties
-    kept = {name: value for name, value in stated.items() if name not in dead_letters.ORIGIN_PROPERTIES}
+    stated_properties = copy.record.properties
+    properties = {
+        name: value for name, value in stated_properties.items() if name not in dead_letters.ORIGIN_PROPERTIES
+    }
 
     if original_id := dead_letters.original_id(letter.record.properties):
-        kept[dead_letters.REDRIVE_OF] = original_id
-    return copy._replace(record=replace(copy.record, properties=kept))
+        properties[dead_letters.REDRIVE_OF] = original_id
+    return copy._replace(record=replace(copy.record, properties=properties))

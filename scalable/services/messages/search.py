@@ -68,7 +68,9 @@ class Matcher:
     """Applies a search to the messages with `key`, or to all, during one request."""
 
     def __init__(self, search: Search, key: str | None, read_schema: ReadSchema) -> None:
-        self._search, self._key, self._text = search, key, search.text.casefold()
+        self._search = search
+        self._key = key
+        self._text = search.text.casefold()
         self._decode = ValueDecoder(read_schema, ignored=TEXT_SCHEMAS)
 
     def __call__(
@@ -76,22 +78,26 @@ class Matcher:
     ) -> Matches | None:
         """Stop after `count` matches, or after the time. Return None if the batch is corrupt."""
         try:
-            attributes, records = decode_header(batch).attributes, decode_batch(batch)
+            attributes = decode_header(batch).attributes
+            records = decode_batch(batch)
         except BatchInvalid:
             return None
-        deadline, found = monotonic() + seconds, dict[int, Record | None]()
+
+        deadline = monotonic() + seconds
+        matches: dict[int, Record | None] = {}
         for offset in offsets:
             record = records[offset - base_offset]
-            if is_match := self._key in (None, record.key) and self._matches(
-                record, attributes, stored_at_ms
-            ):
-                found[offset] = replace(record, properties=dict(record.properties))
-                count -= 1
-            elif is_match is None:
-                found[offset] = None
+            if self._key is None or record.key == self._key:
+                is_match = self._matches(record, attributes, stored_at_ms)
+                if is_match:
+                    matches[offset] = replace(record, properties=dict(record.properties))
+                    count -= 1
+                elif is_match is None:
+                    matches[offset] = None
+
             if not count or monotonic() >= deadline:
-                return Matches(found, offset)
-        return Matches(found)
+                return Matches(matches, stopped_at=offset)
+        return Matches(matches)
 
     def _matches(self, record: Record, attributes: BatchAttributes, stored_at_ms: int) -> bool | None:
         """Return None if there is no match in what can be read."""
@@ -111,8 +117,10 @@ class Matcher:
 
         decoded, problem = self._decode(record, schema_key(record, attributes, stored_at_ms))
         value = record.value.decode(errors="replace") if decoded is None else decoded
-        is_match = (not needs_text or self._is_in(value)) and self._has_fields(value)
-        return None if not is_match and decoded is None and problem else is_match
+        is_match = False if needs_text and not self._is_in(value) else self._has_fields(value)
+
+        is_undecodable = decoded is None and problem
+        return None if is_undecodable and not is_match else is_match
 
     def _is_in_labels(self, record: Record) -> bool:
         return self._is_in(record.key or "") or any(map(self._is_in, record.properties.values()))
@@ -157,7 +165,9 @@ def _leads_to(node: object, path: str, expected: str) -> bool:
     if isinstance(node, list):
         return any(_leads_to(item, path, expected) for item in node)
     if not isinstance(node, dict):
-        return not path and expected == (node if isinstance(node, str) else json.dumps(node))
+        if path:
+            return False
+        return expected == (node if isinstance(node, str) else json.dumps(node))
 
     name, _, rest = path.partition(".")
     if rest and path in node:  # The name itself has a dot.

@@ -125,9 +125,11 @@ def find_storage_times_ms(key: SegmentKey, batches: Sequence[StoredBatch]) -> li
         if not listed:
             return times_ms + [milliseconds(database_now())] * len(remaining)
 
-        ends = [each.end_offset for each in listed]
-        indexes = (bisect_right(ends, each.base_offset) for each in remaining)
-        times_ms += (listed[index].stored_at_us // 1000 for index in indexes if index < len(listed))
+        end_offsets = [summary.end_offset for summary in listed]
+        for batch in remaining:
+            index = bisect_right(end_offsets, batch.base_offset)
+            if index < len(listed):
+                times_ms.append(listed[index].stored_at_us // 1000)
     return times_ms
 
 
@@ -140,25 +142,35 @@ class Acknowledged(NamedTuple):
 
 def try_acknowledge(requests: Sequence[Sequence[CursorAck]]) -> list[Acknowledged]:
     """Store the acknowledgements of many consumers in one commit. See `CursorStore.try_acknowledge`."""
-    return check_drained(requests, get_storage().try_acknowledge([ack for acks in requests for ack in acks]))
+    positions = get_storage().try_acknowledge([ack for acks in requests for ack in acks])
+    return check_drained(requests, positions)
 
 
 def check_drained(
     requests: Sequence[Sequence[CursorAck]], positions: Sequence[int | None]
 ) -> list[Acknowledged]:
-    """Call this after the commit. The worker that commits a later seal then sees the acknowledgements."""
-    keys = [[SegmentKey(ack.incarnation, ack.segment_id) for ack in acks] for acks in requests]
-    ends = get_storage().final_offsets({key for each in keys for key in each})
-    outcomes, remaining = [], iter(positions)
-    for each in keys:
-        reached = list(islice(remaining, len(each)))
-        has_drained = any(key in ends and ends[key] == at for key, at in zip(each, reached, strict=True))
-        outcomes.append(Acknowledged(reached, has_drained))
+    """Group the new `positions` by request, and find the requests that have finished a sealed segment.
+
+    Call this after the commit. The worker that commits a later seal then sees the acknowledgements.
+    """
+    stores_by_request = [[SegmentKey(ack.incarnation, ack.segment_id) for ack in acks] for acks in requests]
+    final_offsets = get_storage().final_offsets({store for stores in stores_by_request for store in stores})
+
+    outcomes = []
+    remaining_positions = iter(positions)
+    for stores in stores_by_request:
+        new_positions = list(islice(remaining_positions, len(stores)))
+        has_drained = any(
+            store in final_offsets and final_offsets[store] == position
+            for store, position in zip(stores, new_positions, strict=True)
+        )
+        outcomes.append(Acknowledged(new_positions, has_drained))
     return outcomes
 
 
 def to_cursor_acks(subscription: SubscriptionRecord, acks: Sequence[Ack]) -> list[CursorAck]:
-    incarnation, name = subscription.incarnation, subscription.name
+    incarnation = subscription.incarnation
+    name = subscription.name
     return [
         CursorAck(incarnation, ack.segment_id, name, ack.generation, ack.position, ack.hashes, ack.ranges)
         for ack in acks
@@ -178,7 +190,9 @@ def acknowledge_many(*, subscription: SubscriptionRecord, acks: Sequence[Ack]) -
             outcomes.append(_acknowledge_alone(request) if position is None else position)
         except ScalableError as error:
             outcomes.append(error)
-    (stored,) = check_drained([requests], [each if isinstance(each, int) else None for each in outcomes])
+
+    positions = [outcome if isinstance(outcome, int) else None for outcome in outcomes]
+    (stored,) = check_drained([requests], positions)
     if stored.has_drained:
         reconcile_subscription(subscription_id=subscription.subscription_id)
     return outcomes
@@ -186,18 +200,24 @@ def acknowledge_many(*, subscription: SubscriptionRecord, acks: Sequence[Ack]) -
 
 def _acknowledge_alone(ack: CursorAck) -> int:
     """Do what the shared statement cannot: wait for a lock, take long, follow a division or explain."""
-    storage, key = get_storage(), SegmentKey(ack.incarnation, ack.segment_id)
-    name, hashes, generation = ack.subscription, ack.hashes, ack.generation
+    storage = get_storage()
+    key = SegmentKey(ack.incarnation, ack.segment_id)
+    generation = ack.generation
     assert generation is not None
+
     try:
         position = storage.acknowledge(
-            key, subscription=name, hashes=hashes, generation=generation, position=ack.position
+            key,
+            subscription=ack.subscription,
+            hashes=ack.hashes,
+            generation=generation,
+            position=ack.position,
         ).position
         if ack.ranges:
             position = storage.acknowledge_ranges(
                 key,
-                subscription=name,
-                hashes=hashes,
+                subscription=ack.subscription,
+                hashes=ack.hashes,
                 generation=generation,
                 ranges=ack.ranges,
                 max_ahead=MAX_UNACKNOWLEDGED_RANGES,
@@ -214,18 +234,16 @@ def _acknowledge_parts(key: SegmentKey, ack: CursorAck, generation: int) -> int:
         raise SubscriptionNotFound(subscription=ack.subscription)
 
     positions = []
-    for each in cursors:
-        if (
-            each.generation == generation
-            and ack.hashes[0] <= each.hashes[0] <= each.hashes[1] <= ack.hashes[1]
-        ):
+    for cursor in cursors:
+        is_part = ack.hashes[0] <= cursor.hashes[0] <= cursor.hashes[1] <= ack.hashes[1]
+        if is_part and cursor.generation == generation:
             with suppress(GenerationSuperseded):
-                positions.append(_acknowledge_alone(replace(ack, hashes=each.hashes)))
+                positions.append(_acknowledge_alone(replace(ack, hashes=cursor.hashes)))
 
     if not positions:
-        current = max(each.generation for each in cursors)
+        current_generation = max(cursor.generation for cursor in cursors)
         raise GenerationSuperseded(
-            segment_id=key.segment_id, generation=generation, current_generation=current
+            segment_id=key.segment_id, generation=generation, current_generation=current_generation
         )
     return min(positions)
 
@@ -261,13 +279,14 @@ def is_terminated(*, incarnation: int, segment_id: int) -> bool:
 
 def positions(*, name: TopicName, finished: Ranges = ()) -> Positions:
     """Return the offsets of a topic's segments, except for the `finished` ids. Raises TopicNotFound."""
-    timeline, incarnation = current_timeline(), subscriptions.get_incarnation(name)
+    timeline = current_timeline()
+    incarnation = subscriptions.get_incarnation(name)
     layout, count = topics.read_unfinished(incarnation, finished)
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
 
     # A segment has no store if it was pruned since the layout was read.
     count -= len(layout.segments) - len(stores)
-    segments = tuple((layout.get(key), stores[key]) for key in sorted(stores))
+    segments = tuple((layout.get(segment_id), stores[segment_id]) for segment_id in sorted(stores))
     return Positions(incarnation, layout.epoch, segments, timeline, count)
 
 

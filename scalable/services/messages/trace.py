@@ -87,7 +87,9 @@ def trace(
     Raises SubscriptionNotFound, or any error of `browse`.
     """
     incarnation = subscriptions.get_incarnation(name)
-    listed = [each for each in subscriptions.list_for_topic(incarnation) if subscription in (None, each.name)]
+    listed = subscriptions.list_for_topic(incarnation)
+    if subscription is not None:
+        listed = [record for record in listed if record.name == subscription]
     if subscription is not None and not listed:
         raise SubscriptionNotFound(subscription=subscription)
 
@@ -103,19 +105,26 @@ def trace(
     )
     page.messages[:] = map(_conceal_uncommitted, page.messages)
 
-    topic, shown = topics.read(name), listed[:MAX_SUBSCRIPTIONS]
+    topic = topics.read(name)
+    shown = listed[:MAX_SUBSCRIPTIONS]
     if topic.incarnation != incarnation:
         raise TopicDeleted(topic=str(name))
     deliveries = list(_Deliveries(topic, shown, key).describe(page.messages)) if page.messages else []
 
     # A worker acknowledges after it has stored the dead letter, so reading in this order misses none.
     letters = _DeadLetters(name, key, may_read, dead_letter_topic)
-    names = [each.name for each in shown if each.type is not SubscriptionType.CHECKPOINT]
-    unchecked = frozenset(each for each in names if not letters.mark(each, page.messages, deliveries))
+    unchecked_names = set()
+    for record in shown:
+        if record.type is not SubscriptionType.CHECKPOINT:
+            is_complete = letters.mark(record.name, page.messages, deliveries)
+            if not is_complete:
+                unchecked_names.add(record.name)
 
     hash16 = segment_hash(key_hash(key))
-    path = [each for _, each in sorted(topic.layout.segments.items()) if each.hash_range.contains(hash16)]
-    return Trace(path, page, deliveries, shown, unchecked, len(listed) - len(shown))
+    path = [
+        segment for _, segment in sorted(topic.layout.segments.items()) if segment.hash_range.contains(hash16)
+    ]
+    return Trace(path, page, deliveries, shown, frozenset(unchecked_names), omitted=len(listed) - len(shown))
 
 
 def _conceal_uncommitted(message: BrowsedMessage) -> BrowsedMessage:
@@ -128,36 +137,48 @@ class _Deliveries:
     """Reads the state of a key's messages from the cursors, the assignments and the open transactions."""
 
     def __init__(self, topic: TopicRecord, listed: Sequence[SubscriptionRecord], key: str) -> None:
-        self._topic, self._listed, self._bucket_hash = topic, listed, bucket_hash(key_hash(key))
-        ordered = [each for each in listed if each.type is not SubscriptionType.QUEUE]
-        backlogs = read_backlogs(topic, ordered)
-        self._backlogs = {each.name: backlog for each, backlog in zip(ordered, backlogs, strict=True)}
-        self._owners = subscriptions.ownerships_by_subscription([each.subscription_id for each in ordered])
+        self._topic = topic
+        self._subscriptions = {record.name: record for record in listed}
+        self._bucket_hash = bucket_hash(key_hash(key))
         self._segment_hash = segment_hash(key_hash(key))
-        self._pending = {
-            each.name: found
-            for each in ordered
-            if self._backlogs[each.name].set_aside
-            for found in pending.read_keys(each.subscription_id, [key_hash(key)])
-        }
+
+        # Queues have neither an order nor owners.
+        ordered = [record for record in listed if record.type is not SubscriptionType.QUEUE]
+        backlogs = read_backlogs(topic, ordered)
+        self._backlogs = {record.name: backlog for record, backlog in zip(ordered, backlogs, strict=True)}
+        self._owners = subscriptions.ownerships_by_subscription(
+            [record.subscription_id for record in ordered]
+        )
+
+        self._pending: dict[str, PendingKey] = {}
+        for record in ordered:
+            if self._backlogs[record.name].set_aside:
+                for pending_key in pending.read_keys(record.subscription_id, [key_hash(key)]):
+                    self._pending[record.name] = pending_key
+
         self._pins = get_storage().find_pins(incarnation=topic.incarnation)
         self._now_ms = milliseconds(database_now())
 
     def describe(self, messages: Sequence[BrowsedMessage]) -> Iterator[dict[str, Delivery]]:
         """Yield each message's deliveries. A subscription or segment that was just deleted is left out."""
-        found: dict[tuple[int, int], dict[str, Delivery]] = {}
-        for segment_id in {each.segment_id for each in messages} & self._topic.layout.segments.keys():
+        deliveries: dict[Location, dict[str, Delivery]] = {}
+        for segment_id in {message.segment_id for message in messages} & self._topic.layout.segments.keys():
             segment = self._topic.layout.get(segment_id)
-            stored = {each.offset: each for each in messages if each.segment_id == segment_id}
-            cursors = {each.name: each for each in self._listed}
+            messages_by_offset = {
+                message.offset: message for message in messages if message.segment_id == segment_id
+            }
             store = SegmentKey(self._topic.incarnation, segment_id)
             states = get_storage().offset_states(
-                store, cursors=cursors, offsets=stored, bucket_hash=self._bucket_hash
+                store, cursors=self._subscriptions, offsets=messages_by_offset, bucket_hash=self._bucket_hash
             )
-            for (cursor, offset), state in sorted(states.items()):
-                delivery = self._describe(stored[offset], cursors[cursor], segment, state)
-                found.setdefault((segment_id, offset), {})[cursors[cursor].name] = delivery
-        return (found.get((each.segment_id, each.offset), {}) for each in messages)
+
+            for (name, offset), state in sorted(states.items()):
+                delivery = self._describe(
+                    messages_by_offset[offset], self._subscriptions[name], segment, state
+                )
+                deliveries.setdefault((segment_id, offset), {})[name] = delivery
+
+        return (deliveries.get((message.segment_id, message.offset), {}) for message in messages)
 
     def _describe(
         self, message: BrowsedMessage, subscription: SubscriptionRecord, segment: Segment, state: OffsetState
@@ -187,13 +208,17 @@ class _Deliveries:
     ) -> Delivery:
         if subscription.has_deferred and state.due_at_ms:
             return Delivery("delayed", due_at_ms=state.due_at_ms)
-        if (key := self._pending.get(subscription.name)) and (found := self._describe_pending(key, location)):
-            return found
 
-        unit = KeyRange(location[0], (self._bucket_hash, self._bucket_hash))
-        if self._backlogs[subscription.name].find_blockers(unit).segments:
+        if pending_key := self._pending.get(subscription.name):
+            delivery = self._describe_pending(pending_key, location)
+            if delivery is not None:
+                return delivery
+
+        segment_id, _ = location
+        single_hash = KeyRange(segment_id, (self._bucket_hash, self._bucket_hash))
+        if self._backlogs[subscription.name].find_blockers(single_hash).segments:
             return Delivery("waiting_for_parent")
-        return Delivery("unacknowledged", consumer=self._find_owner(subscription, location[0]))
+        return Delivery("unacknowledged", consumer=self._find_owner(subscription, segment_id))
 
     def _describe_pending(self, key: PendingKey, location: Location) -> Delivery | None:
         failures = key.attempt.failures if key.attempt and key.attempt.location == location else 0
@@ -207,17 +232,20 @@ class _Deliveries:
         return Delivery("waiting_for_key", consumer=key.holder) if is_blocked else None
 
     def _find_owner(self, subscription: SubscriptionRecord, segment_id: int) -> str | None:
-        """A pending message of a drained range goes to the key's owner in a descendant."""
+        """Return the consumer that owns the key, if any.
+
+        In a stream, that can be in another segment: a pending message of a drained range goes to the key's
+        owner in a descendant.
+        """
         segments = self._topic.layout.segments
-        for key, each in self._owners[subscription.subscription_id].owned.items():
-            if (
-                each.owner
-                and key.has_hash(self._bucket_hash)
-                and key.segment_id in segments
-                and segments[key.segment_id].hash_range.contains(self._segment_hash)
-                and (key.segment_id == segment_id or subscription.type is SubscriptionType.STREAM)
-            ):
-                return each.owner
+        for key, ownership in self._owners[subscription.subscription_id].owned.items():
+            segment = segments.get(key.segment_id)
+            if not ownership.owner or segment is None:
+                continue
+
+            has_key = key.has_hash(self._bucket_hash) and segment.hash_range.contains(self._segment_hash)
+            if has_key and (key.segment_id == segment_id or subscription.type is SubscriptionType.STREAM):
+                return ownership.owner
         return None
 
     def _describe_job(self, message: BrowsedMessage, state: OffsetState) -> Delivery:
@@ -229,9 +257,12 @@ class _Deliveries:
         return Delivery("waiting", state.deliveries)
 
     def _find_blocker(self, message: BrowsedMessage, *, in_ancestors: bool) -> UUID | None:
-        ancestors = self._topic.layout.ancestors(message.segment_id) if in_ancestors and self._pins else ()
-        if pinned := self._pins.keys() & ancestors:
-            return self._pins[min(pinned)].transaction_id
+        """Return the open transaction behind which a message waits, if any."""
+        if in_ancestors and self._pins:
+            pinned_ids = self._pins.keys() & self._topic.layout.ancestors(message.segment_id)
+            if pinned_ids:
+                return self._pins[min(pinned_ids)].transaction_id
+
         pin = self._pins.get(message.segment_id)
         return pin.transaction_id if pin and pin.offset <= message.offset else None
 
@@ -242,26 +273,29 @@ class _DeadLetters:
     def __init__(
         self, name: TopicName, key: str, may_read: Callable[[TopicName], bool], chosen: TopicName | None
     ) -> None:
-        self._name, self._key, self._may_read, self._chosen = name, key, may_read, chosen
+        self._name = name
+        self._key = key
+        self._may_read = may_read
+        self._chosen = chosen
         self._budget = Scan()
 
     def mark(
         self, subscription: str, messages: Sequence[BrowsedMessage], deliveries: Sequence[dict[str, Delivery]]
     ) -> bool:
         """Change the deliveries of dead letters, and return whether the search was complete."""
-        done = [
+        acknowledged = [
             (message, states)
             for message, states in zip(messages, deliveries, strict=True)
             if subscription in states and states[subscription].state == "acknowledged"
         ]
-        if not done:
+        if not acknowledged:
             return True
 
         letters, is_complete = self._find(
-            subscription, since_ms=min(message.stored_at_ms for message, _ in done)
+            subscription, since_ms=min(message.stored_at_ms for message, _ in acknowledged)
         )
 
-        for message, states in done:
+        for message, states in acknowledged:
             if letter := letters.get(f"{message.segment_id}:{message.offset}"):
                 states[subscription] = Delivery("dead_lettered", dead_letter=letter)
         return is_complete
@@ -279,11 +313,10 @@ class _DeadLetters:
                 raise
             return {}, True  # A worker creates the default topic with its first dead letter.
 
-        letters = {
-            each.record.properties.get(dead_letters.ORIGINAL_MESSAGE_ID, ""): DeadLetter(
-                topic, each.segment_id, each.offset
-            )
-            for each in page.messages
-            if dead_letters.names_origin(each.record.properties, self._name, subscription)
-        }
+        letters = {}
+        for letter in page.messages:
+            properties = letter.record.properties
+            if dead_letters.names_origin(properties, self._name, subscription):
+                original_id = properties.get(dead_letters.ORIGINAL_MESSAGE_ID, "")
+                letters[original_id] = DeadLetter(topic, letter.segment_id, letter.offset)
         return letters, not (page.has_more or page.skipped)

@@ -59,7 +59,9 @@ class WriterSchemas:
     """
 
     def __init__(self, name: TopicName, subject: Subject | None, *, origin: TopicName | None = None) -> None:
-        self._name, self._subject, self._origin = name, subject, origin
+        self._name = name
+        self._subject = subject
+        self._origin = origin
         self.read = lru_cache(MAX_CACHED_SCHEMAS)(self._read)
         self._get_schema = lru_cache(MAX_CACHED_SCHEMAS)(schemas.get_schema)
         self._read_batch = lru_cache(1)(_read_checksums)
@@ -80,48 +82,54 @@ class WriterSchemas:
         topic, version = self._locate(key)
         if version is None:
             return None
-        if (wanted := (topic, version, target)) not in self._numbers:
-            self._numbers[wanted] = version if topic == target else None
+
+        cache_key = (topic, version, target)
+        if cache_key not in self._numbers:
+            self._numbers[cache_key] = version if topic == target else None
             with suppress(SchemaNotFound):  # A producer can state any version.
                 schema = self._get_schema(topic=topic, version=version).schema
                 if topic != target or schema == PRUNED:  # The target refuses a number that it has pruned.
                     role = self._subject.role if self._subject else SYSTEM_ROLE
-                    self._numbers[wanted] = schemas.register_deleted_schema(
+                    self._numbers[cache_key] = schemas.register_deleted_schema(
                         topic=target, schema=schema, role=role
                     )
-        return self._numbers[wanted]
+        return self._numbers[cache_key]
 
     def _locate(self, key: SchemaKey) -> tuple[TopicName, int | None]:
-        own, original = key
+        """Return the topic whose schemas apply to a message, and the version if there is one."""
+        own_version, original = key
         if original is None:
-            return self._name, own
-        if (incarnation := self._find_origin(original.topic, Permission.LOOKUP)) is None:
-            return self._name, own if original.version is None else None
+            return self._name, own_version
+
+        incarnation = self._find_origin(original.topic, Permission.LOOKUP)
+        if incarnation is None:
+            return self._name, own_version if original.version is None else None
         if original.version is not None:
             return original.topic, original.version
 
-        # The result would confirm a guess of the original's value.
+        # Comparing checksums needs the read permission, because it would confirm a guess of the value.
         if original.position and self._find_origin(original.topic, Permission.READ):
             version, checksums = self._read_batch(incarnation, *original.position)
             if original.checksum in checksums and version is not None:
                 return original.topic, version
 
-        if own is not None:
-            return self._name, own
+        if own_version is not None:
+            return self._name, own_version
         return original.topic, find_version_at(incarnation, original.stored_at_ms)
 
     def _authorize(self, topic: TopicName, permission: Permission) -> int | None:
         """Return the incarnation of an original topic, if it may be used and has ever had a schema."""
-        subject, scope = self._subject, Scope(*astuple(topic))
-        if topic == self._origin or (
-            subject
-            and dead_letters.may_follow(self._name, topic)
-            and authorization.has_permission(subject=subject, permission=permission, scope=scope)
-        ):
+        if topic == self._origin or self._may_follow(topic, permission):
             with suppress(TopicNotFound, SchemaNotFound):
                 self._get_schema(topic=topic, version=0)
                 return get_incarnation(topic)
         return None
+
+    def _may_follow(self, topic: TopicName, permission: Permission) -> bool:
+        if self._subject is None or not dead_letters.may_follow(self._name, topic):
+            return False
+        scope = Scope(*astuple(topic))
+        return authorization.has_permission(subject=self._subject, permission=permission, scope=scope)
 
 
 def _read_checksums(incarnation: int, segment_id: int, offset: int) -> tuple[int | None, set[int]]:
@@ -130,7 +138,7 @@ def _read_checksums(incarnation: int, segment_id: int, offset: int) -> tuple[int
         with suppress(BatchInvalid, StoredBatchLost):
             entries = payloads.download([batch.location] if batch.location else [])
             payload = payloads.get_payload(segment_id, batch, entries)
-            checksums = {zlib.crc32(each.value or b"") for each in decode_batch(payload)}
+            checksums = {zlib.crc32(record.value or b"") for record in decode_batch(payload)}
             return decode_header(payload).attributes.schema_version, checksums
     return None, set()
 
@@ -142,7 +150,8 @@ class PageDecoder(ExitStack):
         super().__init__()
         self._read_schema = writers.read
         self._process = self.enter_context(LimitedProcess(ValueDecoder, writers.read))
-        self._cpu_seconds, self._size_bytes = PAGE_CPU_SECONDS, MAX_PAGE_BYTES
+        self._cpu_seconds = PAGE_CPU_SECONDS
+        self._size_bytes = MAX_PAGE_BYTES
 
     @property
     def is_spent(self) -> bool:
@@ -153,7 +162,9 @@ class PageDecoder(ExitStack):
         if record.value is None or record.is_encrypted:
             return NOT_ENCODED
 
-        started_at, key, decoded = cpu_time(), schema_key(record, attributes, stored_at_ms), NOT_ENCODED
+        started_at = cpu_time()
+        key = schema_key(record, attributes, stored_at_ms)
+        decoded = NOT_ENCODED
         if self._read_schema(key) is not NOT_ENCODED or record.value.startswith(GZIP_MAGIC):
             release_connection()
             try:
@@ -171,7 +182,8 @@ class Encoder(ExitStack):
 
     def __init__(self, name: TopicName) -> None:
         super().__init__()
-        self._name, self._cpu_seconds = name, MAX_CALL_CPU_SECONDS
+        self._name = name
+        self._cpu_seconds = MAX_CALL_CPU_SECONDS
         self.find = lru_cache(MAX_CACHED_SCHEMAS)(self._find)
         self._process = self.enter_context(LimitedProcess(ValueEncoder, self.find))
 
@@ -185,20 +197,25 @@ class Encoder(ExitStack):
             raise
 
     def is_binary(self, version: int | None) -> bool:
-        found = self.find(version)
-        return found is not None and found.schema.type not in TEXT_SCHEMAS
+        schema_version = self.find(version)
+        return schema_version is not None and schema_version.schema.type not in TEXT_SCHEMAS
 
     def encode(self, message: NewMessage, *, original: Record | None = None) -> NewMessage:
         """Encode a value in JSON with the message's version, or else the latest. Raises ValueUnencodable.
 
         An edit keeps the compression of its `original`, and is refused if it would lose a hidden part of it.
         """
-        record, version = message.record, message.attributes.schema_version
-        compress = original is not None and is_gzip(original.value) and not is_gzip(record.value)
-        if record.value is not None and (found := self.find(version)):
-            record, version = self._call(record, version, original), found.version
+        record = message.record
+        version = message.attributes.schema_version
+        should_compress = original is not None and is_gzip(original.value) and not is_gzip(record.value)
 
-        if compress and record.value is not None:
+        if record.value is not None:
+            schema_version = self.find(version)
+            if schema_version is not None:
+                record = self._call(record, version, original)
+                version = schema_version.version
+
+        if should_compress and record.value is not None:
             record = replace(record, value=gzip.compress(record.value, compresslevel=1))
         return message._replace(record=record).with_version(version)
 

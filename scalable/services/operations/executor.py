@@ -137,7 +137,8 @@ class _Attempt:
             )
 
     def _commit(self) -> None:
-        operation, started_at = self.operation, perf_counter()
+        operation = self.operation
+        started_at = perf_counter()
         self.probe(Phase.COMMITTED, ProbePoint.BEFORE_EFFECT)
 
         with transaction.atomic():
@@ -201,7 +202,8 @@ class _Attempt:
 
     def _seal_parents(self) -> None:
         """Seal the parents in lock order."""
-        storage, plan = get_storage(), self.operation.plan
+        storage = get_storage()
+        plan = self.operation.plan
         parents = [self._key(parent_id) for parent_id in sorted(plan.parent_ids)]
         for key in parents:
             storage.terminate(key)
@@ -221,9 +223,9 @@ class _Attempt:
     def _fail_or_postpone(self, error: Exception) -> None:
         """Record the error. An operation that has committed its layout is retried indefinitely."""
         attempts = self.operation.attempts
-        permanent = isinstance(error, PERMANENT_ERRORS) or attempts >= MAX_ATTEMPTS
+        is_permanent = isinstance(error, PERMANENT_ERRORS) or attempts >= MAX_ATTEMPTS
 
-        if permanent and may_abort(self.operation.phase):
+        if is_permanent and may_abort(self.operation.phase):
             with transaction.atomic():
                 topics.touch(self.operation.incarnation)
                 operations.fail(self.lease, _serialize_error(error))
@@ -267,12 +269,12 @@ def sweep_operations() -> list[str]:
 
     This recovers from a lost event, a lost Celery task and a crashed worker.
     """
-    waiting = operations.list_stalled(
+    operation_ids = operations.list_stalled(
         idle_seconds=settings.SCALABLE_OPERATION_SWEEP_SECONDS, limit=MAX_REQUEUED
     )
-    for operation_id in waiting:
+    for operation_id in operation_ids:
         events.publish(events.OperationRequested(operation_id))
-    return waiting
+    return operation_ids
 
 
 def sweep_stores() -> list[SegmentKey]:
@@ -284,8 +286,8 @@ def sweep_stores() -> list[SegmentKey]:
     """
     keys = set(get_storage().keys(incarnation=None))
     # A migration's stores have no segments yet. Read migrations first, in case one completes meanwhile.
-    staged = {each.incarnation for each in migration.unfinished()}
-    keys = {key for key in keys if key.incarnation not in staged}
+    migrating_incarnations = {running.incarnation for running in migration.unfinished()}
+    keys = {key for key in keys if key.incarnation not in migrating_incarnations}
 
     incarnations = sorted({key.incarnation for key in keys})
     for start in range(0, len(incarnations), TOPICS_PER_PAGE):

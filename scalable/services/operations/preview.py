@@ -111,15 +111,21 @@ def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> P
         raise SegmentsProtected(topic=str(name))
     topic.check_epoch(expected_epoch)
 
-    plan, now_ms = planner(topic.layout), milliseconds(database_now())
+    plan = planner(topic.layout)
+    now_ms = milliseconds(database_now())
     if is_attached(name.tenant):
         check_supported(plan, topic.layout)
     after = topic.layout.apply(plan, now_ms)
     children, basis = _children(topic, plan, now_ms)
 
-    assigned = [record for record in subscriptions.list_for_topic(topic.incarnation) if _is_assigned(record)]
-    moves = tuple((record, _reassignments(record, after, plan)) for record in assigned[:SUBSCRIPTIONS_LIMIT])
-    return Preview(topic.epoch, plan, children, basis, moves, len(assigned))
+    assigned_subscriptions = [
+        record for record in subscriptions.list_for_topic(topic.incarnation) if _is_assigned(record)
+    ]
+    moves = tuple(
+        (record, _reassignments(record, after, plan))
+        for record in assigned_subscriptions[:SUBSCRIPTIONS_LIMIT]
+    )
+    return Preview(topic.epoch, plan, children, basis, moves, len(assigned_subscriptions))
 
 
 def _is_assigned(subscription: SubscriptionRecord) -> bool:
@@ -127,25 +133,19 @@ def _is_assigned(subscription: SubscriptionRecord) -> bool:
 
 
 def _children(topic: TopicRecord, plan: LayoutChange, now_ms: int) -> tuple[tuple[Child, ...], RateBasis]:
-    parents = [topic.layout.segments[key] for key in plan.parent_ids]
-    known = loads_for_decision(incarnation=topic.incarnation, rate_window_seconds=0, now_ms=now_ms).loads
-    if not all(parent.segment_id in known for parent in parents):
+    parents = [topic.layout.segments[parent_id] for parent_id in plan.parent_ids]
+    loads = loads_for_decision(incarnation=topic.incarnation, rate_window_seconds=0, now_ms=now_ms).loads
+    if not all(parent.segment_id in loads for parent in parents):
         return tuple(Child(child, None) for child in plan.children), "unknown"
 
     parts = _measured(topic, parents, now_ms)
-    children = tuple(
-        Child(
-            child,
-            sum_rates(
-                [
-                    scale_rates(known[parent.segment_id].rates, _share(child, parent, parts))
-                    for parent in parents
-                ]
-            ),
-        )
-        for child in plan.children
-    )
-    return children, "history" if parts else "width"
+    children = []
+    for child in plan.children:
+        inherited_rates = [
+            scale_rates(loads[parent.segment_id].rates, _share(child, parent, parts)) for parent in parents
+        ]
+        children.append(Child(child, sum_rates(inherited_rates)))
+    return tuple(children), "history" if parts else "width"
 
 
 def _share(child: PlannedSegment, parent: Segment, parts: Mapping[int, Sequence[float]]) -> float:

@@ -211,7 +211,9 @@ def _find_claims(topic: TopicRecord, plan: LayoutChange) -> dict[int, OperationR
 
 def _running(plan: LayoutChange, claims: Mapping[int, OperationRecord]) -> OperationRecord | None:
     """Return an identical unfinished operation, if any. Raises SegmentClaimed on a conflict."""
-    claiming = {key: operation for key, operation in claims.items() if key in plan.parent_ids}
+    claiming = {
+        segment_id: operation for segment_id, operation in claims.items() if segment_id in plan.parent_ids
+    }
     for segment_id, operation in claiming.items():
         if not operation.plan.same_request_as(plan):
             raise SegmentClaimed(segment_id=segment_id, operation_id=operation.operation_id)
@@ -251,9 +253,11 @@ def _begin(
 
     if plan.kind is not OperationKind.MERGE:  # A merge adds a segment too, but is the way to have fewer.
         # Pending merges are left out, because they can still be aborted.
-        splits = [each for each in (plan, *pending) if each.kind is plan.kind is OperationKind.SPLIT]
-        added = sum(len(each.children) - 1 for each in splits)
-        limits.check_operation(topic, active_segments=len(topic.layout.active) + added)
+        added_count = 0
+        if plan.kind is OperationKind.SPLIT:
+            splits = [change for change in (plan, *pending) if change.kind is OperationKind.SPLIT]
+            added_count = sum(len(split.children) - 1 for split in splits)
+        limits.check_operation(topic, active_segments=len(topic.layout.active) + added_count)
 
     audit.record(
         f"operation.{operation.kind.value.lower()}",

@@ -76,7 +76,8 @@ def find_other_writer(topic: TopicName, source: TopicName) -> TopicName | None:
 
 
 def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
-    role, scope = workers_role(source.name), Scope(topic.tenant, topic.namespace, topic.name)
+    role = workers_role(source.name)
+    scope = Scope(topic.tenant, topic.namespace, topic.name)
     is_admin = authorization.has_permission(subject=subject, permission=Permission.ADMIN, scope=scope)
     with transaction.atomic():
         # The grant locks the namespace, so concurrent requests cannot exceed the limit or take the name.
@@ -85,6 +86,8 @@ def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
         create_topic(name=topic, properties=properties, recreate=False, actor=subject.role)
 
         _check_name_is_free(topic, source, _exists_or_is_migrating)
+
+        # Otherwise a chain of dead-letter topics for dead-letter topics would evade the limit.
         limit = 0 if dead_letters.is_dead_letter_topic(source) else dead_letters.MAX_TOPICS
         if not is_admin and count_role_grants(role, tenant=source.tenant, namespace=source.namespace) > limit:
             problem = f"Without the admin permission, {source} can have {limit} dead-letter topics."
@@ -118,8 +121,8 @@ def _has_subscription(source: TopicName, topic: TopicName) -> bool:
     """Return whether `topic` is the default dead-letter topic of a subscription of `source`."""
     with suppress(TopicNotFound):
         return any(
-            dead_letters.is_default_topic(topic, source, each.name)
-            for each in list_subscriptions(name=source)
-            if each.type is not SubscriptionType.CHECKPOINT and not is_reserved(each.name)
+            dead_letters.is_default_topic(topic, source, subscription.name)
+            for subscription in list_subscriptions(name=source)
+            if subscription.type is not SubscriptionType.CHECKPOINT and not is_reserved(subscription.name)
         )
     return False

@@ -111,7 +111,8 @@ def insert_topic(
     links.create_links(topic)
 
     has_marker = properties.get(dead_letters.TOPIC_PROPERTY) == "true"
-    if is_for_dead_letters := has_marker or dead_letters.is_dead_letter_topic(name):
+    is_for_dead_letters = has_marker or dead_letters.is_dead_letter_topic(name)
+    if is_for_dead_letters:
         extend_default_retention(incarnation=topic.incarnation, seconds=dead_letters.RETENTION_SECONDS)
     if incarnation is None:
         limits.check_topic(topic, is_for_dead_letters=is_for_dead_letters)
@@ -132,8 +133,8 @@ def check_dead_letter_names(name: TopicName) -> None:
     Lock the namespace first, as inserting a topic does, so that a concurrent grant waits.
     """
     roles = [workers_role(name.name[:end]) for end, character in enumerate(name.name) if character == "-"]
-    for role, granted in list_role_topics(roles, tenant=name.tenant, namespace=name.namespace):
-        topic = TopicName(name.tenant, name.namespace, granted)
+    for role, granted_name in list_role_topics(roles, tenant=name.tenant, namespace=name.namespace):
+        topic = TopicName(name.tenant, name.namespace, granted_name)
         if name in dead_letters.possible_sources(topic):
             raise TopicNameReserved(topic=str(name), dead_letter_topic=str(topic), role=role)
 
@@ -213,7 +214,8 @@ def delete_topic(
             raise TopicDeleted(topic=str(name))
         topic.check_epoch(expected_epoch)
 
-        if not force and (clients := describe_clients(topic.incarnation)):
+        clients = "" if force else describe_clients(topic.incarnation)
+        if clients:
             raise TopicInUse(topic=str(name), clients=clients)
         running = operations.unfinished([topic.incarnation])
         if running and not force:

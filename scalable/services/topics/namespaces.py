@@ -48,13 +48,13 @@ def create_namespace(*, tenant: str, namespace: str) -> None:
 
     with transaction.atomic():
         access.prevent_tenant_deletion(tenant)
-        found, is_new = namespace_metadata.insert(tenant, namespace)
+        record, is_new = namespace_metadata.insert(tenant, namespace)
         if is_new:
             limits.check_namespace(tenant)
-            audit.record("namespace.create", found)
+            audit.record("namespace.create", record)
 
-    if found.deleting:
-        raise NamespaceDeleting(namespace=str(found))
+    if record.deleting:
+        raise NamespaceDeleting(namespace=str(record))
 
 
 def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor: str) -> bool:
@@ -66,22 +66,22 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, TopicMigrating or TopicsDisabled.
     """
     with transaction.atomic():
-        found = namespace_metadata.lock(tenant, namespace)
-        if found.tenant == SYSTEM_TENANT:
-            raise NamespaceProtected(namespace=str(found))
-        migration.require_none(namespace_id=found.namespace_id)
+        locked = namespace_metadata.lock(tenant, namespace)
+        if locked.tenant == SYSTEM_TENANT:
+            raise NamespaceProtected(namespace=str(locked))
+        migration.require_none(namespace_id=locked.namespace_id)
 
-        topics = namespace_metadata.count_topics(found.namespace_id)
-        if topics and not settings.SCALABLE_TOPICS_ENABLED:
-            raise TopicsDisabled(namespace=str(found), topics=topics)
-        if topics and not force and not found.deleting:
-            raise NamespaceNotEmpty(namespace=str(found), topics=topics)
+        topic_count = namespace_metadata.count_topics(locked.namespace_id)
+        if topic_count and not settings.SCALABLE_TOPICS_ENABLED:
+            raise TopicsDisabled(namespace=str(locked), topics=topic_count)
+        if topic_count and not force and not locked.deleting:
+            raise NamespaceNotEmpty(namespace=str(locked), topics=topic_count)
 
-        if not found.deleting:
-            namespace_metadata.begin_deleting(found.namespace_id)
-            audit.record("namespace.delete", found, actor=actor, before={"topics": topics})
+        if not locked.deleting:
+            namespace_metadata.begin_deleting(locked.namespace_id)
+            audit.record("namespace.delete", locked, actor=actor, before={"topics": topic_count})
 
-    return _delete_topics(found, actor)
+    return _delete_topics(locked, actor)
 
 
 def finish_deletions() -> list[str]:
@@ -100,11 +100,11 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
     """Delete topics until a per-call limit is reached. Return True once the namespace is deleted."""
     deadline = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
-        found = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
-        if not found:
+        page = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
+        if not page:
             return _delete_row(namespace)
 
-        for name, incarnation in found:
+        for name, incarnation in page:
             with suppress(TopicNotFound, TopicDeleted):  # Another process may have deleted the topic.
                 delete_topic(name=name, incarnation=incarnation, force=True, actor=actor)
             if monotonic() >= deadline:
@@ -115,11 +115,11 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
 def _delete_row(namespace: NamespaceRecord) -> bool:
     with transaction.atomic():
         try:
-            found = namespace_metadata.lock(namespace.tenant, namespace.name)
+            locked = namespace_metadata.lock(namespace.tenant, namespace.name)
         except NamespaceNotFound:
             return True
-        if found.namespace_id == namespace.namespace_id:
-            namespace_metadata.delete(found.namespace_id)
+        if locked.namespace_id == namespace.namespace_id:
+            namespace_metadata.delete(locked.namespace_id)
             grants.delete_within(scope=Scope(namespace.tenant, namespace.name))
             events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

@@ -97,8 +97,11 @@ def expect_client(*, name: TopicName) -> None:
 
     A deleted topic is only marked, because some of its old clients also ask every minute.
     """
-    is_missing = watch_metadata.find_incarnation(name) is None
-    if is_missing and not (_may_create(name) and topics.mark_tombstone_requested(name)):
+    if watch_metadata.find_incarnation(name) is not None:
+        return
+
+    was_marked = _may_create(name) and topics.mark_tombstone_requested(name)
+    if not was_marked:
         find_incarnation(name=name)
 
 
@@ -111,8 +114,8 @@ def find_for_consumer(*, name: TopicName, identity: Identity, request_id: int) -
         return find_incarnation(name=name)
 
     digest = _digest(name, identity)
-    last = topics.find_last_request(digest)
-    is_known = last is not None and 0 < request_id - last < MAX_REQUEST_GAP
+    last_request_id = topics.find_last_request(digest)
+    is_known = last_request_id is not None and 0 < request_id - last_request_id < MAX_REQUEST_GAP
     is_new = not is_known and topics.is_tombstone_requested(name, seconds=ARRIVAL_SECONDS)
 
     try:
@@ -133,10 +136,11 @@ def find_for_watch(*, name: TopicName, client: Identity, session_id: int) -> int
     if not _may_create(name):
         return find_incarnation(name=name)
 
-    watch, members = _digest(name, (*client, session_id)), _digest(name, client)
-    is_new = all(topics.find_last_request(each) is None for each in (watch, members))
+    watch_digest = _digest(name, (*client, session_id))
+    members_digest = _digest(name, client)
+    is_new = all(topics.find_last_request(digest) is None for digest in (watch_digest, members_digest))
     incarnation = find_incarnation(name=name, recreate=is_new)
-    topics.write_last_request(watch, session_id)
+    topics.write_last_request(watch_digest, session_id)
     return incarnation
 
 
@@ -202,10 +206,11 @@ def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:
 def delta(before: Topology, after: Topology, *, session_id: str = "") -> Delta:
     """Build the frame that turns `before` into `after`. Both must have the same incarnation."""
     previous = before.segments
-    changed = [
+    changed_segments = [
         segment
-        for key, segment in after.segments.items()
-        if previous.get(key) is not segment and previous.get(key) != segment  # Identity is the fast path.
+        for segment_id, segment in after.segments.items()
+        if previous.get(segment_id) is not segment
+        and previous.get(segment_id) != segment  # Identity is the fast path.
     ]
     return Delta(
         session_id=session_id,
@@ -217,7 +222,7 @@ def delta(before: Topology, after: Topology, *, session_id: str = "") -> Delta:
         next_segment_id=after.next_segment_id,
         controller_url=after.controller_url,
         controller_url_tls=after.controller_url_tls,
-        segments=changed,
+        segments=changed_segments,
         removed=sorted(before.segments.keys() - after.segments.keys()),
         detail=after.detail if after.detail != before.detail else None,
     )
@@ -289,8 +294,11 @@ def _node_urls(head: TopicHead) -> frozenset[str]:
 
 def _frames(incarnation: int, segments: list[Segment], node_urls: frozenset[str]) -> dict[int, SegmentFrame]:
     """Name the node that serves each segment's stream reads, so that producers can write there."""
-    urls = place_segments([each for each in segments if each.is_active], node_urls, seed=incarnation)
-    return {each.segment_id: segment_frame(each, node_url=urls.get(each.segment_id, "")) for each in segments}
+    urls = place_segments([segment for segment in segments if segment.is_active], node_urls, seed=incarnation)
+    return {
+        segment.segment_id: segment_frame(segment, node_url=urls.get(segment.segment_id, ""))
+        for segment in segments
+    }
 
 
 def _detail(incarnation: int, name: TopicName) -> TopicDetail:
@@ -322,10 +330,10 @@ def _summarize(operation: OperationRecord) -> dict[str, object]:
 
 def topic_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList:
     """Return the namespace's topics whose properties match all filters. Raises NamespaceNotFound."""
-    found = watch_metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
-    if found is None:
+    listing = watch_metadata.read_list(tenant=tenant, namespace=namespace, filters=filters)
+    if listing is None:
         raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
-    return found
+    return listing
 
 
 def changes_since(*, position: Position) -> Changes | None:
