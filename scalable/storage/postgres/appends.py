@@ -187,6 +187,7 @@ class AppendGroup:
     def __init__(self, requests: Sequence[AppendRequest]) -> None:
         ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
         self.parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
+
         self.spans: list[tuple[int, AppendRequest, slice]] = []
         """Each request in the statement's order, with its index in the group and its part of the results."""
         end = 0
@@ -298,11 +299,13 @@ class Appends(PostgresBase):
             )
         if batch.transaction is not None and error not in _LOG_ERRORS:
             return rejection_error(batch.transaction.transaction_id, error)
+
         key = SegmentKey(request.incarnation, batch.segment_id)
         try:
             log_id, hash_range, _ = self._find_log(key)
         except ScalableError as log_error:
             return log_error
+
         if error == "outside_range":
             return _outside_range_error(batch.header, hash_range)
         sequences = self._read_sequences(log_id, request.producer, request.role)
@@ -416,9 +419,11 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     stated_version=header.attributes.schema_version,
                 )
             )
+
             if batch.location is None:
                 payloads.append(batch.payload)
                 start += len(batch.payload)
+
     return {
         "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
         "transactions": msgspec.json.encode([*transactions.values()]).decode() if transactions else None,
@@ -448,6 +453,7 @@ def _read_error(error: str, request: AppendRequest, batch: NewBatch) -> Exceptio
         raise_for_error(error, SegmentKey(request.incarnation, batch.segment_id))
     except ScalableError as log_error:
         return log_error
+
     if error == "fenced":
         return TopicLeased()
     if error == "schema_pruned":

@@ -49,6 +49,7 @@ class PostgresBase:
         rows = prepared.run(CURSORS, parameters, prepare=True).fetchall()
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
+
         end_offset, start_offset = rows[0][6:]
         return [to_cursor_state(row) for row in rows if row[0] is not None], start_offset, end_offset
 

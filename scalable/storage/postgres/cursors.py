@@ -292,6 +292,7 @@ class CursorStore(PostgresBase):
             cursor_incarnation=incarnation,
             position=position,
         )
+
         if rejected:
             cursor, _, end_offset = self._require_cursor(key, subscription, hashes)
             raise _find_ack_error(
@@ -340,6 +341,7 @@ class CursorStore(PostgresBase):
             max_ahead=max_ahead,
             **range_parameters(ranges),
         )
+
         if rejected:
             cursor, _, end_offset = self._require_cursor(key, subscription, hashes)
             error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
@@ -370,6 +372,7 @@ class CursorStore(PostgresBase):
         rejected, cursor_incarnation, cursor_generation = self._call(
             _SEEK, key, subscription=subscription, hashes=list(hashes), position=position
         )
+
         if rejected:
             _, low, high = self._require_cursor(key, subscription, hashes)
             raise _find_position_error(

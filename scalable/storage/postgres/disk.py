@@ -63,6 +63,7 @@ def measure() -> DiskSpace:
         heap_bytes, toast_bytes = _measure_reusable(relations)
         cursor.execute(_IS_VACUUMING, [relations])
         (is_vacuuming,) = cursor.fetchone()
+
     return replace(
         _measure_files(),
         reusable_heap_bytes=heap_bytes,
@@ -113,6 +114,7 @@ def limit_wal() -> None:
     """
     if not is_tight():
         return
+
     with connection.cursor() as cursor:
         cursor.execute(_WAL_SINCE_CHECKPOINT)
         if cursor.fetchone()[0] > _measure_files().max_wal_bytes // 2:
@@ -177,5 +179,6 @@ def probe_full() -> bool:
         if detect_full(error):
             return True
         raise
+
     suspected_full.clear()
     return False

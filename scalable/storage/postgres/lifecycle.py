@@ -112,6 +112,7 @@ class SegmentLifecycle(StorageStats):
             "size_bytes": size_bytes,
             "max_inline_bytes": MAX_TRIM_BYTES,
         }
+
         found: dict[int, list[tuple[int, int]]] = {}
         for segment_id, first, end in prepared.run(_DELETABLE, parameters, prepare=False).fetchall():
             found.setdefault(segment_id, []).append((first, end))
@@ -127,6 +128,7 @@ class SegmentLifecycle(StorageStats):
         """
         if not batches:
             return {}
+
         disk.limit_wal()
         parameters = {
             "incarnation": incarnation,

@@ -125,6 +125,7 @@ class OptimisticAppends:
                 for row in plan.rows
             )
             return [[next(results) for _ in each.batches] for each in requests]
+
         group = AppendGroup(requests)
         *columns, reports = await self._call("segment_append", *group.parameters.values(), "never")
         outcomes = group.read_outcomes(*columns)
@@ -137,6 +138,7 @@ class OptimisticAppends:
         last_rows: dict[Tail, Row] = {}
         last_steps: dict[int, int] = {}
         start = 1
+
         for request in requests:
             for batch in request.batches:
                 tail = self._tails.get((request.incarnation, batch.segment_id))
@@ -170,9 +172,11 @@ class OptimisticAppends:
             str(max([tail.appended_at_us for tail in last_rows])),
             msgspec.json.encode(last_steps).decode() if last_steps else None,
         )
+
         if not appended_at_us:
             _REFUSED.inc()
             return 0
+
         _STORED.inc()
         for tail, row in last_rows.items():
             tail.next_offset, tail.end_bytes = row.base_offset + row.count, row.end_bytes
@@ -183,11 +187,13 @@ class OptimisticAppends:
         """Follow the batches in the order in which they were stored."""
         if self._remembered > MAX_REMEMBERED:
             self._tails, self._producer_ids, self._remembered = {}, {}, 0
+
         known = {
             self._tails.get((request.incarnation, batch.segment_id))
             for _, request, _ in group.spans
             for batch in request.batches
         }
+
         for index, request, span in group.spans:
             if isinstance(outcome := outcomes[index], list):
                 for batch, result, report in zip(request.batches, outcome, reports[span], strict=True):
@@ -209,17 +215,21 @@ class OptimisticAppends:
         if stored.checks_leases:
             self._tails.pop(key, None)
             return
+
         tail = self._tails.get(key)
         if tail is None or (tail.log_id, tail.next_offset) != (stored.log_id, offset):
             is_contended = tail is not None
             tail = self._tails[key] = Tail(stored.log_id, stored.hash_start, stored.hash_end, is_contended)
             self._remembered += 1
         elif tail in known:
+            # The log still ended where an earlier group of this node had left it.
             tail.is_contended = False
+
         tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
         tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
         tail.has_commit_timestamps = result.timestamp_us != 0
         tail.schema_version = result.schema_version
+
         if stored.producer_id is not None:
             self._remembered += stored.producer_id not in tail.sequences
             self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id

@@ -248,6 +248,7 @@ class StorageStats(PostgresBase):
         """Describe the messages at these (segment id, offset) pairs. Deleted ones are left out."""
         if not positions:
             return {}
+
         segment_ids, offsets = map(list, zip(*positions, strict=True))
         parameters = {"incarnation": incarnation, "segment_ids": segment_ids, "offsets": offsets}
         return {(row[0], row[1]): Head(*row[2:]) for row in prepared.run(_HEADS, parameters, prepare=False)}

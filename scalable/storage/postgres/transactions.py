@@ -240,6 +240,7 @@ class ReservationStore(PostgresBase):
             "max_ranges": MAX_RESERVED_RANGES,
             "max_ahead": MAX_UNACKNOWLEDGED_RANGES,
         }
+
         rows = prepared.execute(_ADD_RESERVATIONS, parameters)
         return [
             _read_rejection(reservation.transaction_id, *row)
@@ -351,6 +352,7 @@ class TransactionCatalog(PostgresBase):
             "limit": limit,
             "offset": offset,
         }
+
         rows = prepared.run(
             f"{_VISIBLE} {selection} LIMIT %(limit)s OFFSET %(offset)s", parameters, prepare=False
         )
@@ -401,8 +403,10 @@ class TransactionCatalog(PostgresBase):
 
 def _parse_end(row: Row) -> TransactionEnd:
     *header, written, reservations = row
+
     segments: dict[int, list[int]] = {}
     for incarnation, segment_id in written or ():
         segments.setdefault(incarnation, []).append(segment_id)
+
     resolved = msgspec.convert(reservations or [], list[ResolvedReservation])
     return TransactionEnd(TransactionRecord(*header), written is not None, segments, resolved)

@@ -109,12 +109,14 @@ class TrimSearch:
         stored = msgspec.json.decode(rows[0][0], type=_Progress) if rows else _Progress()
         self._progress = msgspec.structs.replace(stored)
         self._has_full_pass |= time.time() < stored.resume_until
+
         if self._purpose == "size":  # Otherwise, new jobs that keep finishing would never let it end.
             ends = {key: min(end, self._ends.setdefault(key, end)) for key, end in ends.items()}
         self._step(ends, spare)
         while self._extra_steps and not self._found and (self._is_skipping or self._needs_space):
             self._extra_steps -= 1
             self._step(ends, spare)
+
         if self._progress != stored:
             self._save()
 
@@ -189,6 +191,7 @@ class TrimSearch:
             deletable > WORTHWHILE_SHARE * min(examined, REVISITED_BATCHES)
             or deletable_bytes > MAX_TRIM_BYTES
         )
+
         # One round may not delete all that a page has, so a worthwhile page is examined again.
         if self._should_revisit:
             self._has_full_pass, progress.resume_until = False, 0
