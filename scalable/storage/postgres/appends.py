@@ -178,22 +178,24 @@ class Refusal(Exception):
 
     def __init__(self, error: str, batch: NewBatch) -> None:
         super().__init__(error)
-        self.error, self.batch = error, batch
+        self.error = error
+        self.batch = batch
 
 
 class AppendGroup:
     """The arguments of one call of `segment_append`, and the meaning of its results."""
 
     def __init__(self, requests: Sequence[AppendRequest]) -> None:
-        ordered = sorted(enumerate(requests), key=lambda item: _lock_order(item[1]))
+        ordered = sorted(enumerate(requests), key=lambda numbered: _lock_order(numbered[1]))
         self.parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
 
         self.spans: list[tuple[int, AppendRequest, slice]] = []
         """Each request in the statement's order, with its index in the group and its part of the results."""
-        end = 0
+        start = 0
         for index, request in ordered:
-            start, end = end, end + len(request.batches)
+            end = start + len(request.batches)
             self.spans.append((index, request, slice(start, end)))
+            start = end
 
     def read_outcomes(
         self,
@@ -203,7 +205,9 @@ class AppendGroup:
         timestamps_us: Sequence[int],
         schema_versions: Sequence[int | None],
     ) -> list[AppendOutcome]:
+        """Turn the statement's columns, which have an item per batch, into an outcome per request."""
         results = list(map(AppendResult, offsets, duplicates, timestamps_us, schema_versions))
+
         outcomes: dict[int, AppendOutcome] = {}
         for index, request, span in self.spans:
             outcomes[index] = results[span]
@@ -230,12 +234,13 @@ class Appends(PostgresBase):
         """
         group = AppendGroup(requests)
         (results,) = prepared.run(APPEND, {**group.parameters, "wait": wait}, prepare=True).fetchall()
-        return [
-            self._resolve(each.error, requests[index], each.batch, "never" if index else wait)
-            if isinstance(each, Refusal)
-            else each
-            for index, each in enumerate(group.read_outcomes(*results))
-        ]
+
+        outcomes = group.read_outcomes(*results)
+        for index, outcome in enumerate(outcomes):
+            if isinstance(outcome, Refusal):
+                request_wait: LockWait = wait if index == 0 else "never"
+                outcomes[index] = self._resolve(outcome.error, requests[index], outcome.batch, request_wait)
+        return outcomes
 
     def add_targets(self, request: AppendRequest, results: Sequence[AppendResult]) -> None:
         """Store the targets of a request's batches, in the transaction that has appended them."""
@@ -261,14 +266,15 @@ class Appends(PostgresBase):
 
     def has_appends_since(self, *, incarnation: int, time_ms: int) -> bool:
         parameters = {"incarnation": incarnation, "time_ms": time_ms}
-        ((found,),) = prepared.run(_HAS_APPENDS, parameters, prepare=False).fetchall()
-        return bool(found)
+        ((has_appends,),) = prepared.run(_HAS_APPENDS, parameters, prepare=False).fetchall()
+        return bool(has_appends)
 
     def producer_sequences(
         self, key: SegmentKey, *, producer: str, role: str = NO_ROLE
     ) -> Sequence[ProducerSequence]:
         """Return a producer's deduplication state as sorted, disjoint hash ranges."""
-        sequences = flatten(self._read_sequences(self._find_log(key)[0], producer, role))
+        log_id, _, _ = self._find_log(key)
+        sequences = flatten(self._read_sequences(log_id, producer, role))
         return [
             ProducerSequence(producer, HashRange(entry.hash_start, entry.hash_end), entry.last_sequence)
             for entry in sequences
@@ -289,7 +295,7 @@ class Appends(PostgresBase):
         if error == "wrong_topic":  # The database was restored.
             get_transfers().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
         cluster.INLINE_BATCHES.labels("stale").inc(len(request.batches))
-        batches = [replace(each, location=None) for each in request.batches]
+        batches = [replace(uploaded_batch, location=None) for uploaded_batch in request.batches]
         return self.append_group([replace(request, batches=batches)], wait=wait)[0]
 
     def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError:
@@ -336,14 +342,16 @@ class ProducerStore(PostgresBase):
         self, *, incarnation: int, producer: str, role: str, sequence: int, transaction_id: UUID | None
     ) -> SequenceUse:
         parameters = {"incarnation": incarnation, "producer": producer, "role": role}
-        use = {"sequence": sequence, "transaction_id": transaction_id}
-        (row,) = prepared.run(_SEQUENCE_USE, parameters | use, prepare=False).fetchall()
+        sequence_parameters = {"sequence": sequence, "transaction_id": transaction_id}
+        (row,) = prepared.run(_SEQUENCE_USE, parameters | sequence_parameters, prepare=False).fetchall()
         return SequenceUse(*row)
 
     def are_producers_closed(self, *, incarnation: int) -> bool:
         """Return whether each log ends with a batch whose producer had a state, and no state is left."""
-        ((closed,),) = prepared.run(_PRODUCERS_CLOSED, {"incarnation": incarnation}, prepare=False).fetchall()
-        return bool(closed)
+        ((are_closed,),) = prepared.run(
+            _PRODUCERS_CLOSED, {"incarnation": incarnation}, prepare=False
+        ).fetchall()
+        return bool(are_closed)
 
     def delete_producer(
         self, *, incarnation: int, producer: str, role: str | None, expiry: DeduplicationExpiry | None = None
@@ -381,18 +389,26 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
     The statement may wait for the logs of `awaited`. The rows are sent as JSON, which takes far less time to
     encode than an array for each column.
     """
-    keys = sorted({(each.incarnation, batch.segment_id) for each in requests for batch in each.batches})
+    log_keys = sorted(
+        {(request.incarnation, batch.segment_id) for request in requests for batch in request.batches}
+    )
+    log_indexes = {key: index for index, key in enumerate(log_keys, start=1)}
     awaited_keys = {(awaited.incarnation, batch.segment_id) for batch in awaited.batches}
-    log_indexes = {key: index for index, key in enumerate(keys, start=1)}
-    transactions = _transaction_rows(requests, log_indexes, {batch.transaction for batch in awaited.batches})
+    logs = [LogRow(*key, awaited=key in awaited_keys) for key in log_keys]
+
+    awaited_transactions = {batch.transaction for batch in awaited.batches}
+    transactions = _transaction_rows(requests, log_indexes, awaited_transactions)
+
     stream_indexes: dict[tuple[int, str | None, str], int] = {}
-    rows, payloads, start = [], [], 1
+    rows = []
+    payloads = []
+    start = 1
     for request in requests:
         for position, batch in enumerate(request.batches):
-            header, log_index = batch.header, log_indexes[request.incarnation, batch.segment_id]
+            header = batch.header
+            log_index = log_indexes[request.incarnation, batch.segment_id]
             producer = None if header.first_sequence == NO_SEQUENCE else request.producer
-            stream = log_index, producer, request.role
-            hash_min, hash_max = (None, None) if header.unrouted else (header.hash_min, header.hash_max)
+            stream = (log_index, producer, request.role)
             rows.append(
                 BatchRow(
                     starts_request=position == 0,
@@ -402,8 +418,8 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     role=request.role,
                     expiry=request.expiry,
                     count=header.count,
-                    hash_min=hash_min,
-                    hash_max=hash_max,
+                    hash_min=None if header.unrouted else header.hash_min,
+                    hash_max=None if header.unrouted else header.hash_max,
                     first_sequence=header.first_sequence,
                     last_sequence=header.last_sequence,
                     deliver_at_ms=header.deliver_at_ms,
@@ -425,7 +441,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                 start += len(batch.payload)
 
     return {
-        "logs": msgspec.json.encode([LogRow(*key, key in awaited_keys) for key in keys]).decode(),
+        "logs": msgspec.json.encode(logs).decode(),
         "transactions": msgspec.json.encode([*transactions.values()]).decode() if transactions else None,
         "batches": msgspec.json.encode(rows).decode(),
         "payloads": b"".join(payloads),
@@ -440,11 +456,13 @@ def _transaction_rows(
     rows: dict[TransactionRef, TransactionRow] = {}
     for request in requests:
         for batch in request.batches:
-            if transaction := batch.transaction:
-                row = rows.setdefault(
-                    transaction, TransactionRow(len(rows) + 1, *transaction, transaction in awaited)
-                )
-                row.log_indexes.add(log_indexes[request.incarnation, batch.segment_id])
+            transaction = batch.transaction
+            if transaction is None:
+                continue
+
+            if transaction not in rows:
+                rows[transaction] = TransactionRow(len(rows) + 1, *transaction, transaction in awaited)
+            rows[transaction].log_indexes.add(log_indexes[request.incarnation, batch.segment_id])
     return rows
 
 

@@ -50,8 +50,10 @@ class PostgresBase:
         if not rows:
             raise SegmentStoreMissing(segment_id=key.segment_id)
 
-        end_offset, start_offset = rows[0][6:]
-        return [to_cursor_state(row) for row in rows if row[0] is not None], start_offset, end_offset
+        # Every row ends with the log's offsets. If no cursor matches, there is one row without a name.
+        *_, end_offset, start_offset = rows[0]
+        cursors = [to_cursor_state(row) for row in rows if row[0] is not None]
+        return cursors, start_offset, end_offset
 
     def _require_cursor(
         self, key: SegmentKey, subscription: str, hashes: Hashes = ALL_HASHES
@@ -62,6 +64,7 @@ class PostgresBase:
         return cursors[0], start_offset, end_offset
 
     def _raise_missing(self, key: SegmentKey, subscription: str) -> None:
+        """Raise SegmentStoreMissing if the store does not exist, and otherwise SubscriptionNotFound."""
         self._require_cursor(key, subscription)
         raise SubscriptionNotFound(subscription=subscription)
 

@@ -51,8 +51,10 @@ WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appe
 
 class CommitOrderLogs(PostgresBase):
     def has_commit_timestamps(self, *, incarnation: int) -> bool:
-        ((found,),) = prepared.run(_HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True).fetchall()
-        return bool(found)
+        ((has_timestamps,),) = prepared.run(
+            _HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True
+        ).fetchall()
+        return bool(has_timestamps)
 
     def start_commit_timestamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
         """Start a topic's commit timestamps. The caller holds the topic lock. Idempotent."""
@@ -80,23 +82,32 @@ class CommitOrderLogs(PostgresBase):
             **_select_logs(segment_id, window),
             "subscription": subscription,
             "offsets": to_json(window.offsets),
-            "until_stamp": until and until.timestamp_us,
-            "until_segment": until and until.segment_id,
+            "until_stamp": until.timestamp_us if until else None,
+            "until_segment": until.segment_id if until else None,
             "max_messages": max_messages,
             "max_bytes": max_bytes,
             "max_batches": max_batches,
         }
-        logs, batches, seek_id = {}, [], None
-        for row in prepared.run(_READ, parameters, prepare=True).fetchall():
-            key, timestamp_us, offset, end, log_id, fence, seek_id, unread, payload, location, version = row
+        rows = prepared.run(_READ, parameters, prepare=True).fetchall()
+
+        # The first rows describe the logs, and only they have a log id. Each further row is a batch.
+        logs = {}
+        batches = []
+        seek_id = None
+        for row in rows:
+            row_segment_id, timestamp_us, offset, end, log_id, cursor_incarnation, seek_id = row[:7]
             if log_id is not None:
-                logs[key] = CommitOrderLog(log_id, offset, timestamp_us, end, fence)
-            else:
-                location = location and EntryLocation(*location)
-                batch = StoredBatch(
-                    offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
-                )
-                batches.append(CommitOrderBatch(key, batch, [(each.lower, each.upper) for each in unread]))
+                logs[row_segment_id] = CommitOrderLog(log_id, offset, timestamp_us, end, cursor_incarnation)
+                continue
+
+            unread, payload, location, version = row[7:]
+            location = EntryLocation(*location) if location else None
+            batch = StoredBatch(
+                offset, end - offset, payload or b"", None, location, timestamp_us, schema_version=version
+            )
+            batches.append(
+                CommitOrderBatch(row_segment_id, batch, [(run.lower, run.upper) for run in unread])
+            )
         return CommitOrderPage(logs, batches, seek_id)
 
     def locate(
@@ -107,28 +118,37 @@ class CommitOrderLogs(PostgresBase):
         No result exceeds the stable offset. Without `by_timestamp`, the target's timestamp is ignored.
         """
         rows = self._locate([(incarnation, None, LogWindow(), target)], segment_id, by_timestamp)
-        return {key: offset for _, key, offset, _ in rows}
+        return {row_segment_id: offset for _, row_segment_id, offset, _ in rows}
 
     def find_unacknowledged(
         self, targets: Sequence[tuple[int, str, LogWindow, EntryId]]
     ) -> list[dict[int, int]]:
         """Like `locate` for each (incarnation, subscription, window, id), but only above the cursors."""
-        found: list[dict[int, int]] = [{} for _ in targets]
-        for index, key, offset, position in self._locate(targets, None, True) if targets else ():
+        if not targets:
+            return []
+        rows = self._locate(targets, segment_id=None, by_timestamp=True)
+
+        offsets_by_target: list[dict[int, int]] = [{} for _ in targets]
+        for index, segment_id, offset, position in rows:
             if offset > position:
-                found[index][key] = offset
-        return found
+                offsets_by_target[index][segment_id] = offset
+        return offsets_by_target
 
     def find_entries(self, ids: Collection[tuple[int, EntryId]]) -> dict[tuple[int, EntryId], range]:
         """Return the offsets of the batch that each (incarnation, id) names. Unknown ids are left out."""
         parameters = {
             "incarnations": [incarnation for incarnation, _ in ids],
-            "stamps": [each.timestamp_us for _, each in ids],
-            "segment_ids": [each.segment_id for _, each in ids],
-            "offsets": [each.offset for _, each in ids],
+            "stamps": [entry_id.timestamp_us for _, entry_id in ids],
+            "segment_ids": [entry_id.segment_id for _, entry_id in ids],
+            "offsets": [entry_id.offset for _, entry_id in ids],
         }
         rows = prepared.run(_FIND_ENTRIES, parameters, prepare=False).fetchall()
-        return {(topic, EntryId.of(*parts)): range(base, base + count) for topic, *parts, base, count in rows}
+        return {
+            (incarnation, EntryId.of(timestamp_us, segment_id, offset)): range(
+                base_offset, base_offset + count
+            )
+            for incarnation, timestamp_us, segment_id, offset, base_offset, count in rows
+        }
 
     def last_entry(self, *, incarnation: int, segment_id: int | None) -> EntryId | None:
         """Return the id of the last batch that `read_in_commit_order` can deliver now."""
@@ -160,5 +180,5 @@ def _select_logs(segment_id: int | None, window: LogWindow) -> dict[str, object]
     """Return the arguments of `segment_window_logs`."""
     if segment_id is not None:
         return {"segment_ids": [segment_id], "after_log_id": None}
-    known = list(window.offsets) if window.newest_log_id else []
-    return {"segment_ids": known, "after_log_id": window.newest_log_id}
+    known_ids = list(window.offsets) if window.newest_log_id else []
+    return {"segment_ids": known_ids, "after_log_id": window.newest_log_id}

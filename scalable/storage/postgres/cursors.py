@@ -145,9 +145,11 @@ class CursorStore(PostgresBase):
             "segment_ids": list(positions),
             "positions": to_json(positions),
         }
-        found = {row[0] for row in prepared.run(_CREATE_CURSORS, parameters, prepare=False)}
-        if missing := positions.keys() - found:
-            raise SegmentStoreMissing(segment_id=min(missing))
+        rows = prepared.run(_CREATE_CURSORS, parameters, prepare=False)
+
+        stored_ids = {segment_id for segment_id, _ in rows}
+        if missing_ids := positions.keys() - stored_ids:
+            raise SegmentStoreMissing(segment_id=min(missing_ids))
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
         """A shorthand for `create_cursors`."""
@@ -178,17 +180,17 @@ class CursorStore(PostgresBase):
 
         With `for_owner`, the messages that are set aside count as acknowledged.
         """
-        found, _, _ = self._read_cursors(
+        cursors, _, _ = self._read_cursors(
             key, subscription, within, low=low, max_ranges=max_ranges, for_owner=for_owner
         )
-        return found
+        return cursors
 
     def cursor(
         self, key: SegmentKey, *, subscription: str, hashes: Hashes = ALL_HASHES
     ) -> CursorState | None:
         """Return one cursor, or None if it does not exist. A shorthand for `cursors`."""
-        found = self.cursors(key, subscription=subscription, within=hashes)
-        return next((each for each in found if each.hashes == hashes), None)
+        cursors = self.cursors(key, subscription=subscription, within=hashes)
+        return next((cursor for cursor in cursors if cursor.hashes == hashes), None)
 
     def list_unacknowledged(
         self, key: SegmentKey, *, subscription: str, max_ranges: int
@@ -199,7 +201,7 @@ class CursorStore(PostgresBase):
         """
         parameters = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
         return {
-            (first, last): [(each.lower, each.upper or maxsize) for each in offsets]
+            (first, last): [(run.lower, run.upper or maxsize) for run in offsets]
             for first, last, offsets in prepared.execute(_FIRST_UNACKNOWLEDGED, parameters, prepare=False)
         }
 
@@ -242,7 +244,7 @@ class CursorStore(PostgresBase):
             "offsets": list(offsets),
         }
         rows = prepared.run(_OFFSET_STATES, parameters, prepare=True).fetchall()
-        return {(row[0], row[1]): OffsetState(*row[2:]) for row in rows}
+        return {(name, offset): OffsetState(*state) for name, offset, *state in rows}
 
     def lock_cursors(self, *, incarnation: int, segment_ids: Sequence[int], subscription: str | None) -> None:
         """Lock cursors in lock order, before a transaction changes several. Missing ones are ignored."""
@@ -295,14 +297,9 @@ class CursorStore(PostgresBase):
 
         if rejected:
             cursor, _, end_offset = self._require_cursor(key, subscription, hashes)
-            raise _find_ack_error(
-                key,
-                cursor,
-                generation=generation,
-                position=position,
-                incarnation=incarnation,
-                end_offset=end_offset,
-            ) or _concurrent_change_error(key, subscription)
+            error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
+            error = error or _find_position_error(key, position=position, low=0, high=end_offset)
+            raise error or _concurrent_change_error(key, subscription)
         return CursorState(subscription, new_position, cursor_incarnation, generation, hashes=hashes)
 
     def try_acknowledge(self, acks: Sequence[CursorAck]) -> list[int | None]:
@@ -355,11 +352,10 @@ class CursorStore(PostgresBase):
         self, key: SegmentKey, *, subscription: str, before: int, hashes: Hashes = ALL_HASHES
     ) -> int:
         """Lock a cursor and count its backlog below a stable offset. A missing cursor has none."""
-        return int(
-            self._call(
-                _COUNT_UNACKNOWLEDGED, key, subscription=subscription, hashes=list(hashes), before=before
-            )[0]
+        (count,) = self._call(
+            _COUNT_UNACKNOWLEDGED, key, subscription=subscription, hashes=list(hashes), before=before
         )
+        return int(count)
 
     def seek(
         self, key: SegmentKey, *, subscription: str, position: int, hashes: Hashes = ALL_HASHES
@@ -375,9 +371,8 @@ class CursorStore(PostgresBase):
 
         if rejected:
             _, low, high = self._require_cursor(key, subscription, hashes)
-            raise _find_position_error(
-                key, position=position, low=low, high=high
-            ) or _concurrent_change_error(key, subscription)
+            error = _find_position_error(key, position=position, low=low, high=high)
+            raise error or _concurrent_change_error(key, subscription)
         return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
     def skip_to(
@@ -416,32 +411,28 @@ class CursorStore(PostgresBase):
         return dict(zip(ends, _run_for_each(_COUNT_MANY, ends), strict=True))
 
     def _move_many(self, statement: str, positions: Mapping[Cursor, int]) -> None:
-        if rejected := _run_for_each(statement, positions):
-            (key, name, hashes), position = list(positions.items())[rejected[0] - 1]
-            _, low, high = self._require_cursor(key, name, hashes)
-            error = _find_position_error(key, position=position, low=low, high=high)
-            raise error or _concurrent_change_error(key, name)
+        rejected_numbers = _run_for_each(statement, positions)
+        if not rejected_numbers:
+            return
+
+        # The statement numbers the cursors from 1. Explain the first rejection.
+        cursor = list(positions)[rejected_numbers[0] - 1]
+        _, low, high = self._require_cursor(cursor.key, cursor.name, cursor.hashes)
+        error = _find_position_error(cursor.key, position=positions[cursor], low=low, high=high)
+        raise error or _concurrent_change_error(cursor.key, cursor.name)
 
 
 def _run_for_each(statement: str, offsets: Mapping[Cursor, int]) -> list[int]:
+    """Run a statement that takes the cursors and offsets as `_TARGETS`, and return its only column."""
+    if not offsets:
+        return []
+
     rows = [
-        (key.incarnation, key.segment_id, name, *hashes, at) for (key, name, hashes), at in offsets.items()
+        (cursor.key.incarnation, cursor.key.segment_id, cursor.name, *cursor.hashes, offset)
+        for cursor, offset in offsets.items()
     ]
-    columns = list(map(list, zip(*rows, strict=True)))
-    return [value for (value,) in prepared.execute(statement, columns)] if rows else []
-
-
-def _find_ack_error(
-    key: SegmentKey,
-    cursor: CursorState,
-    *,
-    generation: int,
-    position: int,
-    incarnation: int | None,
-    end_offset: int,
-) -> ScalableError | None:
-    error = _find_fencing_error(key, cursor, generation=generation, incarnation=incarnation)
-    return error or _find_position_error(key, position=position, low=0, high=end_offset)
+    columns = [list(column) for column in zip(*rows, strict=True)]
+    return [value for (value,) in prepared.execute(statement, columns)]
 
 
 def _find_fencing_error(
@@ -467,9 +458,10 @@ def _find_range_error(
 ) -> PositionInvalid | None:
     """Return the error for the first range that is empty or outside the log, if any."""
     for first, end in ranges:
-        error = _find_position_error(key, position=end, low=max(0, first) + 1, high=end_offset)
-        if error or first < 0:
-            return error or _find_position_error(key, position=first, low=0, high=end_offset)
+        if error := _find_position_error(key, position=end, low=max(0, first) + 1, high=end_offset):
+            return error
+        if first < 0:
+            return _find_position_error(key, position=first, low=0, high=end_offset)
     return None
 
 

@@ -94,7 +94,7 @@ def measure_reusable(payload_table: int | None) -> int:
 
 
 def measure_room() -> float:
-    """Return how many bytes a copy may take until its original is freed."""
+    """Return how many bytes a copy may take until its original is freed. Unmonitored, there is no limit."""
     return _measure_files().room_bytes if is_monitored() else math.inf
 
 
@@ -117,7 +117,8 @@ def limit_wal() -> None:
 
     with connection.cursor() as cursor:
         cursor.execute(_WAL_SINCE_CHECKPOINT)
-        if cursor.fetchone()[0] > _measure_files().max_wal_bytes // 2:
+        (written_bytes,) = cursor.fetchone()
+        if written_bytes > _measure_files().max_wal_bytes // 2:
             cursor.execute("CHECKPOINT")
 
 
@@ -141,7 +142,8 @@ def vacuum(payload_table: int | None = None) -> None:
 def _measure_reusable(relations: list[int]) -> list[int]:
     with connection.cursor() as cursor:
         cursor.execute(_EXTENSION_SCHEMA)
-        cursor.execute(_REUSABLE.format(schema=cursor.fetchone()[0]), [relations])
+        (schema,) = cursor.fetchone()
+        cursor.execute(_REUSABLE.format(schema=schema), [relations])
         return [size_bytes for (size_bytes,) in cursor.fetchall()]
 
 
@@ -163,7 +165,7 @@ suspected_full = threading.Event()
 
 def detect_full(error: BaseException) -> bool:
     """Return whether PostgreSQL refused a statement for lack of space, and remember it if so."""
-    is_full = any(isinstance(each, psycopg.errors.DiskFull) for each in (error, error.__cause__))
+    is_full = any(isinstance(candidate, psycopg.errors.DiskFull) for candidate in (error, error.__cause__))
     if is_full:
         suspected_full.set()
     return is_full

@@ -105,7 +105,7 @@ class SegmentLifecycle(StorageStats):
         """
         parameters = {
             "incarnation": incarnation,
-            "segment_ids": [key for key, parts in ranges.items() for _ in parts],
+            "segment_ids": [segment_id for segment_id, parts in ranges.items() for _ in parts],
             **range_parameters([part for parts in ranges.values() for part in parts]),
             **spare_parameters(spare),
             "max_batches": max_batches,
@@ -113,10 +113,10 @@ class SegmentLifecycle(StorageStats):
             "max_inline_bytes": MAX_TRIM_BYTES,
         }
 
-        found: dict[int, list[tuple[int, int]]] = {}
+        deletable: dict[int, list[tuple[int, int]]] = {}
         for segment_id, first, end in prepared.run(_DELETABLE, parameters, prepare=False).fetchall():
-            found.setdefault(segment_id, []).append((first, end))
-        return found
+            deletable.setdefault(segment_id, []).append((first, end))
+        return deletable
 
     def delete_batches(
         self, *, incarnation: int, batches: Mapping[int, Ranges], queues: Sequence[str] = ()
@@ -136,12 +136,16 @@ class SegmentLifecycle(StorageStats):
             "offsets": [multirange(ranges) for ranges in batches.values()],
             "queues": list(queues),
         }
-        return {row[0]: Trimmed(*row[1:]) for row in prepared.run(_TRIM, parameters, prepare=True).fetchall()}
+        rows = prepared.run(_TRIM, parameters, prepare=True).fetchall()
+        return {
+            segment_id: Trimmed(deleted, visible, missed) for segment_id, deleted, visible, missed in rows
+        }
 
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
         self._trim(key.incarnation, [key.segment_id], before_offset, max_batches)
-        return self._read_cursors(key, "")[1]
+        _, start_offset, _ = self._read_cursors(key, subscription="")
+        return start_offset
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete stores and all their contents, ignoring missing ones."""
@@ -152,10 +156,8 @@ class SegmentLifecycle(StorageStats):
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
         """Return the sorted keys of all stores, or of one topic's stores."""
-        return [
-            SegmentKey(*row)
-            for row in prepared.run(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
-        ]
+        rows = prepared.run(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
+        return [SegmentKey(*row) for row in rows]
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete messages in steps, because one large deletion could fill the disk with WAL."""

@@ -24,6 +24,7 @@ from scalable.storage.types import (
     StoredBatch,
 )
 from scalable.utils import prepared
+from scalable.utils.prepared import Row
 
 READ = """
 SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp,
@@ -127,8 +128,13 @@ class SegmentLog(PostgresBase):
         )
         if page is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
-        if kept and offset < page.start_offset and (batch := self._read_kept(key, offset)):
-            return dataclasses.replace(page, batches=(batch,), next_offset=batch.base_offset + batch.count)
+
+        if kept and offset < page.start_offset:
+            batch = self._read_kept(key, offset)
+            if batch is not None:
+                return dataclasses.replace(
+                    page, batches=(batch,), next_offset=batch.base_offset + batch.count
+                )
         return page
 
     def read_many(
@@ -146,7 +152,7 @@ class SegmentLog(PostgresBase):
         )
         entries = payloads.download(payloads.find_locations(pages))
         return [
-            page and payloads.fill_page(request.segment_id, page, entries)
+            None if page is None else payloads.fill_page(request.segment_id, page, entries)
             for request, page in zip(requests, pages, strict=False)
         ]
 
@@ -162,26 +168,43 @@ class SegmentLog(PostgresBase):
             "max_bytes": max_bytes,
             "max_batches": max(1, max_batches),
         }
+        rows = prepared.run(READ, parameters, prepare=True).fetchall()
+
+        # A page has a row for each batch, and then a row without a payload that describes the log.
         pages: list[ReadResult | None] = []
         batches = []
-        for row in prepared.run(READ, parameters, prepare=True).fetchall():
-            payload, offset, end_offset = row[:3]
+        for row in rows:
+            (
+                payload,
+                offset,
+                end_offset,
+                terminated,
+                start_offset,
+                stable_offset,
+                origin,
+                location,
+                timestamp_us,
+                schema_version,
+                target,
+            ) = row
             if payload is not None:
-                location = row[7] and EntryLocation(*row[7])
-                batches.append(
-                    StoredBatch(
-                        offset,
-                        end_offset - offset,
-                        payload,
-                        row[6],
-                        location,
-                        row[8],
-                        schema_version=row[9],
-                        target=row[10],
-                    )
+                batch = StoredBatch(
+                    offset,
+                    end_offset - offset,
+                    payload,
+                    origin,
+                    EntryLocation(*location) if location else None,
+                    timestamp_us,
+                    schema_version=schema_version,
+                    target=target,
                 )
+                batches.append(batch)
+            elif offset is None:  # The store is missing.
+                pages.append(None)
             else:
-                pages.append(None if offset is None else ReadResult(tuple(batches), *row[1:6]))
+                pages.append(
+                    ReadResult(tuple(batches), offset, end_offset, terminated, start_offset, stable_offset)
+                )
                 batches = []
         return pages
 
@@ -191,12 +214,7 @@ class SegmentLog(PostgresBase):
         A batch in Pulsar has a location instead of its payload.
         """
         row = prepared.run(_FIND_BATCH, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
-        if row is None:
-            return None
-        base_offset, count, payload, origin, location, version = row
-        return StoredBatch(
-            base_offset, count, payload, origin, location and EntryLocation(*location), schema_version=version
-        )
+        return None if row is None else _to_stored_batch(row)
 
     def hide_batch(self, key: SegmentKey, *, base_offset: int) -> Mapping[str, int] | None:
         """Make all readers and cursors treat a committed batch as aborted. Return None if there is none.
@@ -214,8 +232,12 @@ class SegmentLog(PostgresBase):
 
     def final_offsets(self, keys: Collection[SegmentKey]) -> Mapping[SegmentKey, int]:
         """Return the end offsets of those stores that are terminated."""
-        columns = [key.incarnation for key in keys], [key.segment_id for key in keys]
-        return {SegmentKey(*key): end for *key, end in prepared.execute(_FINAL_OFFSETS, columns)}
+        incarnations = [key.incarnation for key in keys]
+        segment_ids = [key.segment_id for key in keys]
+        rows = prepared.execute(_FINAL_OFFSETS, (incarnations, segment_ids))
+        return {
+            SegmentKey(incarnation, segment_id): end_offset for incarnation, segment_id, end_offset in rows
+        }
 
     def invisible_ranges(self, key: SegmentKey, *, subscription: str, first: int, end: int) -> Ranges:
         """Return the parts of the retained offsets [first, end) that are aborted or for another subscription.
@@ -239,8 +261,12 @@ class SegmentLog(PostgresBase):
             "subscription": subscription,
             **bounds,
         }
-        hidden: dict[int, int] = dict(prepared.run(_COUNT_INVISIBLE, parameters, prepare=False).fetchall())
-        return {segment_id: len(span) - hidden.get(segment_id, 0) for segment_id, span in spans.items()}
+        invisible_counts: dict[int, int] = dict(
+            prepared.run(_COUNT_INVISIBLE, parameters, prepare=False).fetchall()
+        )
+        return {
+            segment_id: len(span) - invisible_counts.get(segment_id, 0) for segment_id, span in spans.items()
+        }
 
     def count_visible(self, key: SegmentKey, *, first: int, end: int) -> int:
         """Like `count_visible_many`, for the offsets [first, end) of one store."""
@@ -278,28 +304,32 @@ class SegmentLog(PostgresBase):
         """
         parameters = {**key_parameters(key), "offsets": list(base_offsets), "max_bytes": max_bytes}
         rows = prepared.run(_READ_LISTED, parameters, prepare=True).fetchall()
-        stored = [
-            StoredBatch(
-                row[0], row[1], row[2], None, row[3] and EntryLocation(*row[3]), schema_version=row[6]
+
+        batches = []
+        outcomes = []
+        for base_offset, count, payload, location, outcome, transaction_id, schema_version in rows:
+            location = EntryLocation(*location) if location else None
+            batches.append(
+                StoredBatch(base_offset, count, payload, location=location, schema_version=schema_version)
             )
-            for row in rows
-        ]
-        entries = payloads.download([batch.location for batch in stored if batch.location])
-        found = {}
-        for batch, row in zip(stored, rows, strict=True):
+            outcomes.append((outcome, transaction_id))
+        entries = payloads.download([batch.location for batch in batches if batch.location])
+
+        listed_batches = {}
+        for batch, (outcome, transaction_id) in zip(batches, outcomes, strict=True):
             try:
                 payload = payloads.get_payload(key.segment_id, batch, entries)
             except (PulsarUnavailable, StoredBatchLost):
                 if batch.base_offset == base_offsets[0]:
                     raise
                 break
-            found[batch.base_offset] = ListedBatch(payload, row[4], row[5])
-        return found
+            listed_batches[batch.base_offset] = ListedBatch(payload, outcome, transaction_id)
+        return listed_batches
 
     def find_pins(self, *, incarnation: int) -> Mapping[int, Pin]:
         """Return the pin of each segment that an open transaction has written to."""
         rows = prepared.run(_PINS, {"incarnation": incarnation}, prepare=False).fetchall()
-        return {row[0]: Pin(*row[1:]) for row in rows}
+        return {segment_id: Pin(offset, transaction_id) for segment_id, offset, transaction_id in rows}
 
     def offsets_at(
         self,
@@ -324,21 +354,28 @@ class SegmentLog(PostgresBase):
     def find_topics_stored_before(self, times_ms: Mapping[int, int]) -> frozenset[int]:
         """Return the incarnations that have a batch which was appended before their time."""
         columns = [list(times_ms), list(times_ms.values())]
-        return frozenset(key for (key,) in prepared.run(_STORED_BEFORE, columns, prepare=False))
+        return frozenset(
+            incarnation for (incarnation,) in prepared.run(_STORED_BEFORE, columns, prepare=False)
+        )
 
     def find_delayed(
         self, *, incarnation: int, due_after_ms: int, segment_ids: Collection[int] | None = None
     ) -> frozenset[int]:
         """Return the ids of the segments with a batch that is delayed until `due_after_ms` or later."""
         rows = run_on_logs(_DELAYED_SEGMENTS, incarnation, segment_ids, due_after_ms=due_after_ms)
-        return frozenset(key for (key,) in rows)
+        return frozenset(segment_id for (segment_id,) in rows)
 
     def _read_kept(self, key: SegmentKey, offset: int) -> StoredBatch | None:
         row = prepared.run(_READ_KEPT, {**key_parameters(key), "offset": offset}, prepare=False).fetchone()
         if row is None:
             return None
-        batch = StoredBatch(
-            row[0], row[1], row[2], row[3], row[4] and EntryLocation(*row[4]), schema_version=row[5]
-        )
+
+        batch = _to_stored_batch(row)
         entries = payloads.download([batch.location]) if batch.location else {}
         return payloads.fill(key.segment_id, batch, entries)
+
+
+def _to_stored_batch(row: Row) -> StoredBatch:
+    base_offset, count, payload, origin, location, schema_version = row
+    location = EntryLocation(*location) if location else None
+    return StoredBatch(base_offset, count, payload, origin, location, schema_version=schema_version)

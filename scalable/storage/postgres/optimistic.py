@@ -114,17 +114,10 @@ class OptimisticAppends:
     async def append_group(self, requests: Sequence[AppendRequest]) -> Sequence[AppendOutcome]:
         """Like `Appends.append_group` with `wait="never"`, but an error that needs a lookup is a Refusal."""
         plan = self._plan(requests)
-        if plan is not None and (stored_at_us := await self._insert(requests, plan)):
-            results = (
-                AppendResult(
-                    row.base_offset,
-                    False,
-                    0 if row.step_us is None else stored_at_us + row.step_us,
-                    row.schema_version,
-                )
-                for row in plan.rows
-            )
-            return [[next(results) for _ in each.batches] for each in requests]
+        if plan is not None:
+            stored_at_us = await self._insert(requests, plan)
+            if stored_at_us:
+                return _list_results(requests, plan, stored_at_us)
 
         group = AppendGroup(requests)
         *columns, reports = await self._call("segment_append", *group.parameters.values(), "never")
@@ -144,21 +137,28 @@ class OptimisticAppends:
                 tail = self._tails.get((request.incarnation, batch.segment_id))
                 if tail is None or tail.is_contended or not _is_ordinary(batch, tail):
                     return None
-                row = last_rows[tail] = _build_row(batch, tail, last_rows.get(tail), start)
-                row.incarnation, row.schema_version = request.incarnation, tail.schema_version
+
+                row = _build_row(batch, tail, last_rows.get(tail), start)
+                row.incarnation = request.incarnation
+                row.schema_version = tail.schema_version
                 row.stated_version = batch.header.attributes.schema_version
+
                 if request.producer is not None and row.first_sequence != NO_SEQUENCE:
                     known_id = self._producer_ids.get((request.incarnation, request.producer, request.role))
                     if known_id not in tail.sequences or row.first_sequence <= tail.sequences[known_id]:
                         return None
                     # If the batch is not stored after all, this only sends its retry to `segment_append`.
                     tail.sequences[known_id] = row.last_sequence
-                    row.producer_id, row.role, row.expiry = known_id, request.role, request.expiry
+                    row.producer_id = known_id
+                    row.role = request.role
+                    row.expiry = request.expiry
+
                 if tail.has_commit_timestamps:
-                    row.step_us = last_steps[request.incarnation] = (
-                        last_steps.get(request.incarnation, -1) + 1
-                    )
+                    row.step_us = last_steps.get(request.incarnation, -1) + 1
+                    last_steps[request.incarnation] = row.step_us
+
                 rows.append(row)
+                last_rows[tail] = row
                 start += row.size
         return Plan(rows, last_rows, last_steps)
 
@@ -179,26 +179,30 @@ class OptimisticAppends:
 
         _STORED.inc()
         for tail, row in last_rows.items():
-            tail.next_offset, tail.end_bytes = row.base_offset + row.count, row.end_bytes
+            tail.next_offset = row.base_offset + row.count
+            tail.end_bytes = row.end_bytes
             tail.appended_at_us = appended_at_us
         return appended_at_us
 
     def _learn(self, group: AppendGroup, outcomes: Sequence[AppendOutcome], reports: Sequence[Any]) -> None:
         """Follow the batches in the order in which they were stored."""
         if self._remembered > MAX_REMEMBERED:
-            self._tails, self._producer_ids, self._remembered = {}, {}, 0
+            self._tails = {}
+            self._producer_ids = {}
+            self._remembered = 0
 
-        known = {
+        earlier_tails = {
             self._tails.get((request.incarnation, batch.segment_id))
             for _, request, _ in group.spans
             for batch in request.batches
         }
 
         for index, request, span in group.spans:
-            if isinstance(outcome := outcomes[index], list):
+            outcome = outcomes[index]
+            if isinstance(outcome, list):
                 for batch, result, report in zip(request.batches, outcome, reports[span], strict=True):
                     if not result.duplicate:
-                        self._remember(request, batch, result, Stored(*report), known)
+                        self._remember(request, batch, result, Stored(*report), earlier_tails)
             elif not isinstance(outcome, Refusal):  # A sealed or locked log would refuse the next group too.
                 for batch in request.batches:
                     self._tails.pop((request.incarnation, batch.segment_id), None)
@@ -209,9 +213,10 @@ class OptimisticAppends:
         batch: NewBatch,
         result: AppendResult,
         stored: Stored,
-        known: set[Tail | None],
+        earlier_tails: set[Tail | None],
     ) -> None:
-        key, offset = (request.incarnation, batch.segment_id), result.base_offset
+        key = (request.incarnation, batch.segment_id)
+        offset = result.base_offset
         if stored.checks_leases:
             self._tails.pop(key, None)
             return
@@ -221,19 +226,38 @@ class OptimisticAppends:
             is_contended = tail is not None
             tail = self._tails[key] = Tail(stored.log_id, stored.hash_start, stored.hash_end, is_contended)
             self._remembered += 1
-        elif tail in known:
+        elif tail in earlier_tails:
             # The log still ended where an earlier group of this node had left it.
             tail.is_contended = False
 
-        tail.next_offset, tail.appended_at_us = offset + batch.header.count, stored.appended_at_us
-        tail.end_bytes, tail.end_entry_bytes = stored.end_bytes, stored.end_entry_bytes
+        tail.next_offset = offset + batch.header.count
+        tail.appended_at_us = stored.appended_at_us
+        tail.end_bytes = stored.end_bytes
+        tail.end_entry_bytes = stored.end_entry_bytes
         tail.has_commit_timestamps = result.timestamp_us != 0
         tail.schema_version = result.schema_version
 
         if stored.producer_id is not None:
-            self._remembered += stored.producer_id not in tail.sequences
+            if stored.producer_id not in tail.sequences:
+                self._remembered += 1
             self._producer_ids[request.incarnation, request.producer, request.role] = stored.producer_id
             tail.sequences[stored.producer_id] = stored.sequence
+
+
+def _list_results(
+    requests: Sequence[AppendRequest], plan: Plan, stored_at_us: int
+) -> list[list[AppendResult]]:
+    """Return the results of a stored plan, whose rows are in the order of the requests' batches."""
+    results = (
+        AppendResult(
+            row.base_offset,
+            duplicate=False,
+            timestamp_us=0 if row.step_us is None else stored_at_us + row.step_us,
+            schema_version=row.schema_version,
+        )
+        for row in plan.rows
+    )
+    return [[next(results) for _ in request.batches] for request in requests]
 
 
 def _is_ordinary(batch: NewBatch, tail: Tail) -> bool:
@@ -248,7 +272,8 @@ def _is_ordinary(batch: NewBatch, tail: Tail) -> bool:
 
 
 def _build_row(batch: NewBatch, tail: Tail, previous: Row | None, start: int) -> Row:
-    header, size = batch.header, len(batch.payload)
+    header = batch.header
+    size = len(batch.payload)
     return Row(
         log_id=tail.log_id,
         base_offset=previous.base_offset + previous.count if previous else tail.next_offset,

@@ -86,9 +86,10 @@ class QueueDispatch(PostgresBase):
 
     def list_drained(self, *, incarnation: int, subscription: str) -> tuple[Ranges, Ranges]:
         """Return the ids of the sealed segments that are fully acknowledged, and those of all segments."""
-        (row,) = prepared.execute(_LIST_DRAINED, [incarnation, subscription])
-        drained, retained = ([(each.lower, each.upper) for each in ids] for ids in row)
-        return drained, retained
+        ((drained, retained),) = prepared.execute(_LIST_DRAINED, [incarnation, subscription])
+        drained_ids = [(run.lower, run.upper) for run in drained]
+        retained_ids = [(run.lower, run.upper) for run in retained]
+        return drained_ids, retained_ids
 
     def count_claims(self, *, incarnation: int, subscription: str) -> dict[int, int]:
         """Count the claimed ranges by segment id."""
@@ -110,9 +111,12 @@ class QueueDispatch(PostgresBase):
             "page_start": page_start,
             "page_size": SAMPLE_PAGE_RANGES,
         }
-        for offsets, next_start in prepared.execute(_SAMPLE, parameters, prepare=False):
-            return [(each.lower, each.upper) for each in offsets], next_start
-        return (), 0
+        rows = prepared.execute(_SAMPLE, parameters, prepare=False)
+        if not rows:  # The cursor is missing.
+            return (), 0
+
+        acknowledged, next_start = rows[0]
+        return [(run.lower, run.upper) for run in acknowledged], next_start
 
     def claim_segments(self, request: ClaimRequest) -> Mapping[int, ClaimResult]:
         """Like `claim`, for many segments and consumers in one commit. Return the results by segment id.
@@ -127,10 +131,13 @@ class QueueDispatch(PostgresBase):
         self, execute: AsyncExecute, requests: Sequence[ClaimRequest]
     ) -> list[Mapping[int, ClaimResult]]:
         """Like `claim_segments`, for many requests in one commit. One that would wait has no results."""
-        rows: list[list[Row]] = [[] for _ in requests]
-        for row in await execute(CLAIM, _claim_parameters(requests, wait=False)):
-            rows[row[0]].append(row[1:])
-        return [_claim_results(each) for each in rows]
+        rows = await execute(CLAIM, _claim_parameters(requests, wait=False))
+
+        rows_by_request: list[list[Row]] = [[] for _ in requests]
+        for row in rows:
+            request_index = row[0]
+            rows_by_request[request_index].append(row[1:])
+        return [_claim_results(request_rows) for request_rows in rows_by_request]
 
     def acknowledge_claims(self, request: ClaimAcks) -> Sequence[int]:
         """Acknowledge messages in one commit. Return the ids of the written segments.
@@ -232,31 +239,47 @@ def _ack_parameters(requests: Sequence[ClaimAcks], *, wait: bool) -> dict[str, s
 
 
 def _claim_results(rows: Sequence[Row]) -> dict[int, ClaimResult]:
+    """Group the rows of `segment_claim` by segment id.
+
+    A segment has a row for each claimed range, and then a row without a batch that describes its cursor. Only
+    the first row of a batch has the payload.
+    """
     results: dict[int, ClaimResult] = {}
-    stored: dict[int, Row] = {}
+    stored_batches: dict[int, Row] = {}
     ranges: dict[tuple[int, int], list[ClaimedRange]] = {}
+
     for row in rows:
-        segment_id, base_offset, claimant = row[0], row[1], row[6]
+        segment_id, base_offset, count, payload, location, timestamp_us, claimant = row[:7]
+        range_columns = row[7:11]
+        cursor_columns = row[11:16]
+        schema_version = row[16]
+
         if base_offset is not None:
-            stored.setdefault(base_offset, (*row[2:6], row[-1]))
-            ranges.setdefault((base_offset, claimant), []).append(ClaimedRange(*row[7:11]))
-            continue
-        batches = []
-        for (offset, claimant), parts in sorted(ranges.items()):
-            count, payload, location, timestamp_us, version = stored[offset]
-            location = location and EntryLocation(*location)
-            batches.append(
-                ClaimedBatch(
-                    offset,
-                    count,
-                    payload or b"",
-                    tuple(sorted(parts)),
-                    location,
-                    timestamp_us,
-                    claimant,
-                    version,
-                )
-            )
-        results[segment_id] = ClaimResult(tuple(batches), *row[11:-1])
-        stored, ranges = {}, {}
+            stored_batches.setdefault(base_offset, (count, payload, location, timestamp_us, schema_version))
+            ranges.setdefault((base_offset, claimant), []).append(ClaimedRange(*range_columns))
+        else:
+            results[segment_id] = ClaimResult(_build_batches(stored_batches, ranges), *cursor_columns)
+            stored_batches = {}
+            ranges = {}
     return results
+
+
+def _build_batches(
+    stored_batches: Mapping[int, Row], ranges: Mapping[tuple[int, int], Sequence[ClaimedRange]]
+) -> tuple[ClaimedBatch, ...]:
+    """Return a segment's batches, once for each claimant. `ranges` is by base offset and claimant."""
+    batches = []
+    for (base_offset, claimant), claimed_ranges in sorted(ranges.items()):
+        count, payload, location, timestamp_us, schema_version = stored_batches[base_offset]
+        batch = ClaimedBatch(
+            base_offset,
+            count,
+            payload or b"",
+            tuple(sorted(claimed_ranges)),
+            EntryLocation(*location) if location else None,
+            timestamp_us,
+            claimant,
+            schema_version,
+        )
+        batches.append(batch)
+    return tuple(batches)

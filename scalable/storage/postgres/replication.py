@@ -140,7 +140,7 @@ class ProgressStore(PostgresBase):
             "incarnation": incarnation,
             "subscription": subscription,
             "segment_ids": list(ranges),
-            "ranges": [multirange(each) for each in ranges.values()],
+            "ranges": [multirange(runs) for runs in ranges.values()],
             "max_ranges": MAX_UNACKNOWLEDGED_RANGES // 2,
         }
         rows = prepared.run(_FOLLOW_RANGES, parameters, prepare=True).fetchall()

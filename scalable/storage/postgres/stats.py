@@ -179,20 +179,21 @@ PRODUCERS = Query(
 class StorageStats(PostgresBase):
     def stats(self, key: SegmentKey) -> SegmentStats:
         """Return the offsets and size of one store."""
-        for stats in self.segment_stats(incarnation=key.incarnation, segment_ids=[key.segment_id]).values():
-            return stats
-        raise SegmentStoreMissing(segment_id=key.segment_id)
+        stats_by_id = self.segment_stats(incarnation=key.incarnation, segment_ids=[key.segment_id])
+        if key.segment_id not in stats_by_id:
+            raise SegmentStoreMissing(segment_id=key.segment_id)
+        return stats_by_id[key.segment_id]
 
     def segment_stats(
         self, *, incarnation: int, segment_ids: Collection[int] | None = None
     ) -> Mapping[int, SegmentStats]:
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
         rows = run_on_logs(_SEGMENT_STATS, incarnation, segment_ids)
-        return {row[0]: SegmentStats(*row[1:]) for row in rows}
+        return {segment_id: SegmentStats(*values) for segment_id, *values in rows}
 
     def read_group_positions(self, *, incarnation: int, subscription: str) -> GroupPositions:
         (row,) = prepared.execute(_GROUP_POSITIONS, [incarnation, subscription])
-        segment_ids, offsets, unfinished_ids, trimmed_ids = (each or [] for each in row)
+        segment_ids, offsets, unfinished_ids, trimmed_ids = (array or [] for array in row)
         return GroupPositions(dict(zip(segment_ids, offsets, strict=True)), unfinished_ids, trimmed_ids)
 
     def list_unfinished_at(self, *, incarnation: int, positions: Mapping[int, int]) -> list[int]:
@@ -224,10 +225,10 @@ class StorageStats(PostgresBase):
         """
         values: dict[str, object] = {"incarnation": incarnation, "subscription": subscription}
         if segment_ids is None:
-            return BACKLOGS.parse(lookups.look_up(BACKLOGS.statement, values))
-        return BACKLOGS.parse(
-            lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids), "exact": exact})
-        )
+            rows = lookups.look_up(BACKLOGS.statement, values)
+        else:
+            rows = lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids), "exact": exact})
+        return BACKLOGS.parse(rows)
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""
@@ -251,7 +252,8 @@ class StorageStats(PostgresBase):
 
         segment_ids, offsets = map(list, zip(*positions, strict=True))
         parameters = {"incarnation": incarnation, "segment_ids": segment_ids, "offsets": offsets}
-        return {(row[0], row[1]): Head(*row[2:]) for row in prepared.run(_HEADS, parameters, prepare=False)}
+        rows = prepared.run(_HEADS, parameters, prepare=False)
+        return {(segment_id, offset): Head(*values) for segment_id, offset, *values in rows}
 
     def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
         """Return `backlogs` for many topics, except in undivided, fully acknowledged segments."""
@@ -261,16 +263,17 @@ class StorageStats(PostgresBase):
         self, keys: Mapping[tuple[int, str], Collection[int]]
     ) -> Mapping[tuple[int, str], Sequence[CursorBacklog]]:
         """Return inexact `backlogs`, given the segment ids by incarnation and subscription."""
-        found: dict[tuple[int, str], list[CursorBacklog]] = {key: [] for key in keys}
         columns = [
             [incarnation for incarnation, _ in keys],
             [name for _, name in keys],
             list(map(prepared.to_array_literal, keys.values())),
         ]
+
+        cursors: dict[tuple[int, str], list[CursorBacklog]] = {key: [] for key in keys}
         for incarnation, *values in prepared.execute(_OF_SUBSCRIPTIONS, columns):
             cursor = CursorBacklog(*values)
-            found[incarnation, cursor.subscription].append(cursor)
-        return found
+            cursors[incarnation, cursor.subscription].append(cursor)
+        return cursors
 
     def usage_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorUsage]]:
         """Return `usage` for many topics."""
@@ -279,10 +282,11 @@ class StorageStats(PostgresBase):
     def _read_topics(
         self, statement: str, build: Callable[..., _Row], incarnations: Sequence[int]
     ) -> dict[int, list[_Row]]:
-        found: dict[int, list[_Row]] = {key: [] for key in incarnations}
-        for key, *values in prepared.run(statement, {"incarnations": list(found)}, prepare=False):
-            found[key].append(build(*values))
-        return found
+        rows_by_topic: dict[int, list[_Row]] = {incarnation: [] for incarnation in incarnations}
+        parameters = {"incarnations": list(rows_by_topic)}
+        for incarnation, *values in prepared.run(statement, parameters, prepare=False):
+            rows_by_topic[incarnation].append(build(*values))
+        return rows_by_topic
 
     def count_messages(self, *, incarnations: Sequence[int]) -> Mapping[int, int]:
         """Return the number of readable messages that each of these topics stores."""
@@ -292,7 +296,7 @@ class StorageStats(PostgresBase):
     def find_blocks(self, *, incarnation: int | None = None) -> Mapping[int, Block]:
         """Return the transaction that has kept messages waiting longest, for one topic or for each."""
         rows = prepared.run(_BLOCKS, {"incarnation": incarnation, "batches": _BLOCK_BATCHES}, prepare=False)
-        return {row[0]: Block(*row[1:]) for row in rows}
+        return {topic_incarnation: Block(*values) for topic_incarnation, *values in rows}
 
     def find_held(self, *, incarnations: Sequence[int]) -> Mapping[tuple[int, int], Held]:
         """Return the confirmed messages after the stable offsets, by incarnation and segment id."""

@@ -193,13 +193,13 @@ class TransactionStore(PostgresBase):
 
     def transaction_states(self, ids: Sequence[UUID]) -> dict[UUID, TransactionState]:
         """Unknown ids are left out."""
-        return {row[0]: row[1] for row in prepared.run(_STATES, {"ids": list(ids)}, prepare=False)}
+        rows = prepared.run(_STATES, {"ids": list(ids)}, prepare=False)
+        return dict(rows.fetchall())
 
     def list_reserved_subscriptions(self, transaction_id: UUID) -> list[int]:
         """Return the ids of the subscriptions on which the transaction has acknowledged messages."""
-        return [
-            key for (key,) in prepared.run(_RESERVED_SUBSCRIPTIONS, {"id": transaction_id}, prepare=False)
-        ]
+        rows = prepared.run(_RESERVED_SUBSCRIPTIONS, {"id": transaction_id}, prepare=False)
+        return [subscription_id for (subscription_id,) in rows]
 
     def commit_transaction(self, transaction_id: UUID, *, owner: str | None) -> TransactionEnd:
         """Commit and apply a transaction. Abort it if it stays open. Raises TransactionUnknown."""
@@ -261,15 +261,18 @@ class ReservationStore(PostgresBase):
     def find_reservable(
         self, wanted: Mapping[int, Ranges], *, incarnation: int, subscription: str
     ) -> dict[int, Reservable]:
-        """Reduce offsets by segment id. The segments must be undivided. Missing cursors are left out."""
-        encoded = to_json({key: multirange(ranges) for key, ranges in wanted.items()})
+        """Return those of the `wanted` offsets that are neither acknowledged nor aborted, by segment id.
+
+        The segments must be undivided. Missing cursors are left out.
+        """
+        encoded = to_json({segment_id: multirange(ranges) for segment_id, ranges in wanted.items()})
         rows = prepared.execute(_RESERVABLE, [incarnation, subscription, encoded])
-        return {
-            key: Reservable(
-                cursor_incarnation, generation, tuple((each.lower, each.upper) for each in offsets)
-            )
-            for key, cursor_incarnation, generation, offsets in rows
-        }
+
+        reservable = {}
+        for segment_id, cursor_incarnation, generation, runs in rows:
+            offsets = tuple((run.lower, run.upper) for run in runs)
+            reservable[segment_id] = Reservable(cursor_incarnation, generation, offsets)
+        return reservable
 
     def inherited_reservations(self, subscription_id: int) -> set[KeyRange]:
         """Return the key ranges that have a reservation from an earlier generation."""
@@ -288,16 +291,24 @@ class ReservationStore(PostgresBase):
 
         A missing store has None instead of its cursors. `starts` must not be empty.
         """
-        columns = zip(*((key.segment_id, *key.hashes, low) for key, low in starts), strict=True)
-        rows, reserved = lookups.look_up_together(
-            (_CURSORS_WITHIN, [*map(list, columns), incarnation, subscription, max_ranges]),
+        wanted = [(key.segment_id, *key.hashes, low) for key, low in starts]
+        columns = [list(column) for column in zip(*wanted, strict=True)]
+        cursor_rows, reservation_rows = lookups.look_up_together(
+            (_CURSORS_WITHIN, [*columns, incarnation, subscription, max_ranges]),
             (_INHERITED_RESERVATIONS, [subscription_id]),
         )
-        cursors: dict[int, list[CursorState]] = {row[0]: [] for row in rows}
-        for row in rows:
-            if row[1] is not None:
-                cursors[row[0]].append(to_cursor_state(row[1:]))
-        return [cursors.get(number + 1) for number in range(len(starts))], _to_key_ranges(reserved)
+
+        # Each row begins with the number of its item in `starts`, counted from 1. A store without matching
+        # cursors has one row without a name, and a missing store has no row.
+        cursors_by_number: dict[int, list[CursorState]] = {}
+        for row in cursor_rows:
+            number, name = row[:2]
+            cursors = cursors_by_number.setdefault(number, [])
+            if name is not None:
+                cursors.append(to_cursor_state(row[1:]))
+
+        cursors_by_start = [cursors_by_number.get(index + 1) for index in range(len(starts))]
+        return cursors_by_start, _to_key_ranges(reservation_rows)
 
 
 def _to_row(reservation: NewReservation) -> dict[str, object]:
@@ -317,8 +328,10 @@ def _read_rejection(transaction_id: UUID, cause: str | None, segment_id: int | N
 
 def _to_reservations(rows: list[Row]) -> list[StoredReservation]:
     return [
-        StoredReservation(key, segment_id, is_cumulative, tuple((run.lower, run.upper) for run in offsets))
-        for key, segment_id, is_cumulative, offsets in rows
+        StoredReservation(
+            transaction_id, segment_id, is_cumulative, tuple((run.lower, run.upper) for run in offsets)
+        )
+        for transaction_id, segment_id, is_cumulative, offsets in rows
     ]
 
 
@@ -343,7 +356,13 @@ class TransactionCatalog(PostgresBase):
 
         Open transactions are sorted oldest first, and others by their end, newest first.
         """
-        selection = {None: "", "OPEN": _OPEN}.get(state, _ENDED)
+        if state is None:
+            selection = ""
+        elif state == "OPEN":
+            selection = _OPEN
+        else:
+            selection = _ENDED
+
         parameters = {
             "owner": owner,
             "administered": list(administered),
@@ -360,20 +379,21 @@ class TransactionCatalog(PostgresBase):
 
     def topic_uses(self, transaction_ids: Sequence[UUID]) -> list[TopicUse]:
         """Return one entry per open transaction and topic."""
-        return [
-            TopicUse(*row) for row in prepared.run(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
-        ]
+        rows = prepared.run(_TOPIC_USES, {"ids": list(transaction_ids)}, prepare=False)
+        return [TopicUse(*row) for row in rows]
 
     def transaction_access(self, transaction_id: UUID | None = None) -> list[TransactionAccess]:
         """Return the access that one open transaction needs, or that all of them need."""
         statement = _ALL_ACCESS if transaction_id is None else _ONE_ACCESS
         rows = prepared.run(statement, {"id": transaction_id}, prepare=transaction_id is not None)
-        return [
-            TransactionAccess(
-                msgspec.convert(subject, Subject), Scope(*topic) if topic[0] else None, roles, ids
+
+        accesses = []
+        for subject, tenant, namespace, topic, roles, transaction_ids in rows:
+            scope = Scope(tenant, namespace, topic) if tenant else None
+            accesses.append(
+                TransactionAccess(msgspec.convert(subject, Subject), scope, roles, transaction_ids)
             )
-            for subject, *topic, roles, ids in rows
-        ]
+        return accesses
 
     def transaction_stats(self) -> TransactionStats:
         """Count the open and recently aborted transactions."""
@@ -382,7 +402,9 @@ class TransactionCatalog(PostgresBase):
 
     def failed_transactions(self, *, limit: int) -> list[UUID]:
         """Return open transactions that have timed out or lost a log or cursor, earliest deadline first."""
-        return [key for (key,) in prepared.run(_FAILED, {"limit": limit}, prepare=False)]
+        return [
+            transaction_id for (transaction_id,) in prepared.run(_FAILED, {"limit": limit}, prepare=False)
+        ]
 
     def advance_pin_floors(self, *, limit: int) -> None:
         """Record the stable offset of up to `limit` pinned logs, so that readers search from there."""

@@ -63,19 +63,29 @@ class _Progress(msgspec.Struct):
 class TrimSearch:
     """Suggests where `find_deletable` should look, during one sweep of a topic.
 
+    A trim *spares* the batches with unfinished jobs. Each step of the search has two parts. It *skips* spared
+    batches that it has not seen before, up to the first deletable one of each log. It then *revisits* a page
+    of those that it has skipped earlier, whose jobs may have finished since. A *pass* revisits all of them.
+
     It runs outside the topic lock. Stale progress can delay a deletion, but `find_deletable` checks every
     batch again.
     """
 
     def __init__(self, incarnation: int, purpose: Purpose, *, extra_steps: int = 0) -> None:
         """All calls of `advance` together take up to `extra_steps` more steps when they find nothing."""
-        self._incarnation, self._purpose, self._extra_steps = incarnation, purpose, extra_steps
+        self._incarnation = incarnation
+        self._purpose = purpose
+        self._extra_steps = extra_steps
+
         self._progress = _Progress()
+        self._first_ends: dict[int, int] = {}
+        """For a storage quota, each segment's end when this sweep first searched it."""
+        self._has_full_pass = False
+
+        # The outcome of the last step.
         self._found: defaultdict[int, list[Range]] = defaultdict(list)
-        self._ends: dict[int, int] = {}
         self._is_skipping = False
         self._should_revisit = True
-        self._has_full_pass = False
 
     @property
     def has_work(self) -> bool:
@@ -98,9 +108,9 @@ class TrimSearch:
     def list_found(self, ends: Mapping[int, int]) -> dict[int, Ranges]:
         """Return the last step's ranges below these offsets, by segment id."""
         return {
-            key: clip_ranges(merge_ranges(self._found[key]), 0, end)
-            for key, end in ends.items()
-            if key in self._found
+            segment_id: clip_ranges(merge_ranges(self._found[segment_id]), 0, end)
+            for segment_id, end in ends.items()
+            if segment_id in self._found
         }
 
     def advance(self, ends: Mapping[int, int], spare: Spare) -> None:
@@ -108,10 +118,15 @@ class TrimSearch:
         rows = prepared.execute(_READ, [self._incarnation, self._purpose]) if ends else []
         stored = msgspec.json.decode(rows[0][0], type=_Progress) if rows else _Progress()
         self._progress = msgspec.structs.replace(stored)
-        self._has_full_pass |= time.time() < stored.resume_until
+        if time.time() < stored.resume_until:
+            self._has_full_pass = True
 
         if self._purpose == "size":  # Otherwise, new jobs that keep finishing would never let it end.
-            ends = {key: min(end, self._ends.setdefault(key, end)) for key, end in ends.items()}
+            ends = {
+                segment_id: min(end, self._first_ends.setdefault(segment_id, end))
+                for segment_id, end in ends.items()
+            }
+
         self._step(ends, spare)
         while self._extra_steps and not self._found and (self._is_skipping or self._needs_space):
             self._extra_steps -= 1
@@ -123,7 +138,8 @@ class TrimSearch:
     def pause(self) -> None:
         """Record that the topic has enough space, so the pass may not continue for a long time."""
         if self.is_revisiting or self._progress.resume_until:
-            self._progress.is_inconclusive, self._progress.resume_until = self.is_revisiting, 0
+            self._progress.is_inconclusive = self.is_revisiting
+            self._progress.resume_until = 0
             self._save()
 
     def hand_over(self) -> None:
@@ -142,73 +158,102 @@ class TrimSearch:
 
     def _step(self, ends: Mapping[int, int], spare: Spare) -> None:
         self._found.clear()
-        earlier, self._progress.skipped = self._progress.skipped, {}
-        unseen = {key: (earlier.get(key, 0), end) for key, end in ends.items()}
-        spared, skipped = {}, 0
-        for key, first, offset, batches, is_deletable in self._run(_SKIP, unseen, spare, MAX_SKIPPED_BATCHES):
-            skipped += batches
-            if is_deletable:
-                self._found[key].append((offset, ends[key]))
-            if offset > first:
-                self._progress.skipped[key] = offset
-            if (end := min(unseen[key])) > first:
-                spared[key] = (first, end)
-        self._is_skipping = skipped >= MAX_SKIPPED_BATCHES
+        spared, skipped_count = self._skip(ends, spare)
+
         if self._purpose == "ttl":  # An expired job would be delivered while it waits for its revisit.
-            for key, first, end in self._run(_OVERDUE, spared, spare, REVISITED_BATCHES):
-                self._found[key].append((first, end))
-        before = msgspec.structs.replace(self._progress), self._has_full_pass
+            for segment_id, first, end in self._run(_OVERDUE, spared, spare, REVISITED_BATCHES):
+                self._found[segment_id].append((first, end))
+
+        progress_before = msgspec.structs.replace(self._progress)
+        had_full_pass = self._has_full_pass
         # A pass ends only if it is faster than the skipping, which adds to it.
-        if skipped or self._should_revisit or self._needs_space:
-            self._revisit(spared, spare, REVISITED_BATCHES + skipped)
-        if self._advance_queue():  # The next step finds the same batches again.
-            self._progress, self._has_full_pass = before
-            self._is_skipping = self._should_revisit = True
+        if skipped_count or self._should_revisit or self._needs_space:
+            self._revisit(spared, spare, REVISITED_BATCHES + skipped_count)
+
+        if self._advance_queue():  # Undo the revisit, so that the next step finds the same batches again.
+            self._progress = progress_before
+            self._has_full_pass = had_full_pass
+            self._is_skipping = True
+            self._should_revisit = True
             self._found.clear()
+
+    def _skip(self, ends: Mapping[int, int], spare: Spare) -> tuple[dict[int, Range], int]:
+        """Skip new spared batches. Return the offsets that earlier steps skipped, and this step's count."""
+        unseen = {
+            segment_id: (self._progress.skipped.get(segment_id, 0), end) for segment_id, end in ends.items()
+        }
+        self._progress.skipped = {}
+        rows = self._run(_SKIP, unseen, spare, MAX_SKIPPED_BATCHES)
+
+        spared = {}
+        skipped_count = 0
+        for segment_id, first_offset, next_offset, batch_count, is_deletable in rows:
+            skipped_count += batch_count
+            if is_deletable:
+                self._found[segment_id].append((next_offset, ends[segment_id]))
+            if next_offset > first_offset:
+                self._progress.skipped[segment_id] = next_offset
+
+            earlier_skips_end = min(unseen[segment_id])
+            if earlier_skips_end > first_offset:
+                spared[segment_id] = (first_offset, earlier_skips_end)
+
+        self._is_skipping = skipped_count >= MAX_SKIPPED_BATCHES
+        return spared, skipped_count
 
     def _advance_queue(self) -> bool:
         """Move a queue closer to the found batches, if a trim would have to move it too far at once."""
-        offsets = {key: max(ranges)[0] for key, ranges in self._found.items()}
-        parameters = [self._incarnation, list(offsets), list(offsets.values()), MAX_SKIPPED_BATCHES]
-        return bool(offsets and prepared.execute(_PREPARE, parameters)[0][0])
+        if not self._found:
+            return False
+
+        last_starts = [max(first for first, _ in ranges) for ranges in self._found.values()]
+        parameters = [self._incarnation, list(self._found), last_starts, MAX_SKIPPED_BATCHES]
+        ((has_advanced,),) = prepared.execute(_PREPARE, parameters)
+        return bool(has_advanced)
 
     def _revisit(self, spared: Mapping[int, Range], spare: Spare, limit: int) -> None:
+        """Examine the next `limit` of the `spared` batches again, from where the current pass has stopped."""
         progress = self._progress
-        from_id, from_offset = reached = progress.revisit_from
-        ahead = {
-            key: (from_offset if key == from_id else first, end)
-            for key, (first, end) in spared.items()
-            if key >= from_id
+        from_id, from_offset = progress.revisit_from
+        ranges_ahead = {
+            segment_id: (from_offset if segment_id == from_id else first, end)
+            for segment_id, (first, end) in spared.items()
+            if segment_id >= from_id
         }
-        examined = deletable = deletable_bytes = 0
-        for key, end, batches, found, size_bytes in self._run(_REVISIT, ahead, spare, limit):
-            reached, examined = (key, end), examined + batches
-            if found:
-                self._found[key] += [(each.lower, each.upper) for each in found]
-                deletable += len(found)
+        rows = self._run(_REVISIT, ranges_ahead, spare, limit)
+
+        reached = progress.revisit_from
+        examined_count = deletable_count = deletable_bytes = 0
+        for segment_id, end, batch_count, deletable_runs, size_bytes in rows:
+            reached = (segment_id, end)
+            examined_count += batch_count
+            if deletable_runs:
+                self._found[segment_id] += [(run.lower, run.upper) for run in deletable_runs]
+                deletable_count += len(deletable_runs)
                 deletable_bytes += size_bytes
-        self._should_revisit = (
-            deletable > WORTHWHILE_SHARE * min(examined, REVISITED_BATCHES)
-            or deletable_bytes > MAX_TRIM_BYTES
-        )
+
+        worthwhile_count = WORTHWHILE_SHARE * min(examined_count, REVISITED_BATCHES)
+        self._should_revisit = deletable_count > worthwhile_count or deletable_bytes > MAX_TRIM_BYTES
 
         # One round may not delete all that a page has, so a worthwhile page is examined again.
         if self._should_revisit:
-            self._has_full_pass, progress.resume_until = False, 0
-        elif examined < limit:
+            self._has_full_pass = False
+            progress.resume_until = 0
+        elif examined_count < limit:  # The pass has reached the end.
             self._has_full_pass = not progress.is_inconclusive
-            progress.revisit_from, progress.is_inconclusive = (0, 0), False
+            progress.revisit_from = (0, 0)
+            progress.is_inconclusive = False
         else:
             progress.revisit_from = reached
 
     def _run(self, statement: str, ranges: Mapping[int, Range], spare: Spare, limit: int) -> list[Row]:
         if not ranges:
             return []
-        keys = sorted(ranges)
+        segment_ids = sorted(ranges)
         parameters = {
             "incarnation": self._incarnation,
-            "segment_ids": keys,
-            **range_parameters([ranges[key] for key in keys]),
+            "segment_ids": segment_ids,
+            **range_parameters([ranges[segment_id] for segment_id in segment_ids]),
             **spare_parameters(spare),
             "limit": limit,
         }
