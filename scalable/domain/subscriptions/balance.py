@@ -340,11 +340,7 @@ class AssignmentPlan:
             return
 
         # A sharing subscription may have uneven counts on purpose, because its segments differ in load.
-        is_settled = (
-            self.shares_segments
-            and all(self.owned[key].owner in self.consumers for key in movable)
-            and all(self.group_by_target(movable).values())
-        )
+        is_settled = self.shares_segments and self._is_fully_assigned(movable)
         if all(key.is_whole for key in readable) and not is_settled:
             self._balance_counts(movable, owners, next_owners)
         else:
@@ -363,6 +359,12 @@ class AssignmentPlan:
             if ownership.next_owner and not find_overlapping(already_owned, key):
                 self.owned[key] = ownership.restarted()
 
+    def _is_fully_assigned(self, keys: Collection[KeyRange]) -> bool:
+        """Return whether each of these ranges has an owner, and each connected consumer gets one of them."""
+        if any(self.owned[key].owner not in self.consumers for key in keys):
+            return False
+        return all(self.group_by_target(keys).values())
+
     def _remove_unreadable_owners(self, readable: Collection[KeyRange]) -> None:
         """Take the owners from the ranges that are drained, or that must wait for an ancestor."""
         for key in self.owned.keys() - set(readable):
@@ -374,7 +376,8 @@ class AssignmentPlan:
         connected = set(self.connected)
         for key, ownership in self.owned.items():
             if ownership.owner in self.consumers:
-                if ownership.next_owner and not connected.issuperset([ownership.owner, ownership.next_owner]):
+                are_both_connected = ownership.owner in connected and ownership.next_owner in connected
+                if ownership.next_owner and not are_both_connected:
                     self.owned[key] = replace(ownership, next_owner=None)
             elif ownership.next_owner == NOBODY:
                 can_rejoin = connected and not key.is_whole

@@ -190,7 +190,6 @@ class Balancer:
         saturated: Collection[tuple[int, str]],
     ) -> None:
         """Act on these subscriptions until `WORK_SECONDS` are spent, beginning with the longest waiting."""
-
         deadline = monotonic() + WORK_SECONDS
         waiting_ids = [subscription_id for subscription_id in self._tracked if subscription_id in records]
 

@@ -206,12 +206,13 @@ def snapshot(state: Topology, *, session_id: str = "") -> Snapshot:
 def delta(before: Topology, after: Topology, *, session_id: str = "") -> Delta:
     """Build the frame that turns `before` into `after`. Both must have the same incarnation."""
     previous = before.segments
+    # Most segments are the same objects as before, which is faster to check than equality.
     changed_segments = [
         segment
         for segment_id, segment in after.segments.items()
-        if previous.get(segment_id) is not segment
-        and previous.get(segment_id) != segment  # Identity is the fast path.
+        if previous.get(segment_id) is not segment and previous.get(segment_id) != segment
     ]
+
     return Delta(
         session_id=session_id,
         incarnation=after.incarnation,
