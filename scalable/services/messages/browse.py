@@ -477,8 +477,8 @@ class _Page:
             if record is None:
                 self.undecoded += 1
                 continue
-            header = header or decode_header(stored.payload)
 
+            header = header or decode_header(stored.payload)
             decoded = NOT_ENCODED
             if self.decoder and stored.outcome == "committed":
                 decoded = self.decoder.decode(record, header.attributes, stored_at_ms)

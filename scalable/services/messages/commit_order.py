@@ -323,9 +323,8 @@ def _add_earlier_offsets(requests: Sequence[AckRequest], offsets_by_request: Seq
 
     for (last_ack, offsets), ends in zip(last_acks, ends_by_target, strict=True):
         last_id = last_ack.id
-        if (
-            last_ack.records is not None and last_id.segment_id in ends
-        ):  # The entry can start within its batch.
+        # The entry can start within its batch.
+        if last_ack.records is not None and last_id.segment_id in ends:
             ends[last_id.segment_id] = min(ends[last_id.segment_id], last_id.offset)
         for segment_id, end in ends.items():
             if end:

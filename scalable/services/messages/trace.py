@@ -90,8 +90,8 @@ def trace(
     listed = subscriptions.list_for_topic(incarnation)
     if subscription is not None:
         listed = [record for record in listed if record.name == subscription]
-    if subscription is not None and not listed:
-        raise SubscriptionNotFound(subscription=subscription)
+        if not listed:
+            raise SubscriptionNotFound(subscription=subscription)
 
     page = browse(
         name=name,

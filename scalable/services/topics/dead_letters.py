@@ -84,7 +84,6 @@ def _create(topic: TopicName, source: TopicName, subject: Subject) -> None:
         grants.grant(scope=scope, role=role, actions=[Permission.PRODUCE], actor=subject.role, limited=False)
         properties = {dead_letters.TOPIC_PROPERTY: "true"}
         create_topic(name=topic, properties=properties, recreate=False, actor=subject.role)
-
         _check_name_is_free(topic, source, _exists_or_is_migrating)
 
         # Otherwise a chain of dead-letter topics for dead-letter topics would evade the limit.

@@ -348,9 +348,8 @@ class ProducerStore(PostgresBase):
 
     def are_producers_closed(self, *, incarnation: int) -> bool:
         """Return whether each log ends with a batch whose producer had a state, and no state is left."""
-        ((are_closed,),) = prepared.run(
-            _PRODUCERS_CLOSED, {"incarnation": incarnation}, prepare=False
-        ).fetchall()
+        parameters = {"incarnation": incarnation}
+        ((are_closed,),) = prepared.run(_PRODUCERS_CLOSED, parameters, prepare=False).fetchall()
         return bool(are_closed)
 
     def delete_producer(

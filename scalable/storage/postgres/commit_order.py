@@ -51,9 +51,8 @@ WHERE b.base_offset + b.count > wanted.at_offset AND segment_microseconds(b.appe
 
 class CommitOrderLogs(PostgresBase):
     def has_commit_timestamps(self, *, incarnation: int) -> bool:
-        ((has_timestamps,),) = prepared.run(
-            _HAS_TIMESTAMPS, {"incarnation": incarnation}, prepare=True
-        ).fetchall()
+        parameters = {"incarnation": incarnation}
+        ((has_timestamps,),) = prepared.run(_HAS_TIMESTAMPS, parameters, prepare=True).fetchall()
         return bool(has_timestamps)
 
     def start_commit_timestamps(self, *, incarnation: int, parents: Mapping[int, Sequence[int]]) -> None:
@@ -143,12 +142,12 @@ class CommitOrderLogs(PostgresBase):
             "offsets": [entry_id.offset for _, entry_id in ids],
         }
         rows = prepared.run(_FIND_ENTRIES, parameters, prepare=False).fetchall()
-        return {
-            (incarnation, EntryId.of(timestamp_us, segment_id, offset)): range(
-                base_offset, base_offset + count
-            )
-            for incarnation, timestamp_us, segment_id, offset, base_offset, count in rows
-        }
+
+        batches = {}
+        for incarnation, timestamp_us, segment_id, offset, base_offset, count in rows:
+            entry_id = EntryId.of(timestamp_us, segment_id, offset)
+            batches[incarnation, entry_id] = range(base_offset, base_offset + count)
+        return batches
 
     def last_entry(self, *, incarnation: int, segment_id: int | None) -> EntryId | None:
         """Return the id of the last batch that `read_in_commit_order` can deliver now."""
