@@ -72,6 +72,7 @@ def list_classic_topics(namespace: NamespaceName, query: ClassicListQuery) -> li
     """List topics, with a name for each declared partition."""
     counts = _read_partition_counts(namespace)
     _check_list_length(sum(count or 1 for count in counts.values()))
+
     return [name for topic, count in counts.items() for name in partition_names(topic, count)]
 
 
@@ -165,10 +166,12 @@ def get_partitions(topic: TopicName, query: PartitionsQuery, request: Request) -
     """Get the declared partition count. A client's lookup gets 0, so that it uses the topic as a whole."""
     if source_name(topic) == COORDINATORS_TOPIC:
         return {"partitions": 1}
+
     # Another site can make a browser send a GET, so the console's session must not create a topic.
     if query.check_allow_auto_creation and request.auth is not None:
         watch.expect_client(name=topic)
         return {"partitions": 0}
+
     declared = count_partitions(topics.get_properties(topic))
     return {"partitions": declared if query.check_allow_auto_creation is None else 0}
 
@@ -363,6 +366,7 @@ def create_classic_subscription(
     if position is None:
         remedy = "Create it at the earliest or latest position, and let a consumer seek."
         raise FeatureUnsupported(feature="creating a subscription at a message id", remedy=remedy)
+
     wanted = subscriptions.CreateSubscriptionQuery(initial_position=position, replicated=query.replicated)
     subscriptions.create_subscription(topic, _decode(subscription), wanted, None, subject)
 
@@ -406,6 +410,7 @@ def look_up_topic(topic: TopicName, query: LookupQuery) -> rest.BrokerUrls:
     if not any(node.binary_urls):
         remedy = "Set SCALABLE_BINARY_URL or SCALABLE_BINARY_TLS_URL on every node."
         raise FeatureUnsupported(feature="Pulsar's clients on a node without a listener", remedy=remedy)
+
     urls = choose_listener(find_listener(topic), needs_tls=not node.binary_urls.plain)
     return {"brokerUrl": urls.plain, "brokerUrlTls": urls.tls}
 

@@ -43,7 +43,9 @@ def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
         limit=query.fetch_limit,
         offset=query.offset,
     )
+
     counts = {kind: sum(count for key, count in found.counts.items() if key[0] == kind) for kind in KINDS}
+
     return {
         "status": found.status,
         "stale": found.is_stale,

@@ -40,11 +40,13 @@ def begin(request: Request) -> int | None:
     key = _read_key(request)
     if key is None:
         return None
+
     reservation = idempotency.begin(
         role=get_subject(request).role, key=key, fingerprint=_fingerprint(request)
     )
     if isinstance(reservation, RequestRecord):
         raise Replay(reservation)
+
     idempotency.activate(reservation, key=key)
     return reservation
 
@@ -52,6 +54,7 @@ def begin(request: Request) -> int | None:
 def _read_key(request: Request) -> str | None:
     """Return the key. Reject a repeated header, whose values Django would join into a different key."""
     key = request.headers.get(HEADER)
+
     # Only ASGI requests have a scope.
     scope = getattr(request._request, "scope", {"headers": ()})
     if sum(name == HEADER.lower().encode() for name, _ in scope["headers"]) > 1:
@@ -67,6 +70,7 @@ def finish(row_id: int, response: Any) -> None:
     """
     data = getattr(response, "data", None)
     throttled = isinstance(data, dict) and data.get("code") in _THROTTLED_CODES
+
     try:
         idempotency.finish(
             row_id,
@@ -85,6 +89,7 @@ def _fingerprint(request: Request) -> str:
         http_request.get_full_path_info(),
         http_request.headers.get("Prefer", ""),
     )
+
     # A body can contain a password. A keyed hash prevents guessing it from the stored fingerprint.
     digest = salted_hmac(HEADER, "\n".join(parts), algorithm="sha256")
     digest.update(b"\n" + http_request.body)

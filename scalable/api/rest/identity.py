@@ -96,9 +96,11 @@ def change_password(body: ChangePasswordBody, subject: Subject, request: Request
     """Change the caller's own password and end the caller's other sessions."""
     # Otherwise a stolen session could guess the password.
     count_attempt(f"password:{subject.role}", allowed=settings.SCALABLE_LOGIN_ATTEMPTS)
+
     password_hash = users.change_password(
         role=subject.role, current=body.current_password, new=body.new_password
     )
+
     if isinstance(request.user, User):
         request.user.password = password_hash
         update_session_auth_hash(request._request, request.user)

@@ -119,9 +119,11 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
     """Read or search messages by segment, time, key or content, without a subscription."""
     if query.offset and query.segment_id is None:
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
+
     key = None if query.key is UNSET else query.key
     fields, properties = _parse_pairs("field", query.field), _parse_pairs("property", query.property)
     search = Search(query.text, fields, properties, query.reason)
+
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
     page = browse(
@@ -134,6 +136,7 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         backward=query.order == "newest",
         cursor=query.cursor,
     )
+
     return {
         "messages": _serialize_messages(page, query, throttle),
         "cursor": page.cursor,
@@ -150,6 +153,7 @@ def _parse_pairs(parameter: str, texts: Sequence[str]) -> list[tuple[str, str]]:
     if len(texts) > MAX_CONDITIONS:
         problem = f"it can be repeated at most {MAX_CONDITIONS} times"
         raise InvalidParameter(parameter=parameter, value=len(texts), problem=problem)
+
     pairs = []
     for text in texts:
         name, separator, value = text.partition("=")
@@ -165,6 +169,7 @@ def _serialize_messages(page: MessagePage, query: ScanQuery, throttle: Throttle)
     if query.decode:
         for message, each in zip(messages, page.messages, strict=True):
             message["decoded"], message["decodingProblem"] = each.decoded
+
     # A decoded value is not truncated.
     value_bytes = MAX_UNCOMPRESSED_BYTES if query.decode else query.max_value_bytes
     spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
@@ -174,6 +179,7 @@ def _serialize_messages(page: MessagePage, query: ScanQuery, throttle: Throttle)
 def _serialize_message(message: BrowsedMessage, max_value_bytes: int) -> rest.BrowsedMessage:
     record = message.record
     size_bytes = len(record.value or b"")
+
     return {
         "segmentId": message.segment_id,
         "offset": message.offset,
@@ -250,6 +256,7 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
     if letters is not None:
         authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(letters)))
         require_local(letters.tenant)
+
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
     trace = trace_service.trace(
@@ -264,6 +271,7 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
         subject=subject,
         decode=query.decode,
     )
+
     page = trace.page
     rows = zip(
         _serialize_messages(page, query, throttle),
@@ -271,6 +279,7 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
         trace.deliveries,
         strict=True,
     )
+
     return {
         "path": list(map(_serialize_segment, trace.path)),
         "subscriptions": [
@@ -395,10 +404,12 @@ def publish_messages(
     transaction = None
     if query.transaction_id is not UNSET:
         transaction = transactions.build_reference(subject, parse_transaction_id(query.transaction_id))
+
     fairness.current().allocation.note_publish()
     # An idempotency key must commit with its messages, so such a request cannot join a group.
     can_join = node.appender.is_started and "Idempotency-Key" not in request.headers
     append = node.appender.append_from_thread if can_join else None
+
     with Encoder(topic) as encoder:
         messages = _parse_messages(request._request.body, encoder)
     return _publish(topic, messages, append, transaction)
@@ -412,6 +423,7 @@ def _publish(
 ) -> rest.Published:
     size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
+
     published = publish(name=topic, messages=messages, append=append, transaction=transaction)
     count_stored(topic, published.incarnation, published.batches)
     return published.to_json()
@@ -420,6 +432,7 @@ def _publish(
 def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
     is_array = body.lstrip().startswith(b"[")
     items = split_messages(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
+
     messages = []
     for index, item in enumerate(items):
         location = f" (array index {index})" if is_array else ""
@@ -468,6 +481,7 @@ class ResendBody(Body):
 def resend_message(topic: TopicName, body: ResendBody, subject: Subject) -> rest.Published:
     """Publish a copy of a stored message to the same topic (also needs read)."""
     authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(topic)))
+
     changes = body.edited or MessageChanges()
     copy = read_copy(
         name=topic, segment_id=body.segment_id, offset=body.offset, changes=changes, subject=subject

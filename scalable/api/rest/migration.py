@@ -102,6 +102,7 @@ def migrate(
     )
     if query.preview:
         return serialize_plan(plan)
+
     headers = {"Location": reverse("migration", args=astuple(topic))}
     return Accepted(serialize_migration(requests.start_migration(plan, subject=subject)), headers)
 

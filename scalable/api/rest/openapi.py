@@ -132,6 +132,7 @@ class EndpointSchema(AutoSchema):
         bodies = {
             str(status): self._success_response(shape) for status, shape in self.endpoint.responses.items()
         }
+
         extra_errors = BODY_ERRORS if self.endpoint.body is not None else ()
         extra_errors += IDEMPOTENCY_ERRORS if self.endpoint.accepts_idempotency_key else ()
         if "{tenant}" in self.path and not self.endpoint.attached:
@@ -151,6 +152,7 @@ class EndpointSchema(AutoSchema):
                 name: {"description": text, "schema": {"type": "string"}}
                 for name, text in self.endpoint.headers.items()
             }
+
         if shape is bytes:
             definition["content"] = BINARY_CONTENT
         elif shape is str:
@@ -181,6 +183,7 @@ def _without_null(schema: _Schema) -> _Schema:
     """Remove null from a parameter's schema, because a query string cannot express it."""
     plain = {key: value for key, value in schema.items() if (key, value) != ("default", None)}
     choices = [choice for choice in plain.pop("anyOf", ()) if choice != {"type": "null"}]
+
     if len(choices) == 1:
         return {**plain, **choices[0]}
     return {**plain, "anyOf": choices} if choices else plain

@@ -121,6 +121,7 @@ def split(
                 name=topic, segment_id=segment_id, boundaries=boundaries, expected_epoch=query.epoch
             )
         )
+
     start = partial(
         operation_requests.request_split,
         name=topic,
@@ -194,6 +195,7 @@ def _merge(
         return serialize_preview(
             preview.preview_merge(name=topic, segment_ids=segment_ids, expected_epoch=query.epoch)
         )
+
     start = partial(
         operation_requests.request_merge,
         name=topic,
@@ -252,6 +254,7 @@ def rebucket(
                     expected_epoch=query.epoch,
                 )
             )
+
         start = partial(
             operation_requests.request_rebucket,
             name=topic,

@@ -372,6 +372,7 @@ def get_subscription_replication(topic: TopicName, subscription: str) -> rest.Su
     status = subscriptions.read_status(name=topic, subscription=subscription)
     sharing = status.sharing
     reports = sorted(sharing.peers.items()) if sharing else []
+
     return {
         "replicated": status.replicated,
         "createdByPeer": status.created_by_peer,
@@ -527,6 +528,7 @@ def receive_shipment(topic: TopicName, subject: Subject, request: Request) -> Sh
         shipment = msgspec.msgpack.decode(request._request.body, type=Shipment)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise MalformedBody(problem=str(error)) from error
+
     received = inbound.receive(name=topic, shipment=shipment, role=subject.role)
     count_stored(topic, received.incarnation, received.batches)
     return ShipmentReceipt(version=received.version)

@@ -50,6 +50,7 @@ def get_daily_report(day: str, query: ReportQuery, subject: Subject) -> rest.Dai
     selector = query.to_selector()
     summary = reports.get_report(subject=subject, selector=selector, day=_parse_day(day))
     verdicts = advice.list_verdicts(subject=subject, selector=selector, report=summary.report)
+
     return {
         **_serialize_summary(summary),
         "replayedFromMs": summary.report.replayed_from_ms,
@@ -76,6 +77,7 @@ def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> 
         limit=query.fetch_limit,
         offset=query.offset,
     )
+
     serialize = partial(_serialize_topic, is_complete=reports.is_complete(report))
     return {"topics": query.page(found, serialize), "nextOffset": query.next_offset(found)}
 

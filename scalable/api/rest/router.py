@@ -251,6 +251,7 @@ def _build_endpoint(
         body_required = NoneType not in shapes
         limit = options.pop("body_limit", ORDINARY)
         readers["body"] = partial(_read_body, body, required=body_required, limit=limit)
+
     takes_query = "query" in hints
 
     def respond(request: Request, path: _Path, query: Query) -> HttpResponseBase:

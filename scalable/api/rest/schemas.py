@@ -242,6 +242,7 @@ def prune_schemas(topic: TopicName, query: PruneSchemasQuery, body: PruneSchemas
     else:
         pruning_id = schema_pruning.start_pruning(topic=topic, force=query.force)
         start = schema_pruning.Position(0, 0)
+
     versions, following = schema_pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
     segment_id, offset = following or (0, 0)
     return {

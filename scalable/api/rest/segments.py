@@ -277,9 +277,11 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
     incarnation = get_incarnation(topic)
     if query.incarnation not in (None, incarnation):
         raise TopicDeleted(topic=str(topic))
+
     page = DeliveryStages(topic, incarnation, subscription=None, source="rest").serve_request(
         segment_id, query.offset, max_bytes=query.max_bytes, max_batches=MAX_BATCHES
     )
+
     headers = {
         NEXT_OFFSET_HEADER: str(page.next_offset),
         START_OFFSET_HEADER: str(page.start_offset),
@@ -288,6 +290,7 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
         TERMINATED_HEADER: str(page.terminated).lower(),
         TIMELINE_HEADER: str(timeline),
     }
+
     frames = [_BATCH_HEADER.pack(each.base_offset, len(each.payload)) + each.payload for each in page.batches]
     if query.storage_times:
         times_ms = streams.find_storage_times_ms(SegmentKey(incarnation, segment_id), page.batches)

@@ -172,6 +172,7 @@ def get_quota(topic: TopicName) -> rest.QuotaStatus:
 def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
     backlogs = dict(report.usage.backlogs)
     quota, counters = report.topic.quota, report.topic.counters
+
     return {
         "quota": cast("rest.Quota", quota_service.to_json(report.topic.override)),
         "effective": {

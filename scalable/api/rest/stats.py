@@ -436,6 +436,7 @@ class BacklogsQuery(Query):
 def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
     """Get each segment's largest backlog, size and consumers."""
     stats = subscription_stats.topic_stats(name=topic)
+
     incarnation = stats.topic.incarnation
     lagging = {} if query.segment_id is None else collector.lagging_subscriptions(incarnation=incarnation)
     summaries = _serialize_subscriptions(list(lagging.values())) if lagging else []
@@ -483,6 +484,7 @@ def _serialize_subscription_backlog(
     lagging = lagging if stats.backlog.messages else None  # It has caught up since it was measured.
     blockers = stats.backlog.blockers.get(segment_id, NO_BLOCKERS)
     owners = [each.name for each in stats.consumers if segment_id in each.segment_ids]
+
     return {
         "name": stats.subscription.name,
         "msgBacklog": stats.backlog.segments[segment_id].messages,
@@ -511,6 +513,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
     subscriptions = {
         entry.subscription.name: _serialize_segment_subscription(entry) for entry in stats.subscriptions
     }
+
     return {
         "name": str(SegmentName(stats.topic, segment.hash_range, segment.segment_id)),
         "segmentId": segment.segment_id,

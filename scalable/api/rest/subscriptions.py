@@ -237,6 +237,7 @@ def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPosition
         starts.append(
             AtPositions(positions, None if body.incarnation is UNSET else body.incarnation, body.timeline)
         )
+
     if len(starts) > 1:
         problem = "timestamp, initialPosition and positions are mutually exclusive"
         by_time = query.timestamp is not UNSET
@@ -256,6 +257,7 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
     ranges = subscription_stats.read_progress(stats.subscription, stats.backlog)
     counts = blocked_keys.read_counts(stats.subscription, stats.backlog.set_aside)
+
     return {
         **serialize_subscription_stats(stats, session_lookup(stats.subscription)),
         "keyRanges": list(map(_serialize_progress, ranges)),
@@ -471,6 +473,7 @@ def serialize_assignments(record: Assignments, sessions: SessionLookup) -> rest.
                 "units": [_serialize_unit(unit) for unit in units],
             }
         )
+
     return {
         "epoch": members.epoch,
         "generation": members.generation,
@@ -504,6 +507,7 @@ def seek(
         raise InvalidParameter(
             parameter="timestamp", value=None, problem="it is required unless the body has positions"
         )
+
     return _seek_response(
         seek_service.seek(
             name=topic, subscription=subscription, start=start, preview=query.preview, subject=subject
@@ -585,6 +589,7 @@ def skip(topic: TopicName, subscription: str, query: SkipQuery, subject: Subject
         raise InvalidParameter(parameter="offset", value=query.offset, problem=problem)
     else:
         move = partial(seek_service.skip_message, segment_id=query.segment_id, offset=query.offset)
+
     return _seek_response(move(name=topic, subscription=subscription, preview=query.preview, subject=subject))
 
 
@@ -601,6 +606,7 @@ def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResu
     """Read the next messages without moving the cursor."""
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
+
     peeked = peek_service.peek(name=topic, subscription=subscription, count=query.count)
     spend_on_records(
         throttle, [each.record for each in peeked.messages], max_value_bytes=peek_service.VALUE_BYTES
@@ -655,6 +661,7 @@ def list_blocked_keys(topic: TopicName, subscription: str, query: BlockedKeysQue
     keys, names, total = blocked_keys.list_keys(
         name=topic, subscription=subscription, limit=query.limit, offset=query.offset
     )
+
     end = query.offset + query.limit
     return {
         "keys": [_serialize_blocked(each, names.get(each.oldest) if each.oldest else None) for each in keys],
@@ -765,6 +772,7 @@ def hold_checkpoint(
         finished=body.finished,
         subject=subject,
     )
+
     return {
         "checkpoint": serialize_checkpoint(held.checkpoint),
         "skippedSegmentIds": [each.segment_id for each in held.skipped],
@@ -818,6 +826,7 @@ class DeadLetterQuery(Query):
             source = default_topic(topic, subscription)
         else:
             source = TopicName.resolve(self.dead_letter_topic)
+
         authorization.require(subject=subject, permission=Permission.CONSUME, scope=Scope(*astuple(source)))
         require_local(source.tenant)
         return source
@@ -866,6 +875,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         all_subscriptions=query.all_subscriptions,
         subject=subject,
     )
+
     _count_redriven(topic, result)
     return {
         "redriven": result.redriven,
@@ -904,9 +914,11 @@ def redrive_selected(
     selection = {LetterId(each.segment_id, each.offset): each.edited for each in body.messages}
     if len(selection) < len(body.messages):
         raise MalformedBody(problem="a dead letter is listed twice")
+
     # Unlike a dead letter, an edited copy is new data.
     if edited := [each for each in selection.values() if each]:
         Throttle.for_publishing(topic).admit(len(edited), len(msgspec.json.encode(edited)))
+
     result = redrive_service.redrive_selected(
         name=topic,
         subscription=subscription,
@@ -915,6 +927,7 @@ def redrive_selected(
         all_subscriptions=query.all_subscriptions,
         subject=subject,
     )
+
     _count_redriven(topic, result)
     return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}
 

@@ -330,6 +330,7 @@ def _parse_hash(query: LocateQuery) -> int:
     if (query.key is UNSET) == (query.hash is UNSET):
         value = None if query.key is UNSET else query.key
         raise InvalidParameter(parameter="key", value=value, problem="pass exactly one of key and hash")
+
     if query.hash is not UNSET:
         return query.hash
     return key_hash(str(query.key))

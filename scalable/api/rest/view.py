@@ -70,17 +70,20 @@ class EndpointView(APIView):
         """Authorize, then validate, so that validation errors reveal nothing to unauthorized callers."""
         record_route(request)
         super().initial(request, *args, **kwargs)
+
         check_path(get_scope(request._request), kwargs)
         if not self.endpoint.attached:
             require_local(kwargs.get("tenant", ""))
         check_query(request.META.get("QUERY_STRING", ""))
         self._query = read_query(request.query_params, self.endpoint.query)
+
         if settings.SCALABLE_READ_ONLY and self.endpoint.changes(self._query):
             raise ReadOnly
         if "subscription" in kwargs and self.endpoint.changes(self._query):
             reject_reserved(kwargs["subscription"])
         if self.endpoint.body is None and request._request.body:
             raise MalformedBody(problem="this endpoint does not accept a body")
+
         if self.endpoint.accepts_idempotency_key:
             self._idempotency_row_id = idempotency.begin(request)
 
@@ -113,6 +116,7 @@ class EndpointView(APIView):
         endpoint = self.endpoints.get(method)
         if endpoint is None or not endpoint.changes(self._query) or not log_context.current().actor:
             return
+
         action = endpoint.audit or endpoint.operation_id
         audit.record_denied(
             action=action,
@@ -126,10 +130,12 @@ def build_pattern(route: str, endpoints: Sequence[Endpoint]) -> URLPattern:
     by_method = {endpoint.method: endpoint for endpoint in endpoints}
     if len(by_method) < len(endpoints):
         raise ValueError(f"A method of {route} is declared twice.")
+
     attributes: dict[str, Any] = {method.lower(): EndpointView.respond for method in by_method}
     if any(endpoint.tag is None for endpoint in endpoints):
         attributes["schema"] = None
     view: type[EndpointView] = type("RouteView", (EndpointView,), {"endpoints": by_method, **attributes})
+
     name = next((endpoint.url_name for endpoint in endpoints if endpoint.url_name), None)
     return path(route, view.as_view(), name=name)
 
@@ -152,6 +158,7 @@ def _audit_target(action: str, url_path: str, parameters: Mapping[str, str]) -> 
         return f"{scope}/permissions/{parameters['role']}".removeprefix("/")
     if "topic" not in parameters:
         return scope or url_path.removeprefix("/admin/v2/")
+
     target = TOPIC_SCHEME + scope
     if action.startswith("segment."):
         target += f"/segments/{parameters['descriptor']}"

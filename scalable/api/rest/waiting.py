@@ -47,12 +47,14 @@ def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Acc
     """
     if prefers_async(request):
         return _accepted(request, start(), preference_applied=True)
+
     with _wait_slot():
         operation = start()
         try:
             latest = _wait_until_finished(operation)
         except OperationNotFound:
             raise TopicDeleted(topic=str(operation.topic)) from None
+
     authorize_again(request)
     if latest.outcome is None:
         return _accepted(request, latest)
@@ -71,6 +73,7 @@ def retry_while_in_use(request: Request, delete: Callable[[], None]) -> None:
     for delay_seconds in IN_USE_DELAYS_SECONDS:
         with suppress(TopicInUse, SubscriptionInUse):
             return delete()
+
         release_before_waiting()
         with _wait_slot():
             time.sleep(delay_seconds)
@@ -93,6 +96,7 @@ def retry_while_claimed(request: Request, name: TopicName, action: Callable[[], 
             remaining_seconds = deadline - time.monotonic()
             if remaining_seconds <= 0 or prefers_async(request):
                 raise
+
             with _wait_slot():
                 notifier.wait_blocking(
                     operation_key(claimed.operation_id),
@@ -110,6 +114,7 @@ def pause_and_confirm(pause: Callable[[], int]) -> bool:
     """
     with _wait_slot():
         version = pause()
+
         timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS + settings.SCALABLE_NODE_HEARTBEAT_SECONDS
         deadline, delay_seconds = time.monotonic() + timeout_seconds, FIRST_CONFIRMATION_POLL_SECONDS
 
@@ -170,6 +175,7 @@ def _accepted(
     name = operation.topic
     path = {"tenant": name.tenant, "namespace": name.namespace, "topic": name.name}
     location = reverse("operation", kwargs={**path, "operation_id": operation.operation_id}, request=request)
+
     headers = {"Location": location}
     if preference_applied:
         headers[PREFERENCE_HEADER] = RESPOND_ASYNC
