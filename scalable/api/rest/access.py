@@ -76,7 +76,9 @@ def serialize_identity(subject: Subject, grants: Grants) -> rest.Identity:
 
 
 def _serialize_scope(scope: Scope) -> str:
-    return "/" if scope == INSTALLATION else "/".join(filter(None, astuple(scope)))
+    if scope == INSTALLATION:
+        return "/"
+    return "/".join(part for part in astuple(scope) if part)
 
 
 # Grants
@@ -245,10 +247,10 @@ class SearchGrantsQuery(PageQuery):
 @api.get("admin/v2/grants", Permission.SUPERUSER)
 def search_grants(query: SearchGrantsQuery) -> rest.GrantPage:
     """Search the grants in all tenants."""
-    found, total = grants.search_grants(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    records, total = grants.search_grants(search=query.search, limit=query.fetch_limit, offset=query.offset)
     return {
-        "grants": query.page(found, serialize_grant),
-        "nextOffset": query.next_offset(found),
+        "grants": query.page(records, serialize_grant),
+        "nextOffset": query.next_offset(records),
         "total": total,
     }
 
@@ -298,10 +300,10 @@ def serialize_issued_token(issued: IssuedToken) -> rest.IssuedToken:
 @api.get("admin/v2/tokens", Permission.SUPERUSER)
 def list_tokens(query: PageQuery) -> rest.TokenPage:
     """List the metadata of issued tokens."""
-    found, total = tokens.list_tokens(limit=query.fetch_limit, offset=query.offset)
+    records, total = tokens.list_tokens(limit=query.fetch_limit, offset=query.offset)
     return {
-        "tokens": query.page(found, serialize_token),
-        "nextOffset": query.next_offset(found),
+        "tokens": query.page(records, serialize_token),
+        "nextOffset": query.next_offset(records),
         "total": total,
     }
 
@@ -355,10 +357,10 @@ class ListUsersQuery(PageQuery):
 @api.get("admin/v2/users", Permission.SUPERUSER)
 def list_users(query: ListUsersQuery) -> rest.UserPage:
     """List the console's users."""
-    found, total = users.list_users(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    records, total = users.list_users(search=query.search, limit=query.fetch_limit, offset=query.offset)
     return {
-        "users": query.page(found, serialize_user),
-        "nextOffset": query.next_offset(found),
+        "users": query.page(records, serialize_user),
+        "nextOffset": query.next_offset(records),
         "total": total,
     }
 

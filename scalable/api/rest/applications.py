@@ -25,7 +25,7 @@ class ListApplicationsQuery(PageQuery):
 @api.get("admin/v2/scalable-applications", Permission.AUTHENTICATED)
 def list_applications(query: ListApplicationsQuery, subject: Subject) -> rest.ApplicationPage:
     """List the subscription names of the caller's topics, each with the totals of its subscriptions."""
-    found, total = applications.list_applications(
+    records, total = applications.list_applications(
         subject=subject,
         namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
         criteria=ApplicationFilter(query.search, query.sort, query.descending),
@@ -33,8 +33,8 @@ def list_applications(query: ListApplicationsQuery, subject: Subject) -> rest.Ap
         offset=query.offset,
     )
     return {
-        "applications": query.page(found, serialize_application),
-        "nextOffset": query.next_offset(found),
+        "applications": query.page(records, serialize_application),
+        "nextOffset": query.next_offset(records),
         "total": total,
     }
 

@@ -38,7 +38,7 @@ Namespaces = Annotated[list[str], Meta(max_length=100)]
 @api.get("admin/v2/scalable-attachments", Permission.SUPERUSER)
 def list_attached_clusters() -> rest.AttachedClusterList:
     """List the attached Pulsar clusters."""
-    return {"clusters": [serialize_cluster(each) for each in clusters.list_clusters()]}
+    return {"clusters": [serialize_cluster(cluster) for cluster in clusters.list_clusters()]}
 
 
 def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:

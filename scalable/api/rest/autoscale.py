@@ -77,7 +77,7 @@ class SearchDecisionsQuery(TopicSelectorQuery):
 @api.get("admin/v2/scalable-decisions", Permission.AUTHENTICATED)
 def search_decisions(query: SearchDecisionsQuery, subject: Subject) -> rest.TopicDecisionPage:
     """Search the autoscale decisions of the caller's topics, newest first."""
-    found = evaluate.search_decisions(
+    topic_decisions = evaluate.search_decisions(
         subject=subject,
         selector=query.to_selector(),
         kind=query.kind,
@@ -88,8 +88,8 @@ def search_decisions(query: SearchDecisionsQuery, subject: Subject) -> rest.Topi
         offset=query.offset,
     )
     return {
-        "decisions": query.page(found, lambda each: _serialize_topic_decision(*each)),
-        "nextOffset": query.next_offset(found),
+        "decisions": query.page(topic_decisions, lambda pair: _serialize_topic_decision(*pair)),
+        "nextOffset": query.next_offset(topic_decisions),
     }
 
 

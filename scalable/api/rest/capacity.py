@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from scalable.api.core.parsing import Query
-from scalable.api.rest.common import FilterText, Identifier, NamespaceText
+from scalable.api.rest.common import FilterText, Identifier, NamespaceText, find_next_offset
 from scalable.api.rest.openapi import BINARY_TYPE
 from scalable.api.rest.router import BinaryResponse, Router
 from scalable.domain import capacity_views
@@ -54,7 +54,7 @@ class CapacityScopeQuery(Query):
         if self.namespace:
             namespace = NamespaceName.parse(self.namespace)
             return Scope(namespace.tenant, namespace.namespace)
-        return Scope(self.tenant and validate_part(self.tenant, "tenant"))
+        return Scope(validate_part(self.tenant, "tenant") if self.tenant else "")
 
 
 class CapacityQuery(CapacityScopeQuery):
@@ -98,14 +98,14 @@ class OutlooksQuery(CapacityScopeQuery):
 def list_outlooks(query: OutlooksQuery, subject: Subject) -> rest.OutlookPage:
     """List what runs out first: the caller's storage quotas, and for a superuser the cluster's resources."""
     report = capacity.get_report()
-    found = capacity.list_outlooks(
+    outlooks = capacity.list_outlooks(
         report, subject=subject, within=query.to_scope(), limit=query.limit + 1, offset=query.offset
     )
 
     return {
         "day": str(report.day),
-        "outlooks": [_serialize_outlook(outlook, report.day) for outlook in found[: query.limit]],
-        "nextOffset": query.offset + query.limit if len(found) > query.limit else None,
+        "outlooks": [_serialize_outlook(outlook, report.day) for outlook in outlooks[: query.limit]],
+        "nextOffset": find_next_offset(outlooks, limit=query.limit, offset=query.offset),
     }
 
 
@@ -186,16 +186,17 @@ class UsageQuery(UsageExportQuery):
 def list_usage(query: UsageQuery, subject: Subject) -> rest.UsagePage:
     """List the usage of the caller's topics by tenant, namespace or topic."""
     report = capacity.get_report()
-    found = capacity.list_usage(
+    groups = capacity.list_usage(
         report, query.to_request(), subject=subject, limit=query.limit + 1, offset=query.offset
     )
-    groups = found[: query.limit]
-    days = capacity.add_up_days(report, groups)
+    page = groups[: query.limit]
+    days_of_groups = capacity.add_up_days(report, page)
 
+    usage = [_serialize_usage(report, group, days) for group, days in zip(page, days_of_groups, strict=True)]
     return {
         "day": str(report.day),
-        "usage": [_serialize_usage(report, *pair) for pair in zip(groups, days, strict=True)],
-        "nextOffset": query.offset + query.limit if len(found) > query.limit else None,
+        "usage": usage,
+        "nextOffset": find_next_offset(groups, limit=query.limit, offset=query.offset),
     }
 
 

@@ -73,7 +73,10 @@ def list_classic_topics(namespace: NamespaceName, query: ClassicListQuery) -> li
     counts = _read_partition_counts(namespace)
     _check_list_length(sum(count or 1 for count in counts.values()))
 
-    return [name for topic, count in counts.items() for name in partition_names(topic, count)]
+    names: list[str] = []
+    for topic, count in counts.items():
+        names += partition_names(topic, count)
+    return names
 
 
 @api.get(TOPIC, Permission.LOOKUP, level=Level.NAMESPACE, errors=[NamespaceNotFound, FeatureUnsupported])
@@ -95,8 +98,8 @@ def _read_partition_counts(namespace: NamespaceName) -> dict[str, int]:
     return {source_name(name): count for name, count in counts.items()}
 
 
-def _check_list_length(names: int) -> None:
-    if names > MAX_LISTED_NAMES:
+def _check_list_length(name_count: int) -> None:
+    if name_count > MAX_LISTED_NAMES:
         feature = f"a list of more than {MAX_LISTED_NAMES:,} topics and partitions"
         raise FeatureUnsupported(feature=feature, remedy="List them in pages under /admin/v2/scalable.")
 
@@ -143,16 +146,15 @@ def create_partitioned_topic(
     subject: Subject,
 ) -> None:
     """Create a topic with a segment for each partition, and declare that count."""
-    wanted = PartitionedTopicBody(body) if isinstance(body, int) else body
-    _create(topic, wanted.partitions, wanted.properties, subject)
+    metadata = PartitionedTopicBody(body) if isinstance(body, int) else body
+    _create(topic, metadata.partitions, metadata.properties, subject)
 
 
 def _create(topic: TopicName, partitions: int, properties: Properties | None, subject: Subject) -> None:
     reject_partition(topic.name)
     query = topics.CreateTopicQuery(num_initial_segments=partitions or 1)
-    topics.create_topic(
-        topic, query, merge_properties(properties or {}, declare_partitions(partitions)), subject
-    )
+    all_properties = merge_properties(properties or {}, declare_partitions(partitions))
+    topics.create_topic(topic, query, all_properties, subject)
 
 
 class PartitionsQuery(Query):
@@ -172,8 +174,9 @@ def get_partitions(topic: TopicName, query: PartitionsQuery, request: Request) -
         watch.expect_client(name=topic)
         return {"partitions": 0}
 
-    declared = count_partitions(topics.get_properties(topic))
-    return {"partitions": declared if query.check_allow_auto_creation is None else 0}
+    declared_count = count_partitions(topics.get_properties(topic))
+    is_admin_tool = query.check_allow_auto_creation is None
+    return {"partitions": declared_count if is_admin_tool else 0}
 
 
 class UpdatePartitionsQuery(Query):
@@ -252,8 +255,8 @@ class AppliedQuery(Query):
 @api.get(f"{TOPIC}/retention", Permission.LOOKUP, errors=[TopicNotFound])
 def get_classic_retention(topic: TopicName, query: AppliedQuery) -> PulsarRetentionBody | None:
     """Get a topic's retention override in minutes (204 if there is none)."""
-    found = policies.get_setting(scope=topic, setting=policies.RETENTION)
-    seconds = found.effective.value if query.applied else found.override
+    retention = policies.get_setting(scope=topic, setting=policies.RETENTION)
+    seconds = retention.effective.value if query.applied else retention.override
     return None if seconds is None else serialize_retention(seconds)
 
 
@@ -304,24 +307,29 @@ class ClassicStatsQuery(Query):
 @api.like(stats.get_stats, "GET", f"{TOPIC}/stats")
 def get_classic_stats(topic: TopicName, query: ClassicStatsQuery) -> rest.ClassicStats:
     """Get a topic's rates, size and backlogs."""
-    found = topic_stats(name=topic)
-    full = stats.serialize_topic_stats(found)
+    measured = topic_stats(name=topic)
+    full_stats = stats.serialize_topic_stats(measured)
+
     return {
-        "metadata": {"partitions": count_partitions(found.topic.properties)},
-        "msgRateIn": full["msgRateIn"],
-        "msgRateOut": full["msgRateOut"],
-        "msgThroughputIn": full["byteRateIn"],
-        "msgThroughputOut": full["byteRateOut"],
-        "storageSize": full["storageSize"],
-        "backlogSize": full["backlogSize"],
-        "publishers": [{"producerName": each["producerName"]} for each in full["connectedProducers"]],
+        "metadata": {"partitions": count_partitions(measured.topic.properties)},
+        "msgRateIn": full_stats["msgRateIn"],
+        "msgRateOut": full_stats["msgRateOut"],
+        "msgThroughputIn": full_stats["byteRateIn"],
+        "msgThroughputOut": full_stats["byteRateOut"],
+        "storageSize": full_stats["storageSize"],
+        "backlogSize": full_stats["backlogSize"],
+        "publishers": [
+            {"producerName": producer["producerName"]} for producer in full_stats["connectedProducers"]
+        ],
         "subscriptions": {
             name: {
-                "msgBacklog": each["msgBacklog"],
-                "backlogSize": each["backlogSize"],
-                "consumers": [{"consumerName": one["consumerName"]} for one in each["consumers"]],
+                "msgBacklog": subscription["msgBacklog"],
+                "backlogSize": subscription["backlogSize"],
+                "consumers": [
+                    {"consumerName": consumer["consumerName"]} for consumer in subscription["consumers"]
+                ],
             }
-            for name, each in full["subscriptions"].items()
+            for name, subscription in full_stats["subscriptions"].items()
         },
     }
 
@@ -335,7 +343,8 @@ def get_partitioned_stats(topic: TopicName, query: ClassicStatsQuery) -> rest.Cl
 @api.like(subscriptions.list_subscriptions, "GET", f"{TOPIC}/subscriptions")
 def list_classic_subscriptions(topic: TopicName) -> list[str]:
     """List the names of a topic's subscriptions."""
-    return [each["name"] for each in subscriptions.list_subscriptions(topic)["subscriptions"]]
+    listing = subscriptions.list_subscriptions(topic)
+    return [subscription["name"] for subscription in listing["subscriptions"]]
 
 
 class ClassicSubscriptionQuery(Query):
@@ -367,8 +376,8 @@ def create_classic_subscription(
         remedy = "Create it at the earliest or latest position, and let a consumer seek."
         raise FeatureUnsupported(feature="creating a subscription at a message id", remedy=remedy)
 
-    wanted = subscriptions.CreateSubscriptionQuery(initial_position=position, replicated=query.replicated)
-    subscriptions.create_subscription(topic, _decode(subscription), wanted, None, subject)
+    options = subscriptions.CreateSubscriptionQuery(initial_position=position, replicated=query.replicated)
+    subscriptions.create_subscription(topic, _decode(subscription), options, None, subject)
 
 
 @api.like(subscriptions.delete_subscription, "DELETE", SUBSCRIPTION)

@@ -116,8 +116,11 @@ def report_restart(body: RestartReport) -> None:
 @api.get("admin/v2/schedules", Permission.SUPERUSER, tag="Jobs")
 def list_schedules(query: PageQuery) -> rest.SchedulePage:
     """List periodic tasks with their last run, next run and failures."""
-    found = cluster_service.list_schedules()[query.offset : query.offset + query.fetch_limit]
-    return {"schedules": query.page(found, serialize_schedule), "nextOffset": query.next_offset(found)}
+    schedules = cluster_service.list_schedules()[query.offset : query.offset + query.fetch_limit]
+    return {
+        "schedules": query.page(schedules, serialize_schedule),
+        "nextOffset": query.next_offset(schedules),
+    }
 
 
 def serialize_schedule(task: ScheduleRecord) -> rest.ScheduledTask:
@@ -169,12 +172,12 @@ def run_schedule(schedule: str) -> None:
 @api.get("admin/v2/nodes", Permission.SUPERUSER)
 def list_nodes(query: PageQuery) -> rest.NodePage:
     """List web nodes."""
-    found = sessions.list_nodes(limit=query.fetch_limit, offset=query.offset)
+    listing = sessions.list_nodes(limit=query.fetch_limit, offset=query.offset)
     return {
-        "nodes": query.page(found.nodes, lambda node: _serialize_node(node, alive=found.is_alive(node))),
-        "nextOffset": query.next_offset(found.nodes),
-        "total": found.total,
-        "timeoutMs": round(found.timeout_seconds * 1000),
+        "nodes": query.page(listing.nodes, lambda node: _serialize_node(node, alive=listing.is_alive(node))),
+        "nextOffset": query.next_offset(listing.nodes),
+        "total": listing.total,
+        "timeoutMs": round(listing.timeout_seconds * 1000),
     }
 
 
@@ -209,8 +212,8 @@ def _serialize_usage(usage: NodeUsage) -> rest.NodeUsage:
 @api.get("admin/v2/nodes/<str:node_id>/topics", Permission.SUPERUSER, errors=[NodeNotFound])
 def list_led_topics(node_id: str, query: PageQuery) -> rest.LedTopicPage:
     """List the topics that a node leads."""
-    led = sessions.list_led_topics(node_id=node_id, limit=query.fetch_limit, offset=query.offset)
-    return {"topics": query.page(led, serialize_led_topic), "nextOffset": query.next_offset(led)}
+    topics = sessions.list_led_topics(node_id=node_id, limit=query.fetch_limit, offset=query.offset)
+    return {"topics": query.page(topics, serialize_led_topic), "nextOffset": query.next_offset(topics)}
 
 
 def serialize_led_topic(led: LedTopic) -> rest.LedTopic:

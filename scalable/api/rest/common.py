@@ -81,7 +81,12 @@ class PageQuery(Query):
 
     def next_offset(self, items: Sized) -> int | None:
         """Return the offset of the next page, or None on the last one."""
-        return self.offset + self.limit if len(items) > self.limit else None
+        return find_next_offset(items, limit=self.limit, offset=self.offset)
+
+
+def find_next_offset(items: Sized, *, limit: int, offset: int) -> int | None:
+    """Return the offset of the next page, given up to `limit + 1` items. Return None on the last page."""
+    return offset + limit if len(items) > limit else None
 
 
 class TopicSelectorQuery(PageQuery):
@@ -92,21 +97,19 @@ class TopicSelectorQuery(PageQuery):
     search: NamespaceText = ""
 
     def to_selector(self) -> TopicSelector:
-        return TopicSelector(
-            TopicName.resolve(self.topic) if self.topic else None,
-            NamespaceName.parse(self.namespace) if self.namespace else None,
-            self.search,
-        )
+        topic = TopicName.resolve(self.topic) if self.topic else None
+        namespace = NamespaceName.parse(self.namespace) if self.namespace else None
+        return TopicSelector(topic, namespace, self.search)
 
 
 def spend_on_records(throttle: Throttle, records: Sequence[Record], *, max_value_bytes: int) -> None:
     """Count the records of a JSON response towards the delivery rates."""
-    size_bytes = sum(
-        len(record.key or "")
-        + min(len(record.value or b""), max_value_bytes)
-        + sum(len(name) + len(value) for name, value in dict(record.properties).items())
-        for record in records
-    )
+    size_bytes = 0
+    for record in records:
+        size_bytes += len(record.key or "")
+        size_bytes += min(len(record.value or b""), max_value_bytes)
+        size_bytes += sum(len(name) + len(value) for name, value in dict(record.properties).items())
+
     throttle.spend(len(records), size_bytes)
 
 
@@ -122,4 +125,5 @@ def count_stored(topic: TopicName, incarnation: int, batches: Sequence[Publish])
 
 
 def serialize_key_range(key: KeyRange) -> rest.KeyRange:
-    return {"segmentId": key.segment_id, "hashes": {"start": key.hashes[0], "end": key.hashes[1]}}
+    start, end = key.hashes
+    return {"segmentId": key.segment_id, "hashes": {"start": start, "end": end}}

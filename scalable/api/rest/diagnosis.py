@@ -36,7 +36,7 @@ class ProblemsQuery(TopicSelectorQuery):
 @api.get(PROBLEMS, Permission.AUTHENTICATED, needs_topics=False)
 def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
     """List failed services and the problems of the caller's topics, each with its fix."""
-    found = reports.get_diagnosis(
+    diagnosis = reports.get_diagnosis(
         subject=subject,
         selector=query.to_selector(),
         kind=query.kind,
@@ -44,15 +44,18 @@ def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
         offset=query.offset,
     )
 
-    counts = {kind: sum(count for key, count in found.counts.items() if key[0] == kind) for kind in KINDS}
+    counts = dict.fromkeys(KINDS, 0)
+    for (kind, _severity), count in diagnosis.counts.items():
+        if kind in counts:
+            counts[kind] += count
 
     return {
-        "status": found.status,
-        "stale": found.is_stale,
-        "checkedAtMs": found.checked_at_ms,
+        "status": diagnosis.status,
+        "stale": diagnosis.is_stale,
+        "checkedAtMs": diagnosis.checked_at_ms,
         "counts": cast("dict[str, int]", counts),
-        "problems": query.page(found.problems, serialize_problem),
-        "nextOffset": query.next_offset(found.problems),
+        "problems": query.page(diagnosis.problems, serialize_problem),
+        "nextOffset": query.next_offset(diagnosis.problems),
         "total": counts[query.kind] if query.kind else sum(counts.values()),
     }
 
@@ -76,9 +79,9 @@ def acknowledge_loss(topic: TopicName) -> None:
 @api.get(THRESHOLDS, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_thresholds(scope: SettingScope) -> rest.ThresholdSettings:
     """Get the problem thresholds of a topic."""
-    own, inherited, effective = thresholds.get_thresholds(scope=scope)
+    overrides, inherited, effective = thresholds.get_thresholds(scope=scope)
     return {
-        "thresholds": cast("rest.Thresholds", to_json(own)),
+        "thresholds": cast("rest.Thresholds", to_json(overrides)),
         "inherited": cast("rest.Thresholds", to_json(inherited)),
         "effective": cast("rest.Thresholds", to_json(asdict(effective))),
     }

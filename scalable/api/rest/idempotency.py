@@ -57,7 +57,8 @@ def _read_key(request: Request) -> str | None:
 
     # Only ASGI requests have a scope.
     scope = getattr(request._request, "scope", {"headers": ()})
-    if sum(name == HEADER.lower().encode() for name, _ in scope["headers"]) > 1:
+    header_names = [name for name, _ in scope["headers"]]
+    if header_names.count(HEADER.lower().encode()) > 1:
         raise InvalidParameter(parameter=HEADER, value=key, problem="it must not be repeated")
     return key
 
@@ -69,12 +70,12 @@ def finish(row_id: int, response: Any) -> None:
     out.
     """
     data = getattr(response, "data", None)
-    throttled = isinstance(data, dict) and data.get("code") in _THROTTLED_CODES
+    is_throttled = isinstance(data, dict) and data.get("code") in _THROTTLED_CODES
 
     try:
         idempotency.finish(
             row_id,
-            status=idempotency.SERVER_ERROR if throttled else response.status_code,
+            status=idempotency.SERVER_ERROR if is_throttled else response.status_code,
             body="" if data is None else json.dumps(data, cls=JSONEncoder),
             headers={name: response[name] for name in _STORED_HEADERS if response.has_header(name)},
         )

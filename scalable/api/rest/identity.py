@@ -40,10 +40,10 @@ class ListMappingsQuery(PageQuery):
 @api.get(MAPPINGS, Permission.SUPERUSER)
 def list_role_mappings(query: ListMappingsQuery) -> rest.RoleMappingPage:
     """List the roles of groups, client certificates and external tokens."""
-    found, total = mappings.list_mappings(search=query.search, limit=query.fetch_limit, offset=query.offset)
+    records, total = mappings.list_mappings(search=query.search, limit=query.fetch_limit, offset=query.offset)
     return {
-        "mappings": query.page(found, serialize_mapping),
-        "nextOffset": query.next_offset(found),
+        "mappings": query.page(records, serialize_mapping),
+        "nextOffset": query.next_offset(records),
         "total": total,
     }
 

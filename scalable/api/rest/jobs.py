@@ -45,13 +45,13 @@ class JobsQuery(PageQuery):
 @api.get("admin/v2/jobs", Permission.SUPERUSER)
 def list_jobs(query: JobsQuery) -> rest.JobPage:
     """List batch jobs, newest first."""
-    found = jobs.list_jobs(
+    records = jobs.list_jobs(
         kind=None if query.kind is None else JobKind(query.kind),
         state=None if query.state is None else JobState(query.state),
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return {"jobs": query.page(found, serialize_job), "nextOffset": query.next_offset(found)}
+    return {"jobs": query.page(records, serialize_job), "nextOffset": query.next_offset(records)}
 
 
 def serialize_job(job: JobRecord) -> rest.Job:

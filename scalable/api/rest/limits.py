@@ -22,11 +22,10 @@ def get_tenant_limits(tenant: str) -> rest.Limits:
     return serialize_limits(limits.get_limits(tenant=tenant))
 
 
-def serialize_limits(found: Iterable[limits.LimitUse]) -> rest.Limits:
+def serialize_limits(uses: Iterable[limits.LimitUse]) -> rest.Limits:
     return {
         "limits": {
-            each.name: {"limit": each.limit, "used": each.used, "isDefault": each.is_default}
-            for each in found
+            use.name: {"limit": use.limit, "used": use.used, "isDefault": use.is_default} for use in uses
         }
     }
 

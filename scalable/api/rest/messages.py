@@ -121,7 +121,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
 
     key = None if query.key is UNSET else query.key
-    fields, properties = _parse_pairs("field", query.field), _parse_pairs("property", query.property)
+    fields = _parse_pairs("field", query.field)
+    properties = _parse_pairs("property", query.property)
     search = Search(query.text, fields, properties, query.reason)
 
     throttle = Throttle.for_delivery(topic)
@@ -164,15 +165,15 @@ def _parse_pairs(parameter: str, texts: Sequence[str]) -> list[tuple[str, str]]:
 
 
 def _serialize_messages(page: MessagePage, query: ScanQuery, throttle: Throttle) -> list[rest.BrowsedMessage]:
-    """Also count the messages towards the delivery rates."""
+    """Serialize a page's messages, and count them towards the delivery rates."""
     messages = [_serialize_message(message, query.max_value_bytes) for message in page.messages]
     if query.decode:
-        for message, each in zip(messages, page.messages, strict=True):
-            message["decoded"], message["decodingProblem"] = each.decoded
+        for fields, message in zip(messages, page.messages, strict=True):
+            fields["decoded"], fields["decodingProblem"] = message.decoded
 
     # A decoded value is not truncated.
     value_bytes = MAX_UNCOMPRESSED_BYTES if query.decode else query.max_value_bytes
-    spend_on_records(throttle, [each.record for each in page.messages], max_value_bytes=value_bytes)
+    spend_on_records(throttle, [message.record for message in page.messages], max_value_bytes=value_bytes)
     return messages
 
 
@@ -218,7 +219,7 @@ def count_failure_reasons(topic: TopicName, query: FailureReasonsQuery) -> rest.
 
 def _serialize_reason(count: ReasonCount) -> rest.FailureReason:
     newest = count.newest
-    stated = newest.record.properties.get(FAILURE_REASON)
+    stated_reason = newest.record.properties.get(FAILURE_REASON)
     return {
         "reason": count.reason,
         "messages": count.messages,
@@ -227,7 +228,7 @@ def _serialize_reason(count: ReasonCount) -> rest.FailureReason:
             "segmentId": newest.segment_id,
             "offset": newest.offset,
             "storedAtMs": newest.stored_at_ms,
-            "reason": shorten_reason(stated) if stated else None,
+            "reason": shorten_reason(stated_reason) if stated_reason else None,
         },
     }
 
@@ -248,14 +249,16 @@ class TraceQuery(ScanQuery, kw_only=True):
 def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.KeyTrace:
     """List a key's messages in order, with their state in every subscription."""
 
-    def may_read(other: TopicName) -> bool:
-        scope = Scope(*astuple(other))
+    def may_read(other_topic: TopicName) -> bool:
+        scope = Scope(*astuple(other_topic))
         return authorization.has_permission(subject=subject, permission=Permission.READ, scope=scope)
 
-    letters = None if query.dead_letter_topic is UNSET else TopicName.resolve(query.dead_letter_topic)
-    if letters is not None:
-        authorization.require(subject=subject, permission=Permission.READ, scope=Scope(*astuple(letters)))
-        require_local(letters.tenant)
+    dead_letter_topic = None
+    if query.dead_letter_topic is not UNSET:
+        dead_letter_topic = TopicName.resolve(query.dead_letter_topic)
+        scope = Scope(*astuple(dead_letter_topic))
+        authorization.require(subject=subject, permission=Permission.READ, scope=scope)
+        require_local(dead_letter_topic.tenant)
 
     throttle = Throttle.for_delivery(topic)
     throttle.admit()
@@ -267,11 +270,15 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
         backward=query.order == "newest",
         cursor=query.cursor,
         subscription=None if query.subscription is UNSET else query.subscription,
-        dead_letter_topic=letters,
+        dead_letter_topic=dead_letter_topic,
         subject=subject,
         decode=query.decode,
     )
 
+    return _serialize_trace(trace, query, throttle)
+
+
+def _serialize_trace(trace: trace_service.Trace, query: TraceQuery, throttle: Throttle) -> rest.KeyTrace:
     page = trace.page
     rows = zip(
         _serialize_messages(page, query, throttle),
@@ -284,18 +291,20 @@ def trace_key(topic: TopicName, query: TraceQuery, subject: Subject) -> rest.Key
         "path": list(map(_serialize_segment, trace.path)),
         "subscriptions": [
             {
-                "name": each.name,
-                "type": each.type.value,
-                "deadLettersChecked": each.name not in trace.unchecked,
+                "name": subscription.name,
+                "type": subscription.type.value,
+                "deadLettersChecked": subscription.name not in trace.unchecked,
             }
-            for each in trace.subscriptions
+            for subscription in trace.subscriptions
         ],
         "omittedSubscriptions": trace.omitted,
         "messages": [
             {
                 **fields,
                 "outcome": message.outcome,
-                "subscriptions": {name: _serialize_delivery(each) for name, each in deliveries.items()},
+                "subscriptions": {
+                    name: _serialize_delivery(delivery) for name, delivery in deliveries.items()
+                },
             }
             for fields, message, deliveries in rows
         ],
@@ -346,16 +355,21 @@ class HotKeysQuery(Query):
 )
 def get_hot_keys(topic: TopicName, segment_id: int, query: HotKeysQuery) -> rest.HotKeys:
     """Name the busiest keys among a segment's newest messages."""
-    found = find_hot_keys(name=topic, segment_id=segment_id, count=query.count)
+    hot_keys = find_hot_keys(name=topic, segment_id=segment_id, count=query.count)
     return {
         "segmentId": segment_id,
         "keys": [
-            {"key": each.key, "messages": each.messages, "share": each.share, "byteShare": each.byte_share}
-            for each in found.keys
+            {
+                "key": hot_key.key,
+                "messages": hot_key.messages,
+                "share": hot_key.share,
+                "byteShare": hot_key.byte_share,
+            }
+            for hot_key in hot_keys.keys
         ],
-        "sampledMessages": found.sampled,
-        "fromMs": found.from_ms,
-        "toMs": found.to_ms,
+        "sampledMessages": hot_keys.sampled,
+        "fromMs": hot_keys.from_ms,
+        "toMs": hot_keys.to_ms,
     }
 
 
@@ -431,13 +445,14 @@ def _publish(
 
 def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
     is_array = body.lstrip().startswith(b"[")
-    items = split_messages(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
+    raw_messages = split_messages(body, Annotated[list[Raw], MESSAGES_PER_REQUEST]) if is_array else [body]
 
     messages = []
-    for index, item in enumerate(items):
+    for index, raw_message in enumerate(raw_messages):
         location = f" (array index {index})" if is_array else ""
         try:
-            messages.append(_encode(read_body(bytes(item), JsonMessage, MESSAGE), encoder))
+            json_message = read_body(bytes(raw_message), JsonMessage, MESSAGE)
+            messages.append(_encode(json_message, encoder))
         except ValueUnencodable as error:
             raise ValueUnencodable(problem=error.problem + location) from error
         except MalformedBody as error:
@@ -447,13 +462,17 @@ def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
     return messages
 
 
-def _encode(stated: JsonMessage, encoder: Encoder) -> NewMessage:
-    message, version = NewMessage(stated.to_record(), stated.deliver_at_ms), stated.schema_version
+def _encode(json_message: JsonMessage, encoder: Encoder) -> NewMessage:
+    """Build the message to store. By default, a structured value is encoded if the schema is binary."""
+    message = NewMessage(json_message.to_record(), json_message.deliver_at_ms)
+    version = json_message.schema_version
     if version is not None and encoder.find(version):
         message = message.with_version(version)
-    if stated.encode or (stated.encode is None and stated.is_structured and encoder.is_binary(version)):
-        return encoder.encode(message)
-    return message
+
+    should_encode = json_message.encode
+    if should_encode is None:
+        should_encode = json_message.is_structured and encoder.is_binary(version)
+    return encoder.encode(message) if should_encode else message
 
 
 class ResendBody(Body):
@@ -557,8 +576,11 @@ def serialize_lost_batches(page: lost_batches.Page) -> rest.LostBatches:
 @api.get(f"{TOPIC}/producers", Permission.LOOKUP, errors=[TopicNotFound])
 def list_producers(topic: TopicName, query: PageQuery) -> rest.ProducerStatePage:
     """List the producers that have deduplication state."""
-    found = appends.list_producers(name=topic, limit=query.fetch_limit, offset=query.offset)
-    return {"producers": query.page(found, serialize_producer), "nextOffset": query.next_offset(found)}
+    producers = appends.list_producers(name=topic, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "producers": query.page(producers, serialize_producer),
+        "nextOffset": query.next_offset(producers),
+    }
 
 
 def serialize_producer(producer: ProducerRecord) -> rest.ProducerState:

@@ -104,7 +104,8 @@ def migrate(
         return serialize_plan(plan)
 
     headers = {"Location": reverse("migration", args=astuple(topic))}
-    return Accepted(serialize_migration(requests.start_migration(plan, subject=subject)), headers)
+    migration = requests.start_migration(plan, subject=subject)
+    return Accepted(serialize_migration(migration), headers)
 
 
 def serialize_plan(plan: Plan) -> rest.MigrationPreview:
@@ -125,7 +126,9 @@ def _summarize(migration: Plan | MigrationRecord) -> rest.MigrationSummary:
         "subscriptions": details.subscriptions,
         "producers": details.producers,
         "consumers": details.consumers,
-        "warnings": [{"kind": each.kind, "message": each.message} for each in list_warnings(details)],
+        "warnings": [
+            {"kind": warning.kind, "message": warning.message} for warning in list_warnings(details)
+        ],
     }
 
 
@@ -154,8 +157,8 @@ def serialize_migration(migration: MigrationRecord) -> rest.Migration:
 @api.get("admin/v2/scalable-migrations", Permission.SUPERUSER)
 def list_migrations(query: PageQuery) -> rest.MigrationPage:
     """List migrations, newest first."""
-    found = requests.list_migrations(limit=query.fetch_limit, offset=query.offset)
-    return {"migrations": query.page(found, serialize_migration), "nextOffset": query.next_offset(found)}
+    records = requests.list_migrations(limit=query.fetch_limit, offset=query.offset)
+    return {"migrations": query.page(records, serialize_migration), "nextOffset": query.next_offset(records)}
 
 
 @api.get(f"{TOPIC}/migration", Permission.SUPERUSER, errors=[MigrationNotFound], url_name="migration")

@@ -57,8 +57,8 @@ class NamesQuery(PageQuery):
 @api.get("admin/v2/tenants", Permission.AUTHENTICATED, headers=TOTAL)
 def list_tenants(query: NamesQuery, subject: Subject) -> Reply[list[str]]:
     """List the tenants that the caller can access."""
-    found, total = tenants.list_tenants(subject=subject, limit=query.limit, offset=query.offset)
-    return Reply([each.name for each in found], {TOTAL_HEADER: str(total)})
+    records, total = tenants.list_tenants(subject=subject, limit=query.limit, offset=query.offset)
+    return Reply([tenant.name for tenant in records], {TOTAL_HEADER: str(total)})
 
 
 @api.get(TENANT, Permission.ADMIN, level=Level.TENANT, errors=[TenantNotFound], attached=True)
@@ -136,22 +136,22 @@ def delete_tenant(tenant: str, query: DeleteTenantQuery, subject: Subject) -> No
 )
 def list_namespaces(tenant: str, query: NamesQuery, subject: Subject) -> Reply[list[str]]:
     """List the namespaces that the caller can access."""
-    found, total = tenants.list_namespaces(
+    names, total = tenants.list_namespaces(
         tenant=tenant, subject=subject, limit=query.limit, offset=query.offset
     )
-    return Reply([f"{tenant}/{name}" for name in found], {TOTAL_HEADER: str(total)})
+    return Reply([f"{tenant}/{name}" for name in names], {TOTAL_HEADER: str(total)})
 
 
 @api.get(NAMESPACE, Permission.LOOKUP, errors=[NamespaceNotFound], attached=True)
 def get_namespace(namespace: NamespaceName) -> rest.Namespace:
     """Get a namespace's policies."""
-    found = policies.get_settings(**asdict(namespace))
+    settings = policies.get_settings(**asdict(namespace))
     return {
-        "scalableTopicAutoScalePolicy": found.auto_scale_policy,
-        "retentionSeconds": found.retention_seconds,
-        "sessionGraceSeconds": found.session_grace_seconds,
-        "deleted": found.deleting,
-        "createdAtMs": found.created_at_ms,
+        "scalableTopicAutoScalePolicy": settings.auto_scale_policy,
+        "retentionSeconds": settings.retention_seconds,
+        "sessionGraceSeconds": settings.session_grace_seconds,
+        "deleted": settings.deleting,
+        "createdAtMs": settings.created_at_ms,
     }
 
 
@@ -173,14 +173,17 @@ def check_namespace_policies(policies: NamespacePolicies) -> None:
     for name, value in policies.items():
         if name in {"replication_clusters", "allowed_clusters"} and isinstance(value, list):
             check_clusters(map(str, value))
-        elif name != "bundles" and not _is_unset(value) and value != _POLICY_DEFAULTS.get(name):
+            continue
+
+        is_default = _is_unset(value) or value == _POLICY_DEFAULTS.get(name)
+        if name != "bundles" and not is_default:
             problem = "a new namespace has no policies; create it first, then set them"
             raise InvalidParameter(parameter=name[:100], value=str(value)[:100], problem=problem)
 
 
 def _is_unset(value: object) -> bool:
     if isinstance(value, Mapping):
-        return all(each == {} for each in value.values())
+        return all(nested == {} for nested in value.values())
     return value is None or value is False or value == []
 
 

@@ -114,7 +114,10 @@ class EndpointSchema(AutoSchema):
 
     def _query_parameters(self) -> Iterable[_Schema]:
         schema = msgspec.json.schema(self.endpoint.query, ref_template=REF_TEMPLATE)
-        (definition,) = schema["$defs"].values() if "$defs" in schema else ({"properties": {}},)
+        if "$defs" not in schema:
+            return
+
+        (definition,) = schema["$defs"].values()
         for name, parameter_schema in definition["properties"].items():
             yield {"in": "query", "name": name, "required": False, "schema": _without_null(parameter_schema)}
 
@@ -133,14 +136,16 @@ class EndpointSchema(AutoSchema):
             str(status): self._success_response(shape) for status, shape in self.endpoint.responses.items()
         }
 
-        extra_errors = BODY_ERRORS if self.endpoint.body is not None else ()
-        extra_errors += IDEMPOTENCY_ERRORS if self.endpoint.accepts_idempotency_key else ()
+        errors = [*COMMON_ERRORS, *self.endpoint.errors]
+        if self.endpoint.body is not None:
+            errors += BODY_ERRORS
+        if self.endpoint.accepts_idempotency_key:
+            errors += IDEMPOTENCY_ERRORS
         if "{tenant}" in self.path and not self.endpoint.attached:
-            extra_errors += (OwnedByPulsar,)
-        for status, errors in _group_by_status(
-            (*COMMON_ERRORS, *extra_errors, *self.endpoint.errors)
-        ).items():
-            bodies.setdefault(str(status), self._error_response(errors))
+            errors.append(OwnedByPulsar)
+
+        for status, errors_of_status in _group_by_status(errors).items():
+            bodies.setdefault(str(status), self._error_response(errors_of_status))
         if self.endpoint.body is not None:
             bodies[str(UnsupportedMediaType.status_code)] = self._error_response([MalformedBody])
         return bodies
@@ -191,6 +196,6 @@ def _without_null(schema: _Schema) -> _Schema:
 
 def _group_by_status(errors: Iterable[type[ScalableError]]) -> dict[int, list[type[ScalableError]]]:
     grouped: dict[int, list[type[ScalableError]]] = {}
-    for error in sorted(set(errors), key=lambda each: (each.http_status, each.code)):
+    for error in sorted(set(errors), key=lambda error: (error.http_status, error.code)):
         grouped.setdefault(error.http_status, []).append(error)
     return grouped

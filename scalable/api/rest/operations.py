@@ -141,8 +141,8 @@ def serialize_preview(preview: Preview) -> rest.LayoutChangePreview:
         "children": [_serialize_child(child) for child in preview.children],
         "ratesBy": preview.basis,
         "moves": {
-            subscription.name: [_serialize_reassignment(each) for each in moved]
-            for subscription, moved in preview.moves
+            subscription.name: [_serialize_reassignment(move) for move in moves]
+            for subscription, moves in preview.moves
         },
         "subscriptionsTotal": preview.subscriptions_total,
     }
@@ -294,7 +294,7 @@ class SearchOperationsQuery(TopicSelectorQuery):
 @api.get("admin/v2/scalable-operations", Permission.AUTHENTICATED)
 def search_operations(query: SearchOperationsQuery, subject: Subject) -> rest.OperationPage:
     """Search the operations of the caller's topics, newest first."""
-    found = evaluate.search_operations(
+    operations = evaluate.search_operations(
         subject=subject,
         selector=query.to_selector(),
         status=query.status,
@@ -302,7 +302,10 @@ def search_operations(query: SearchOperationsQuery, subject: Subject) -> rest.Op
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return {"operations": query.page(found, OperationRecord.to_json), "nextOffset": query.next_offset(found)}
+    return {
+        "operations": query.page(operations, OperationRecord.to_json),
+        "nextOffset": query.next_offset(operations),
+    }
 
 
 @api.get(
@@ -384,12 +387,15 @@ def get_split_points(topic: TopicName, segment_id: int, query: SplitPointsQuery)
 )
 def explain_segment(topic: TopicName, segment_id: int) -> rest.SegmentExplanation:
     """Explain why and by whom a segment was sealed, or what prevents its split."""
-    found = explanations.explain_segment(name=topic, segment_id=segment_id)
+    explanation = explanations.explain_segment(name=topic, segment_id=segment_id)
+    operation = explanation.operation
+    obstacles = explanation.obstacles
+
     return {
         "segmentId": segment_id,
-        "operation": None if found.operation is None else found.operation.to_json(),
-        "reason": found.reason,
-        "obstacles": None if found.obstacles is None else list(map(_serialize_obstacle, found.obstacles)),
+        "operation": None if operation is None else operation.to_json(),
+        "reason": explanation.reason,
+        "obstacles": None if obstacles is None else [_serialize_obstacle(obstacle) for obstacle in obstacles],
     }
 
 

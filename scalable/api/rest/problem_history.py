@@ -36,7 +36,7 @@ class EndedProblemsQuery(TopicSelectorQuery):
 @api.get(f"{PROBLEMS}/history", Permission.AUTHENTICATED)
 def list_ended_problems(query: EndedProblemsQuery, subject: Subject) -> rest.EndedProblemPage:
     """List the ended problems of the caller's topics that overlap a time range."""
-    found = history.list_ended_problems(
+    problems = history.list_ended_problems(
         subject=subject,
         selector=query.to_selector(),
         window=TimeRange(query.window_seconds * 1000, query.to_ms),
@@ -45,12 +45,12 @@ def list_ended_problems(query: EndedProblemsQuery, subject: Subject) -> rest.End
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return {"problems": query.page(found, _serialize_ended), "nextOffset": query.next_offset(found)}
+    return {"problems": query.page(problems, _serialize_ended), "nextOffset": query.next_offset(problems)}
 
 
-def _serialize_ended(entry: EndedProblem) -> rest.EndedProblem:
-    period = {"endedAtMs": entry.ended_at_ms, "occurrences": entry.occurrences}
-    return cast("rest.EndedProblem", entry.problem.to_json() | period)
+def _serialize_ended(ended: EndedProblem) -> rest.EndedProblem:
+    period = {"endedAtMs": ended.ended_at_ms, "occurrences": ended.occurrences}
+    return cast("rest.EndedProblem", ended.problem.to_json() | period)
 
 
 class ChangesQuery(Query):
@@ -69,13 +69,16 @@ class ChangesQuery(Query):
 @api.get(f"{PROBLEMS}/changes", Permission.AUTHENTICATED)
 def list_changes(query: ChangesQuery, subject: Subject) -> rest.Changes:
     """List the changes of the layouts and settings of the caller's topics in a time range."""
-    found = history.list_changes(
+    changes = history.list_changes(
         subject=subject,
         selector=TopicSelectorQuery(topic=query.topic, namespace=query.namespace).to_selector(),
         window=TimeRange(query.window_seconds * 1000, query.to_ms),
         limit=query.max_per_kind,
     )
-    return {"changes": [_serialize_change(change) for change in found.items], "truncated": found.is_truncated}
+    return {
+        "changes": [_serialize_change(change) for change in changes.items],
+        "truncated": changes.is_truncated,
+    }
 
 
 def _serialize_change(change: Change) -> rest.Change:

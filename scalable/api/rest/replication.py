@@ -82,15 +82,14 @@ Pem = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
 @api.get("admin/v2/installation", Permission.AUTHENTICATED, needs_topics=False)
 def get_installation() -> rest.Installation:
     """Get the identity of this installation."""
-    found = peer_metadata.get_installation()
-    return {"installationId": found.installation_id, "lineageId": found.lineage_id}
+    installation = peer_metadata.get_installation()
+    return {"installationId": installation.installation_id, "lineageId": installation.lineage_id}
 
 
 @api.get("admin/v2/peers", Permission.AUTHENTICATED, needs_topics=False)
 def list_peers(subject: Subject) -> rest.PeerList:
     """List the peers with their state, rate and lag."""
-    found = peers.list_peers(subject=subject)
-    return {"peers": [serialize_peer(*each) for each in found]}
+    return {"peers": [serialize_peer(peer, status) for peer, status in peers.list_peers(subject=subject)]}
 
 
 def serialize_peer(peer: PeerRecord, status: PeerStatus) -> rest.Peer:
@@ -162,13 +161,13 @@ def delete_peer(peer: str, query: DeletePeerQuery) -> None:
 @api.get("admin/v2/scalable-replication", Permission.AUTHENTICATED)
 def get_replication(query: TopicSelectorQuery, subject: Subject) -> rest.Replication:
     """Get the replication rules and the state, rate, lag and gaps of the caller's topics."""
-    found, links = peers.search_replication(
+    rule_records, links = peers.search_replication(
         subject=subject, selector=query.to_selector(), limit=query.fetch_limit, offset=query.offset
     )
     return {
-        "rules": query.page(found, serialize_rule),
+        "rules": query.page(rule_records, serialize_rule),
         "links": query.page(links, serialize_link),
-        "nextOffset": query.next_offset(found) or query.next_offset(links),
+        "nextOffset": query.next_offset(rule_records) or query.next_offset(links),
     }
 
 

@@ -40,8 +40,8 @@ class ReportQuery(Query):
 @api.get(REPORTS, Permission.AUTHENTICATED)
 def list_daily_reports(query: ReportQuery, subject: Subject) -> rest.DailyReports:
     """List the stored daily reports, with the totals of the caller's topics."""
-    found = reports.list_reports(subject=subject, selector=query.to_selector())
-    return {"today": str(reports.today()), "reports": [_serialize_summary(each) for each in found]}
+    summaries = reports.list_reports(subject=subject, selector=query.to_selector())
+    return {"today": str(reports.today()), "reports": [_serialize_summary(summary) for summary in summaries]}
 
 
 @api.get(REPORT, Permission.AUTHENTICATED, errors=[ReportNotFound])
@@ -54,7 +54,9 @@ def get_daily_report(day: str, query: ReportQuery, subject: Subject) -> rest.Dai
     return {
         **_serialize_summary(summary),
         "replayedFromMs": summary.report.replayed_from_ms,
-        "recommendations": [_serialize_advice(topic, found) for topic, found in verdicts.advice],
+        "recommendations": [
+            _serialize_advice(topic, recommendation) for topic, recommendation in verdicts.advice
+        ],
         "withoutAdvice": [{"topic": topic, "reason": reason} for topic, reason in verdicts.reasons],
     }
 
@@ -68,7 +70,7 @@ class TopicReportsQuery(TopicSelectorQuery):
 @api.get(f"{REPORT}/topics", Permission.AUTHENTICATED, errors=[ReportNotFound])
 def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> rest.TopicReportPage:
     """List a day's load, capacity and busiest keys for each of the caller's topics."""
-    report, found = reports.list_topics(
+    report, topic_days = reports.list_topics(
         subject=subject,
         selector=query.to_selector(),
         day=_parse_day(day),
@@ -79,7 +81,7 @@ def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> 
     )
 
     serialize = partial(_serialize_topic, is_complete=reports.is_complete(report))
-    return {"topics": query.page(found, serialize), "nextOffset": query.next_offset(found)}
+    return {"topics": query.page(topic_days, serialize), "nextOffset": query.next_offset(topic_days)}
 
 
 def _parse_day(text: str) -> date:
@@ -105,17 +107,17 @@ def _serialize_summary(summary: Summary) -> rest.ReportSummary:
     }
 
 
-def _serialize_advice(topic: str, found: Advice) -> rest.Recommendation:
+def _serialize_advice(topic: str, recommendation: Advice) -> rest.Recommendation:
     return {
         "topic": topic,
-        "cause": found.cause,
-        "advice": found.advice,
-        "finding": found.finding,
-        "changes": found.changes,
-        "key": found.key,
-        "replayedMinutes": found.replayed_minutes,
-        "before": _serialize_replayed(found.before) if found.before else None,
-        "after": _serialize_replayed(found.after) if found.after else None,
+        "cause": recommendation.cause,
+        "advice": recommendation.advice,
+        "finding": recommendation.finding,
+        "changes": recommendation.changes,
+        "key": recommendation.key,
+        "replayedMinutes": recommendation.replayed_minutes,
+        "before": _serialize_replayed(recommendation.before) if recommendation.before else None,
+        "after": _serialize_replayed(recommendation.after) if recommendation.after else None,
     }
 
 
@@ -141,23 +143,23 @@ def _serialize_topic(day: TopicDay, *, is_complete: bool) -> rest.TopicReport:
         **_serialize_measures(day),
         "minutes": day.minutes,
         "peakRate": round(day.peak_rate, DECIMALS),
-        "skew": day.skew and round(day.skew, DECIMALS),
+        "skew": None if day.skew is None else round(day.skew, DECIMALS),
         "fewestSegments": day.fewest_segments,
         "mostSegments": day.most_segments,
         "splitThresholds": dict(zip(AXES, day.thresholds, strict=True)),
         "keys": [
-            {"key": each.key, "shareAtLeast": each.share_at_least, "shareAtMost": each.share_at_most}
-            for each in day.keys
+            {"key": top_key.key, "shareAtLeast": top_key.share_at_least, "shareAtMost": top_key.share_at_most}
+            for top_key in day.keys
         ],
         "points": [
             {
-                "atMs": int(each.at_ms),
-                "meanRate": each.mean_rate,
-                "peakRate": each.peak_rate,
-                "capacity": each.capacity,
-                "segments": each.segments,
-                "peakLoad": each.peak_load,
+                "atMs": int(point.at_ms),
+                "meanRate": point.mean_rate,
+                "peakRate": point.peak_rate,
+                "capacity": point.capacity,
+                "segments": point.segments,
+                "peakLoad": point.peak_load,
             }
-            for each in day.points
+            for point in day.points
         ],
     }

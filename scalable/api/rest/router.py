@@ -86,12 +86,18 @@ class BinaryResponse(HttpResponse):
 
 def _describe_response(annotation: Any) -> tuple[int, Any]:
     """Return the status and body type of one alternative in a return annotation."""
-    if (wrapper := get_origin(annotation)) in {Reply, Accepted}:
+    wrapper = get_origin(annotation)
+    if wrapper in {Reply, Accepted}:
         (body,) = get_args(annotation)
         return wrapper.status, None if body is NoneType else body
+
     if annotation is NoneType:
         return 204, None
-    return 200, {TextResponse: str, BinaryResponse: bytes}.get(annotation, annotation)
+    if annotation is TextResponse:
+        return 200, str
+    if annotation is BinaryResponse:
+        return 200, bytes
+    return 200, annotation
 
 
 def _to_response(result: object) -> HttpResponseBase:
@@ -133,13 +139,18 @@ def _read_namespace(request: Request, path: _Path) -> NamespaceName:
     return NamespaceName(path["tenant"], path["namespace"])
 
 
+def _read_scope(request: Request, path: _Path) -> TopicName | NamespaceName:
+    return _read_topic(request, path) if "topic" in path else _read_namespace(request, path)
+
+
 def _read_segment(request: Request, path: _Path) -> SegmentName:
     return SegmentName.parse(f"segment://{_read_topic(request, path).path}/{path['descriptor']}")
 
 
 def _read_segment_id(parameter: str, request: Request, path: _Path) -> int:
     text = path[parameter]
-    if not (text.isascii() and text.isdigit() and len(text) <= 19 and int(text) <= MAX_BIGINT):
+    is_number = text.isascii() and text.isdigit() and len(text) <= 19
+    if not is_number or int(text) > MAX_BIGINT:
         raise InvalidParameter(parameter=parameter, value=text[:100], problem="it must be a segment id")
     return int(text)
 
@@ -148,7 +159,7 @@ ARGUMENTS: Mapping[str, _Reader] = {
     "tenant": lambda request, path: validate_part(path["tenant"], "tenant"),
     "namespace": _read_namespace,
     "topic": _read_topic,
-    "scope": lambda request, path: (_read_topic if "topic" in path else _read_namespace)(request, path),
+    "scope": _read_scope,
     "segment": _read_segment,
     "segment_id": partial(_read_segment_id, "segment_id"),
     "other_segment_id": partial(_read_segment_id, "other_segment_id"),
@@ -231,7 +242,10 @@ class Router:
         def register(function: _F) -> _F:
             namespace_too = options.pop("namespace_too", False)
             endpoint = _build_endpoint(function, method, route, permission, {**self._defaults, **options})
-            self.endpoints += [endpoint, _for_namespace(endpoint)] if namespace_too else [endpoint]
+
+            self.endpoints.append(endpoint)
+            if namespace_too:
+                self.endpoints.append(_for_namespace(endpoint))
             _declared[function] = endpoint
             return function
 
@@ -241,10 +255,14 @@ class Router:
 def _build_endpoint(
     function: Callable[..., Any], method: str, route: str, permission: Permission, options: dict[str, Any]
 ) -> Endpoint:
+    """Describe an endpoint from its function's name, docstring and annotations."""
     hints = get_type_hints(function, include_extras=True)
-    responses = dict(map(_describe_response, _alternatives(hints.pop("return"))))
+    return_types = _alternatives(hints.pop("return"))
+    responses = dict(_describe_response(return_type) for return_type in return_types)
     readers = {name: _find_reader(name, route) for name in hints if name not in {"query", "body"}}
-    body, body_required = options.pop("raw_body", None), True
+
+    body = options.pop("raw_body", None)
+    body_required = True
     if "body" in hints:
         shapes = _alternatives(hints["body"])
         body = reduce(or_, (shape for shape in shapes if shape is not NoneType))
@@ -256,7 +274,8 @@ def _build_endpoint(
 
     def respond(request: Request, path: _Path, query: Query) -> HttpResponseBase:
         arguments = {name: read(request, path) for name, read in readers.items()}
-        return _to_response(function(query=query, **arguments) if takes_query else function(**arguments))
+        result = function(query=query, **arguments) if takes_query else function(**arguments)
+        return _to_response(result)
 
     verb, *nouns = function.__name__.split("_")
     return Endpoint(

@@ -24,10 +24,10 @@ api = Router("Autoscaler")
 @api.get("admin/v2/scalable-windows", Permission.AUTHENTICATED)
 def list_scaling_windows(query: TopicSelectorQuery, subject: Subject) -> rest.ScalingWindowPage:
     """List the scaling windows of the caller's namespaces and topics."""
-    found = scaling_windows.list_windows(
+    windows = scaling_windows.list_windows(
         subject=subject, selector=query.to_selector(), limit=query.fetch_limit, offset=query.offset
     )
-    return {"windows": query.page(found, _serialize_window), "nextOffset": query.next_offset(found)}
+    return {"windows": query.page(windows, _serialize_window), "nextOffset": query.next_offset(windows)}
 
 
 def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:

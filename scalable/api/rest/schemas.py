@@ -51,13 +51,13 @@ class SchemaBody(Body):
         return parse_schema(self.type, self.schema, self.properties or {})
 
 
-def serialize_schema(found: SchemaVersion) -> rest.SchemaInfo:
+def serialize_schema(version: SchemaVersion) -> rest.SchemaInfo:
     return {
-        "version": found.version,
-        "type": found.schema.type.name,
-        "timestamp": found.created_at_ms,
-        "data": format_definition(found.schema),
-        "properties": dict(found.schema.properties),
+        "version": version.version,
+        "type": version.schema.type.name,
+        "timestamp": version.created_at_ms,
+        "data": format_definition(version.schema),
+        "properties": dict(version.schema.properties),
     }
 
 
@@ -79,25 +79,30 @@ def get_schema_version(topic: TopicName, version: str, query: VersionQuery) -> r
     if not (version.isascii() and version.isdigit() and len(version) <= 19):
         raise InvalidParameter(parameter="version", value=version[:100], problem="it must be a number")
 
-    found = schemas.get_schema(topic=topic, version=int(version))
-    info = serialize_schema(found)
-    if query.outline and found.schema.type is SchemaType.PROTOBUF_NATIVE:
-        info["outline"] = outline_protobuf(found.schema)
+    schema_version = schemas.get_schema(topic=topic, version=int(version))
+    info = serialize_schema(schema_version)
+    if query.outline and schema_version.schema.type is SchemaType.PROTOBUF_NATIVE:
+        info["outline"] = outline_protobuf(schema_version.schema)
     return info
 
 
 @api.get(f"{_TOPIC}/schemas", Permission.LOOKUP, errors=[TopicNotFound])
 def list_schemas(topic: TopicName, query: PageQuery) -> rest.SchemaPage:
     """List the versions of a topic's schema, oldest first."""
-    found = schemas.list_schemas(topic=topic, limit=query.fetch_limit, offset=query.offset)
-    return {"getSchemaResponses": query.page(found, serialize_schema), "nextOffset": query.next_offset(found)}
+    versions = schemas.list_schemas(topic=topic, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "getSchemaResponses": query.page(versions, serialize_schema),
+        "nextOffset": query.next_offset(versions),
+    }
 
 
 @api.get(f"{_TOPIC}/history", Permission.LOOKUP, errors=[TopicNotFound])
 def get_schema_history(topic: TopicName) -> rest.SchemaHistory:
     """List all versions of a topic's schema, including the deleted ones."""
-    found = schemas.get_history(topic=topic)
-    return {"versions": [{**serialize_schema(each), "deleted": each.is_deleted} for each in found]}
+    versions = schemas.get_history(topic=topic)
+    return {
+        "versions": [{**serialize_schema(version), "deleted": version.is_deleted} for version in versions]
+    }
 
 
 class ImportedSchema(Body):
@@ -126,10 +131,11 @@ class SchemaHistoryBody(Body):
 )
 def import_schema_history(topic: TopicName, body: SchemaHistoryBody) -> None:
     """Give a topic without schemas the history of another, even if its versions are incompatible."""
-    versions = [
-        SchemaVersion(each.version, parse_schema(each.type, each.data, each.properties), 0, each.deleted)
-        for each in body.versions
-    ]
+    versions = []
+    for imported in body.versions:
+        schema = parse_schema(imported.type, imported.data, imported.properties)
+        versions.append(SchemaVersion(imported.version, schema, created_at_ms=0, is_deleted=imported.deleted))
+
     schemas.import_history(topic=topic, versions=versions)
 
 
@@ -243,10 +249,10 @@ def prune_schemas(topic: TopicName, query: PruneSchemasQuery, body: PruneSchemas
         pruning_id = schema_pruning.start_pruning(topic=topic, force=query.force)
         start = schema_pruning.Position(0, 0)
 
-    versions, following = schema_pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
-    segment_id, offset = following or (0, 0)
+    versions, next_position = schema_pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
+    segment_id, offset = next_position or (0, 0)
     return {
-        "done": following is None,
+        "done": next_position is None,
         "versions": versions,
         "pruningId": str(pruning_id),
         "segmentId": segment_id,

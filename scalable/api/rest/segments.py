@@ -198,8 +198,11 @@ class PositionsQuery(Query):
     finished: Annotated[str, Meta(pattern=_ID_RANGES)] | None = None
 
     def to_ranges(self) -> Ranges:
-        pairs = [each.split("-") for each in self.finished.split(",")] if self.finished else []
-        return merge_ranges((int(first), int(last) + 1) for first, last in pairs)
+        if not self.finished:
+            return merge_ranges([])
+
+        bounds = [id_range.split("-") for id_range in self.finished.split(",")]
+        return merge_ranges((int(first), int(last) + 1) for first, last in bounds)
 
 
 @api.get(f"{TOPIC}/positions", Permission.LOOKUP, errors=[TopicNotFound], tag="Messages")
@@ -278,9 +281,8 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
     if query.incarnation not in (None, incarnation):
         raise TopicDeleted(topic=str(topic))
 
-    page = DeliveryStages(topic, incarnation, subscription=None, source="rest").serve_request(
-        segment_id, query.offset, max_bytes=query.max_bytes, max_batches=MAX_BATCHES
-    )
+    stages = DeliveryStages(topic, incarnation, subscription=None, source="rest")
+    page = stages.serve_request(segment_id, query.offset, max_bytes=query.max_bytes, max_batches=MAX_BATCHES)
 
     headers = {
         NEXT_OFFSET_HEADER: str(page.next_offset),
@@ -291,7 +293,9 @@ def read_batches(topic: TopicName, segment_id: int, query: BatchesQuery) -> Bina
         TIMELINE_HEADER: str(timeline),
     }
 
-    frames = [_BATCH_HEADER.pack(each.base_offset, len(each.payload)) + each.payload for each in page.batches]
+    frames = [
+        _BATCH_HEADER.pack(batch.base_offset, len(batch.payload)) + batch.payload for batch in page.batches
+    ]
     if query.storage_times:
         times_ms = streams.find_storage_times_ms(SegmentKey(incarnation, segment_id), page.batches)
         frames = [time_ms.to_bytes(8) + frame for time_ms, frame in zip(times_ms, frames, strict=True)]

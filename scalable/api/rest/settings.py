@@ -35,9 +35,9 @@ Seconds = Annotated[int, Meta(ge=UNLIMITED, le=MAX_SECONDS)]
 @api.get(f"{TOPIC}/retentionPolicy", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_retention(scope: SettingScope) -> rest.RetentionSetting:
     """Get the retention of a topic."""
-    found = policies.get_setting(scope=scope, setting=policies.RETENTION)
-    seconds = None if found.override is None else int(found.override)
-    return {"retentionSeconds": seconds, "effective": _serialize_effective(found)}
+    retention = policies.get_setting(scope=scope, setting=policies.RETENTION)
+    seconds = None if retention.override is None else int(retention.override)
+    return {"retentionSeconds": seconds, "effective": _serialize_effective(retention)}
 
 
 def _serialize_effective(setting: InheritedSetting) -> rest.EffectiveValue:
@@ -77,8 +77,8 @@ def remove_retention(scope: SettingScope) -> None:
 @api.get(f"{TOPIC}/sessionGrace", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_session_grace(scope: SettingScope) -> rest.SessionGraceSetting:
     """Get the session grace of a topic."""
-    found = policies.get_setting(scope=scope, setting=policies.SESSION_GRACE)
-    return {"sessionGraceSeconds": found.override, "effective": _serialize_effective(found)}
+    grace = policies.get_setting(scope=scope, setting=policies.SESSION_GRACE)
+    return {"sessionGraceSeconds": grace.override, "effective": _serialize_effective(grace)}
 
 
 class SessionGraceBody(Body):
@@ -171,7 +171,8 @@ def get_quota(topic: TopicName) -> rest.QuotaStatus:
 
 def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
     backlogs = dict(report.usage.backlogs)
-    quota, counters = report.topic.quota, report.topic.counters
+    quota = report.topic.quota
+    counters = report.topic.counters
 
     return {
         "quota": cast("rest.Quota", quota_service.to_json(report.topic.override)),
@@ -191,8 +192,8 @@ def serialize_topic_quota(report: TopicReport) -> rest.QuotaStatus:
             "trimmedMessages": counters["trimmed_messages"],
             "expiredSubscriptions": counters["expired_subscriptions"],
             "subscriptions": {
-                name: {"backlogBytes": backlogs.get(name, 0), "missedMessages": missed}
-                for name, missed in report.missed_messages.items()
+                name: {"backlogBytes": backlogs.get(name, 0), "missedMessages": missed_messages}
+                for name, missed_messages in report.missed_messages.items()
             },
         },
         "blockedBy": report.blocked_by,
@@ -271,7 +272,8 @@ def remove_namespace_quota(namespace: NamespaceName, subject: Subject) -> None:
 
 # Switches of a namespace, with Pulsar's paths
 
-AUTO_CREATION, DEDUPLICATION = f"{NAMESPACE}/autoTopicCreation", f"{NAMESPACE}/deduplication"
+AUTO_CREATION = f"{NAMESPACE}/autoTopicCreation"
+DEDUPLICATION = f"{NAMESPACE}/deduplication"
 _SWITCH: Options = {"errors": [NamespaceNotFound], "tag": "Tenants and namespaces", "needs_topics": False}
 _SET_AUTO_CREATION: Options = {**_SWITCH, "audit": "namespace.auto_create_topics"}
 _SET_DEDUPLICATION: Options = {**_SWITCH, "audit": "namespace.deduplication"}

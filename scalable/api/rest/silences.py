@@ -47,13 +47,13 @@ class SilencesQuery(PageQuery):
 @api.get(SILENCES, Permission.AUTHENTICATED)
 def list_silences(query: SilencesQuery, subject: Subject) -> rest.SilencePage:
     """List the silences whose whole resource the caller can look up."""
-    found = silences.list_silences(
+    records = silences.list_silences(
         subject=subject,
         around=parse_resource(query.resource or CLUSTER),
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return {"silences": query.page(found, _serialize_silence), "nextOffset": query.next_offset(found)}
+    return {"silences": query.page(records, _serialize_silence), "nextOffset": query.next_offset(records)}
 
 
 class SilencesBody(Body):

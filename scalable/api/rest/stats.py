@@ -2,7 +2,7 @@
 
 import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Literal
 
@@ -28,6 +28,7 @@ from scalable.domain.errors import (
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, strip_segment_suffix
 from scalable.domain.operations import Outcome
+from scalable.domain.segments import Segment
 from scalable.domain.stats import Levels, Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
@@ -62,23 +63,16 @@ def get_stats(topic: TopicName, request: Request) -> rest.TopicStats:
 def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
     """Serialize topic statistics under the field names of Pulsar 5.0."""
     topic = stats.topic
-    segments: dict[str, rest.LayoutSegment] = {
-        str(key): {
-            "name": str(SegmentName(topic.name, segment.hash_range, key)),
-            "state": segment.state.value,
-            "terminated": not segment.is_active,
-            "createdAt": _format_time(segment.created_at_ms),
-            "sealedAt": None if segment.is_active else _format_time(segment.sealed_at_ms),
-            "ownerBroker": stats.node_urls.get(key),
-            "parentIds": list(segment.parent_ids),
-            "childIds": list(segment.child_ids),
-            "entryBuckets": len(segment.entry_bucket_splits) + 1,
-            "nodeUrl": stats.node_urls.get(key),
-            "storageSize": stats.sizes.get(key, 0),
-            "load": _serialize_load(stats.loads.loads.get(key)),
-        }
-        for key, segment in sorted(topic.layout.segments.items())
+    segments = {
+        str(segment_id): _serialize_layout_segment(stats, segment)
+        for segment_id, segment in sorted(topic.layout.segments.items())
     }
+
+    subscriptions = serialize_readers(stats.readers)
+    for subscription in stats.subscriptions:
+        record = subscription.subscription
+        subscriptions[record.name] = serialize_subscription_stats(subscription, session_lookup(record))
+
     return {
         "layout": {
             "epoch": topic.epoch,
@@ -103,55 +97,81 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
         "producers": _serialize_producers(stats),
         "connectedProducers": [
             {
-                "producerName": each.name,
-                "connectedAtMs": each.connected_at_ms,
-                "clientVersion": each.client_version or None,
-                "address": each.address or None,
+                "producerName": producer.name,
+                "connectedAtMs": producer.connected_at_ms,
+                "clientVersion": producer.client_version or None,
+                "address": producer.address or None,
             }
-            for each in stats.connected_producers
+            for producer in stats.connected_producers
         ],
-        "subscriptions": serialize_readers(stats.readers)
-        | {
-            each.subscription.name: serialize_subscription_stats(each, session_lookup(each.subscription))
-            for each in stats.subscriptions
-        },
+        "subscriptions": subscriptions,
+    }
+
+
+def _serialize_layout_segment(stats: TopicStats, segment: Segment) -> rest.LayoutSegment:
+    segment_id = segment.segment_id
+    node_url = stats.node_urls.get(segment_id)
+
+    return {
+        "name": str(SegmentName(stats.topic.name, segment.hash_range, segment_id)),
+        "state": segment.state.value,
+        "terminated": not segment.is_active,
+        "createdAt": _format_time(segment.created_at_ms),
+        "sealedAt": None if segment.is_active else _format_time(segment.sealed_at_ms),
+        "ownerBroker": node_url,
+        "parentIds": list(segment.parent_ids),
+        "childIds": list(segment.child_ids),
+        "entryBuckets": len(segment.entry_bucket_splits) + 1,
+        "nodeUrl": node_url,
+        "storageSize": stats.sizes.get(segment_id, 0),
+        "load": _serialize_load(stats.loads.loads.get(segment_id)),
     }
 
 
 def _serialize_producers(stats: TopicStats) -> list[rest.ProducerStats]:
     """List a connected V5 producer once, as Pulsar does, although it has a name for each segment."""
-    found: dict[str, rest.ProducerStats] = {}
-    for each in stats.connected_producers:
-        if each.client_version:
-            name = strip_segment_suffix(each.name)
-            found[name] = {
+    producers: dict[str, rest.ProducerStats] = {}
+    for client in stats.connected_producers:
+        if client.client_version:
+            name = strip_segment_suffix(client.name)
+            producers[name] = {
                 "producerName": name,
                 "lastSequence": -1,
-                "clientVersion": each.client_version,
-                "address": each.address,
+                "clientVersion": client.client_version,
+                "address": client.address,
             }
-    connected = set(found)
-    for stored_name, last in stats.last_sequences.items():
-        name = base if (base := strip_segment_suffix(stored_name)) in connected else stored_name
-        entry = found.setdefault(name, {"producerName": name, "lastSequence": last})
-        entry["lastSequence"] = max(entry["lastSequence"], last)
-    return [found[name] for name in sorted(found)]
+
+    connected_names = set(producers)
+    for stored_name, last_sequence in stats.last_sequences.items():
+        base_name = strip_segment_suffix(stored_name)
+        name = base_name if base_name in connected_names else stored_name
+        producer = producers.setdefault(name, {"producerName": name, "lastSequence": last_sequence})
+        producer["lastSequence"] = max(producer["lastSequence"], last_sequence)
+
+    return [producers[name] for name in sorted(producers)]
 
 
 def _format_time(time_ms: int) -> str:
-    return (
-        datetime.fromtimestamp(time_ms / 1_000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    )
+    moment = datetime.fromtimestamp(time_ms / 1_000, UTC)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _serialize_operation(newest: NewestOperation | None) -> rest.LastOperation | None:
     if newest is None:
         return None
-    outcome = newest.outcome
+
+    status: Literal["running", "success", "failure"]
+    if newest.outcome is None:
+        status = "running"
+    elif newest.outcome is Outcome.SUCCEEDED:
+        status = "success"
+    else:
+        status = "failure"
+
     return {
         "operation": newest.plan.kind.value.lower(),
         "trigger": "manual" if newest.reason == "manual" else "auto",
-        "status": "running" if outcome is None else "success" if outcome is Outcome.SUCCEEDED else "failure",
+        "status": status,
         "segmentIds": list(newest.plan.parent_ids),
         "error": newest.error,
     }
@@ -174,17 +194,17 @@ def _total_rate(stats: TopicStats, metric: str) -> float:
 
 
 def _average_size(stats: TopicStats) -> float:
-    messages = _total_rate(stats, "msgRateIn")
-    return round(_total_rate(stats, "bytesRateIn") / messages, 3) if messages else 0.0
+    message_rate = _total_rate(stats, "msgRateIn")
+    return round(_total_rate(stats, "bytesRateIn") / message_rate, 3) if message_rate else 0.0
 
 
 def _backlog_bytes(stats: TopicStats) -> int:
     """Sum the largest subscription backlog of each segment."""
-    largest: dict[int, int] = {}
+    largest_bytes: dict[int, int] = {}
     for subscription in stats.subscriptions:
-        for key, usage in subscription.usage.items():
-            largest[key] = max(largest.get(key, 0), usage.backlog_bytes)
-    return sum(largest.values())
+        for segment_id, usage in subscription.usage.items():
+            largest_bytes[segment_id] = max(largest_bytes.get(segment_id, 0), usage.backlog_bytes)
+    return sum(largest_bytes.values())
 
 
 @api.get(f"{TOPIC}/stats/summary", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
@@ -211,8 +231,11 @@ def _serialize_block(block: Block) -> rest.BlockingTransaction:
 
 
 def _serialize_subscriptions(summaries: Sequence[SubscriptionSummary]) -> list[rest.SubscriptionSummary]:
-    statuses = read_subscription_statuses([(each.topic, each.name) for each in summaries])
-    return [serialize_subscription_summary(each, statuses[each.topic, each.name]) for each in summaries]
+    statuses = read_subscription_statuses([(summary.topic, summary.name) for summary in summaries])
+    return [
+        serialize_subscription_summary(summary, statuses[summary.topic, summary.name])
+        for summary in summaries
+    ]
 
 
 def _serialize_rates(rates: Rates | None) -> rest.TrafficRates:
@@ -278,15 +301,14 @@ class StatsHistoryQuery(TimeRangeQuery):
 )
 def get_stats_history(topic: TopicName, query: StatsHistoryQuery) -> rest.StatsHistory:
     """Get a topic's throughput, backlog, storage and segment count over time."""
-    found = collector.topic_history(name=topic, window=query.window, subscription=query.subscription)
-    return serialize_history(found)
+    history = collector.topic_history(name=topic, window=query.window, subscription=query.subscription)
+    return serialize_history(history)
 
 
 def serialize_history(history: History) -> rest.StatsHistory:
-    def column(pairs: Sequence[Sequence[int]], index: int) -> list[int | None]:
-        return [
-            pair[index] if point.levels else None for point, pair in zip(history.points, pairs, strict=True)
-        ]
+    def where_measured(values: Iterable[int]) -> list[int | None]:
+        """Take one value for each point, and replace it with None if the point has no measured levels."""
+        return [value if point.levels else None for point, value in zip(history.points, values, strict=True)]
 
     return {
         "stepMs": history.step_ms,
@@ -301,7 +323,10 @@ def serialize_history(history: History) -> rest.StatsHistory:
             for time_ms, rates, levels in history.points
         ],
         "subscriptions": {
-            name: {"msgBacklog": column(pairs, 0), "lagMs": column(pairs, 1)}
+            name: {
+                "msgBacklog": where_measured(backlog for backlog, _ in pairs),
+                "lagMs": where_measured(lag_ms for _, lag_ms in pairs),
+            }
             for name, pairs in history.subscriptions.items()
         },
     }
@@ -310,16 +335,24 @@ def serialize_history(history: History) -> rest.StatsHistory:
 @api.get(f"{TOPIC}/annotations", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
 def list_annotations(topic: TopicName, query: TimeRangeQuery) -> rest.Annotations:
     """List a topic's problems, layout and policy changes, scaling windows and periods without autoscaling."""
-    found = annotations.list_annotations(name=topic, window=query.window)
-    return {"annotations": list(map(_serialize_annotation, found.items)), "truncated": found.is_truncated}
+    listing = annotations.list_annotations(name=topic, window=query.window)
+    return {
+        "annotations": [_serialize_annotation(annotation) for annotation in listing.items],
+        "truncated": listing.is_truncated,
+    }
 
 
-def _serialize_annotation(item: Annotation) -> rest.Annotation:
-    body: rest.Annotation = {"kind": item.kind, "fromMs": item.from_ms, "toMs": item.to_ms, "text": item.text}
-    if item.changes:
-        body["count"] = item.changes
-    if item.subscription:
-        body["subscription"] = item.subscription
+def _serialize_annotation(annotation: Annotation) -> rest.Annotation:
+    body: rest.Annotation = {
+        "kind": annotation.kind,
+        "fromMs": annotation.from_ms,
+        "toMs": annotation.to_ms,
+        "text": annotation.text,
+    }
+    if annotation.changes:
+        body["count"] = annotation.changes
+    if annotation.subscription:
+        body["subscription"] = annotation.subscription
     return body
 
 
@@ -360,12 +393,12 @@ class ClusterHistoryQuery(TimeRangeQuery):
 @api.get("admin/v2/scalable-stats/history", Permission.AUTHENTICATED)
 def get_cluster_stats_history(query: ClusterHistoryQuery, subject: Subject) -> rest.StatsHistory:
     """Get the totals of the caller's topics over time."""
-    found = collector.cluster_history(
+    history = collector.cluster_history(
         subject=subject,
         namespace=_parse_namespace_filter(query.namespace),
         window=query.window,
     )
-    return serialize_history(found)
+    return serialize_history(history)
 
 
 class SearchSubscriptionsQuery(PageQuery):
@@ -397,7 +430,7 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
         sort=query.sort,
         descending=query.descending,
     )
-    found, total = collector.search_subscriptions(
+    summaries, total = collector.search_subscriptions(
         subject=subject,
         namespace=_parse_namespace_filter(query.namespace),
         criteria=criteria,
@@ -405,24 +438,30 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
         offset=query.offset,
     )
 
-    page = found[: query.limit]
+    page = summaries[: query.limit]
     ids = [summary.subscription_id for summary in page]
     surroundings = applications.read_surroundings(subject=subject, subscription_ids=ids)
     listed = [
-        _serialize_listed(summary, surroundings[key])
-        for key, summary in zip(ids, _serialize_subscriptions(page), strict=True)
-        if key in surroundings  # It may have been deleted since.
+        _serialize_listed(summary, surroundings[subscription_id])
+        for subscription_id, summary in zip(ids, _serialize_subscriptions(page), strict=True)
+        if subscription_id in surroundings  # It may have been deleted since.
     ]
-    return {"subscriptions": listed, "nextOffset": query.next_offset(found), "total": total}
+    return {"subscriptions": listed, "nextOffset": query.next_offset(summaries), "total": total}
 
 
-def _serialize_listed(summary: rest.SubscriptionSummary, around: Surroundings) -> rest.ListedSubscription:
-    namespace = summary["topic"].rpartition("/")[0]
+def _serialize_listed(
+    summary: rest.SubscriptionSummary, surroundings: Surroundings
+) -> rest.ListedSubscription:
+    dead_letter_topic = surroundings.dead_letter_topic
+    if dead_letter_topic:
+        namespace, _, _ = summary["topic"].rpartition("/")
+        dead_letter_topic = f"{namespace}/{dead_letter_topic}"
+
     return {
         **summary,
-        "topicProperties": dict(around.topic_properties),
-        "deadLetterTopic": around.dead_letter_topic and f"{namespace}/{around.dead_letter_topic}",
-        "deadLetters": around.dead_letters,
+        "topicProperties": dict(surroundings.topic_properties),
+        "deadLetterTopic": dead_letter_topic,
+        "deadLetters": surroundings.dead_letters,
     }
 
 
@@ -437,58 +476,82 @@ def get_backlogs(topic: TopicName, query: BacklogsQuery) -> rest.Backlogs:
     """Get each segment's largest backlog, size and consumers."""
     stats = subscription_stats.topic_stats(name=topic)
 
-    incarnation = stats.topic.incarnation
-    lagging = {} if query.segment_id is None else collector.lagging_subscriptions(incarnation=incarnation)
-    summaries = _serialize_subscriptions(list(lagging.values())) if lagging else []
-    return serialize_backlogs(stats, query.segment_id, {each["name"]: each for each in summaries})
+    lagging_summaries = []
+    if query.segment_id is not None:
+        lagging = collector.lagging_subscriptions(incarnation=stats.topic.incarnation)
+        if lagging:
+            lagging_summaries = _serialize_subscriptions(list(lagging.values()))
+
+    lagging_by_name = {summary["name"]: summary for summary in lagging_summaries}
+    return serialize_backlogs(stats, query.segment_id, lagging_by_name)
 
 
 def serialize_backlogs(
     stats: TopicStats, selected_id: int | None, lagging: Mapping[str, rest.SubscriptionSummary]
 ) -> rest.Backlogs:
-    owners = defaultdict(list)
+    """Serialize the backlogs of all segments, and of each subscription in the selected segment."""
+    totals = {}
+    in_selected_segment = []
     for subscription in stats.subscriptions:
-        for consumer in subscription.consumers:
-            for key in consumer.segment_ids:
-                owners[key].append(consumer.name)
-    queue_consumers = [consumer.name for each in stats.subscriptions for consumer in each.queue_consumers]
-    unacknowledged = [each.backlog.unacknowledged for each in stats.subscriptions]
-    blocking = {key for each in stats.subscriptions for key in each.backlog.find_blocking()}
+        name = subscription.subscription.name
+        totals[name] = subscription.backlog.messages
+        if selected_id is not None and selected_id in subscription.backlog.segments:
+            backlog = _serialize_subscription_backlog(subscription, selected_id, lagging.get(name))
+            in_selected_segment.append(backlog)
+
     return {
         "storageSize": stats.storage_bytes,
-        "totals": {each.subscription.name: each.backlog.messages for each in stats.subscriptions},
-        "segments": [
-            {
-                "segmentId": key,
-                "msgBacklog": max((counts.get(key, 0) for counts in unacknowledged), default=0),
-                "storageSize": stats.sizes.get(key, 0),
-                "nodeUrl": stats.node_urls.get(key),
-                "blocked": any(key in each.backlog.blockers for each in stats.subscriptions),
-                "blocking": key in blocking,
-                "consumers": (owners[key] + queue_consumers)[:MAX_CONSUMER_NAMES],
-                "consumerCount": len(owners[key]) + len(queue_consumers),
-            }
-            for key in sorted(stats.topic.layout.segments)
-        ],
-        "subscriptions": [
-            _serialize_subscription_backlog(each, selected_id, lagging.get(each.subscription.name))
-            for each in stats.subscriptions
-            if selected_id is not None and selected_id in each.backlog.segments
-        ],
+        "totals": totals,
+        "segments": _serialize_segment_backlogs(stats),
+        "subscriptions": in_selected_segment,
     }
+
+
+def _serialize_segment_backlogs(stats: TopicStats) -> list[rest.SegmentBacklog]:
+    owners: defaultdict[int, list[str]] = defaultdict(list)
+    queue_consumers: list[str] = []
+    blocked_ids: set[int] = set()
+    blocking_ids: set[int] = set()
+    for subscription in stats.subscriptions:
+        for consumer in subscription.consumers:
+            for segment_id in consumer.segment_ids:
+                owners[segment_id].append(consumer.name)
+        queue_consumers += [client.name for client in subscription.queue_consumers]
+        blocked_ids.update(subscription.backlog.blockers)
+        blocking_ids.update(subscription.backlog.find_blocking())
+
+    unacknowledged = [subscription.backlog.unacknowledged for subscription in stats.subscriptions]
+    segments: list[rest.SegmentBacklog] = []
+    for segment_id in sorted(stats.topic.layout.segments):
+        consumers = owners[segment_id] + queue_consumers
+        segments.append(
+            {
+                "segmentId": segment_id,
+                "msgBacklog": max((counts.get(segment_id, 0) for counts in unacknowledged), default=0),
+                "storageSize": stats.sizes.get(segment_id, 0),
+                "nodeUrl": stats.node_urls.get(segment_id),
+                "blocked": segment_id in blocked_ids,
+                "blocking": segment_id in blocking_ids,
+                "consumers": consumers[:MAX_CONSUMER_NAMES],
+                "consumerCount": len(consumers),
+            }
+        )
+    return segments
 
 
 def _serialize_subscription_backlog(
     stats: SubscriptionStats, segment_id: int, lagging: rest.SubscriptionSummary | None
 ) -> rest.SubscriptionBacklog:
-    lagging = lagging if stats.backlog.messages else None  # It has caught up since it was measured.
+    if not stats.backlog.messages:
+        lagging = None  # The subscription has caught up since its lag was measured.
+
     blockers = stats.backlog.blockers.get(segment_id, NO_BLOCKERS)
-    owners = [each.name for each in stats.consumers if segment_id in each.segment_ids]
+    owners = [consumer.name for consumer in stats.consumers if segment_id in consumer.segment_ids]
 
     return {
         "name": stats.subscription.name,
         "msgBacklog": stats.backlog.segments[segment_id].messages,
-        "consumers": owners + [each.name for each in stats.queue_consumers],
+        "consumers": owners + [client.name for client in stats.queue_consumers],
         "waitsFor": list(blockers.oldest_ids),
         "ancestorBacklog": blockers.messages,
         "ancestorCount": blockers.segments,
@@ -509,9 +572,11 @@ def get_segment_stats(topic: TopicName, segment_id: int) -> rest.SegmentStats:
 
 
 def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
-    segment, store, rates = stats.segment, stats.store, stats.load.rates
+    segment = stats.segment
+    store = stats.store
+    rates = stats.load.rates
     subscriptions = {
-        entry.subscription.name: _serialize_segment_subscription(entry) for entry in stats.subscriptions
+        reader.subscription.name: _serialize_segment_subscription(reader) for reader in stats.subscriptions
     }
 
     return {
@@ -528,7 +593,9 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
         "endOffset": store.end_offset,
         "topicCreationTimeMs": store.created_at_ms,
         "storageSize": store.bytes_stored,
-        "backlogSize": max((entry["backlogSize"] for entry in subscriptions.values()), default=0),
+        "backlogSize": max(
+            (subscription["backlogSize"] for subscription in subscriptions.values()), default=0
+        ),
         "msgRateIn": round(rates.msg_rate_in, 3),
         "byteRateIn": round(rates.bytes_rate_in, 3),
         "msgRateOut": round(rates.msg_rate_out, 3),
@@ -540,13 +607,13 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
     }
 
 
-def _serialize_segment_subscription(entry: SegmentSubscription) -> rest.SegmentSubscriptionStats:
+def _serialize_segment_subscription(reader: SegmentSubscription) -> rest.SegmentSubscriptionStats:
     return {
-        "type": entry.subscription.type.value,
-        "msgBacklog": entry.backlog.messages,
-        "backlogExact": entry.backlog.exact,
-        "backlogSize": entry.backlog_bytes,
-        "position": entry.backlog.position,
-        "endOffset": entry.backlog.end_offset,
-        "consumers": [{"consumerName": name} for name in entry.consumers],
+        "type": reader.subscription.type.value,
+        "msgBacklog": reader.backlog.messages,
+        "backlogExact": reader.backlog.exact,
+        "backlogSize": reader.backlog_bytes,
+        "position": reader.backlog.position,
+        "endOffset": reader.backlog.end_offset,
+        "consumers": [{"consumerName": name} for name in reader.consumers],
     }

@@ -1,7 +1,7 @@
 """Create, inspect, seek and delete subscriptions, and redrive their dead letters."""
 
 from base64 import b64encode
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple
 from functools import partial
@@ -117,8 +117,8 @@ SessionLookup = Callable[[str], SessionState]
 @api.get(f"{TOPIC}/subscriptions", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
 def list_subscriptions(topic: TopicName) -> rest.SubscriptionList:
     """List subscriptions."""
-    found = lifecycle.list_subscriptions(name=topic)
-    return {"subscriptions": [{"name": each.name, **_serialize_settings(each)} for each in found]}
+    records = lifecycle.list_subscriptions(name=topic)
+    return {"subscriptions": [{"name": record.name, **_serialize_settings(record)} for record in records]}
 
 
 def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings:
@@ -233,16 +233,15 @@ def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPosition
     if isinstance(query, CreateSubscriptionQuery) and query.initial_position is not UNSET:
         starts.append(query.initial_position)
     if body is not None:
-        positions = {int(key): position for key, position in body.positions.items()}
-        starts.append(
-            AtPositions(positions, None if body.incarnation is UNSET else body.incarnation, body.timeline)
-        )
+        positions = {int(segment_id): offset for segment_id, offset in body.positions.items()}
+        incarnation = None if body.incarnation is UNSET else body.incarnation
+        starts.append(AtPositions(positions, incarnation, body.timeline))
 
     if len(starts) > 1:
         problem = "timestamp, initialPosition and positions are mutually exclusive"
-        by_time = query.timestamp is not UNSET
-        parameter, value = ("timestamp", query.timestamp) if by_time else ("initialPosition", starts[0])
-        raise InvalidParameter(parameter=parameter, value=value, problem=problem)
+        if query.timestamp is not UNSET:
+            raise InvalidParameter(parameter="timestamp", value=query.timestamp, problem=problem)
+        raise InvalidParameter(parameter="initialPosition", value=starts[0], problem=problem)
     return starts[0] if starts else None
 
 
@@ -266,8 +265,8 @@ def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
         "failingKeys": counts.failing_keys,
         "blockedLimitReached": counts.bound,
         "acknowledgementWaits": [
-            {"consumer": each.consumer, "reason": each.reason, "count": each.amount}
-            for each in blocked_keys.list_waits(stats.subscription, stats.backlog)
+            {"consumer": wait.consumer, "reason": wait.reason, "count": wait.amount}
+            for wait in blocked_keys.list_waits(stats.subscription, stats.backlog)
         ],
     }
 
@@ -290,37 +289,38 @@ def _serialize_progress(progress: RangeProgress) -> rest.KeyRangeStats:
 
 
 def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLookup) -> rest.SubscriptionStats:
-    clients = {each.name: each for each in stats.clients}
-    registered: list[rest.ConsumerStats] = [
-        {
-            **_serialize_session(each.name, sessions(each.name), each.registered_at_ms),
-            "clientVersion": clients[each.name].client_version if each.name in clients else None,
-            "address": _find_address(stats, each.name, clients),
-            "standby": each.standby,
-            "segmentIds": list(each.segment_ids),
-        }
-        for each in stats.consumers
-    ]
+    clients = {client.name: client for client in stats.clients}
+    consumers: list[rest.ConsumerStats] = []
+    for consumer in stats.consumers:
+        client = clients.get(consumer.name)
+        consumers.append(
+            {
+                **_serialize_session(consumer.name, sessions(consumer.name), consumer.registered_at_ms),
+                "clientVersion": None if client is None else client.client_version,
+                "address": _find_address(stats.subscription, consumer.name)
+                if client is None
+                else client.address,
+                "standby": consumer.standby,
+                "segmentIds": list(consumer.segment_ids),
+            }
+        )
+    consumers += [_serialize_client(client) for client in stats.queue_consumers]
+
     return {
         **_serialize_settings(stats.subscription),
         "durable": True,
         "msgBacklog": stats.backlog.messages,
         "backlogExact": stats.backlog.exact,
-        "backlogSize": sum(each.backlog_bytes for each in stats.usage.values()),
+        "backlogSize": sum(usage.backlog_bytes for usage in stats.usage.values()),
         "unackedMessages": _unacked(stats),
         "missedMessages": stats.subscription.missed_messages,
         "skippedMessages": stats.subscription.skipped_messages,
         "segments": _serialize_segments(stats),
-        "consumers": registered + list(map(_serialize_client, stats.queue_consumers)),
+        "consumers": consumers,
     }
 
 
-def _find_address(
-    stats: SubscriptionStats, consumer: str, clients: Mapping[str, ConnectedClient]
-) -> str | None:
-    if consumer in clients:
-        return clients[consumer].address
-    subscription = stats.subscription
+def _find_address(subscription: SubscriptionRecord, consumer: str) -> str | None:
     return node.leader.address(subscription.incarnation, (subscription.subscription_id, consumer)) or None
 
 
@@ -343,7 +343,10 @@ def serialize_readers(readers: Sequence[ConnectedClient]) -> dict[str, rest.Subs
 
 
 def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.SubscriptionStats:
-    counts = Counter(segment_id for reader in readers for segment_id in reader.segment_ids)
+    reader_counts: Counter[int] = Counter()
+    for reader in readers:
+        reader_counts.update(reader.segment_ids)
+
     return {
         "type": "CHECKPOINT",
         "roles": [],
@@ -371,7 +374,7 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
                 "ancestorBacklog": 0,
                 "ancestorCount": 0,
             }
-            for segment_id, count in sorted(counts.items())
+            for segment_id, count in sorted(reader_counts.items())
         },
         "consumers": list(map(_serialize_client, readers)),
     }
@@ -390,31 +393,42 @@ def _serialize_session(name: str, state: SessionState, registered_at_ms: int) ->
 def _unacked(stats: SubscriptionStats) -> int | None:
     if stats.subscription.type is not SubscriptionType.QUEUE:
         return None
-    return sum(each.claimed or 0 for each in stats.usage.values())
+    return sum(usage.claimed or 0 for usage in stats.usage.values())
 
 
 def _serialize_segments(stats: SubscriptionStats) -> dict[str, rest.SubscriptionSegment]:
-    consumers = Counter(segment_id for each in stats.consumers for segment_id in each.segment_ids)
-    blockers = defaultdict(lambda: NO_BLOCKERS, stats.backlog.blockers)
+    consumer_counts: Counter[int] = Counter()
+    for consumer in stats.consumers:
+        consumer_counts.update(consumer.segment_ids)
+
     # Most segments list the same few ancestors, and share their entries.
+    ancestor_ids: set[int] = set()
+    for blockers in stats.backlog.blockers.values():
+        ancestor_ids.update(blockers.oldest_ids)
     ancestors: dict[int, rest.BlockingAncestor] = {
-        key: {"segmentId": key, "unackedMessages": stats.backlog.segments[key].messages}
-        for key in {key for each in blockers.values() for key in each.oldest_ids}
+        ancestor_id: {
+            "segmentId": ancestor_id,
+            "unackedMessages": stats.backlog.segments[ancestor_id].messages,
+        }
+        for ancestor_id in ancestor_ids
     }
-    return {
-        str(key): {
+
+    segments: dict[str, rest.SubscriptionSegment] = {}
+    for segment_id, backlog in stats.backlog.segments.items():
+        usage = stats.usage[segment_id]
+        blockers = stats.backlog.blockers.get(segment_id, NO_BLOCKERS)
+        segments[str(segment_id)] = {
             "msgBacklog": backlog.messages,
-            "backlogSize": stats.usage[key].backlog_bytes,
-            "unackedMessages": stats.usage[key].claimed,
+            "backlogSize": usage.backlog_bytes,
+            "unackedMessages": usage.claimed,
             "position": backlog.position,
             "endOffset": backlog.end_offset,
-            "consumerCount": consumers[key] + len(stats.queue_consumers),
-            "waitsFor": [ancestors[each] for each in blockers[key].oldest_ids],
-            "ancestorBacklog": blockers[key].messages,
-            "ancestorCount": blockers[key].segments,
+            "consumerCount": consumer_counts[segment_id] + len(stats.queue_consumers),
+            "waitsFor": [ancestors[ancestor_id] for ancestor_id in blockers.oldest_ids],
+            "ancestorBacklog": blockers.messages,
+            "ancestorCount": blockers.segments,
         }
-        for key, backlog in stats.backlog.segments.items()
-    }
+    return segments
 
 
 def session_lookup(subscription: SubscriptionRecord) -> SessionLookup:
@@ -479,7 +493,7 @@ def serialize_assignments(record: Assignments, sessions: SessionLookup) -> rest.
         "generation": members.generation,
         "leader": {"term": members.term, "url": members.leader_url},
         "consumers": consumers,
-        "waitsFor": {str(key): list(ancestors) for key, ancestors in members.waits.items()},
+        "waitsFor": {str(segment_id): list(ancestors) for segment_id, ancestors in members.waits.items()},
     }
 
 
@@ -508,11 +522,10 @@ def seek(
             parameter="timestamp", value=None, problem="it is required unless the body has positions"
         )
 
-    return _seek_response(
-        seek_service.seek(
-            name=topic, subscription=subscription, start=start, preview=query.preview, subject=subject
-        )
+    result = seek_service.seek(
+        name=topic, subscription=subscription, start=start, preview=query.preview, subject=subject
     )
+    return _seek_response(result)
 
 
 def _seek_response(result: SeekResult) -> rest.SeekPreview | None:
@@ -527,14 +540,14 @@ def serialize_seek_preview(result: SeekResult) -> rest.SeekPreview:
         "backlogAfter": result.backlog_after,
         "segments": [
             {
-                "segmentId": each.segment_id,
-                "state": each.state.value,
-                "fromPosition": each.from_position,
-                "toPosition": each.to_position,
-                "backlogBefore": each.backlog_before,
-                "backlogAfter": each.backlog_after,
+                "segmentId": segment.segment_id,
+                "state": segment.state.value,
+                "fromPosition": segment.from_position,
+                "toPosition": segment.to_position,
+                "backlogBefore": segment.backlog_before,
+                "backlogAfter": segment.backlog_after,
             }
-            for each in result.segments
+            for segment in result.segments
         ],
     }
 
@@ -550,11 +563,10 @@ def clear_backlog(
     topic: TopicName, subscription: str, query: PreviewQuery, subject: Subject
 ) -> rest.SeekPreview | None:
     """Clear the backlog."""
-    return _seek_response(
-        seek_service.clear_backlog(
-            name=topic, subscription=subscription, preview=query.preview, subject=subject
-        )
+    result = seek_service.clear_backlog(
+        name=topic, subscription=subscription, preview=query.preview, subject=subject
     )
+    return _seek_response(result)
 
 
 class SkipQuery(Query):
@@ -590,7 +602,8 @@ def skip(topic: TopicName, subscription: str, query: SkipQuery, subject: Subject
     else:
         move = partial(seek_service.skip_message, segment_id=query.segment_id, offset=query.offset)
 
-    return _seek_response(move(name=topic, subscription=subscription, preview=query.preview, subject=subject))
+    result = move(name=topic, subscription=subscription, preview=query.preview, subject=subject)
+    return _seek_response(result)
 
 
 class PeekQuery(Query):
@@ -609,13 +622,16 @@ def peek(topic: TopicName, subscription: str, query: PeekQuery) -> rest.PeekResu
 
     peeked = peek_service.peek(name=topic, subscription=subscription, count=query.count)
     spend_on_records(
-        throttle, [each.record for each in peeked.messages], max_value_bytes=peek_service.VALUE_BYTES
+        throttle, [message.record for message in peeked.messages], max_value_bytes=peek_service.VALUE_BYTES
     )
     return serialize_peek_result(peeked)
 
 
 def serialize_peek_result(result: PeekResult) -> rest.PeekResult:
-    return {"messages": [_serialize_peeked(each) for each in result.messages], "complete": result.complete}
+    return {
+        "messages": [_serialize_peeked(message) for message in result.messages],
+        "complete": result.complete,
+    }
 
 
 def _serialize_peeked(message: PeekedMessage) -> rest.PeekedMessage:
@@ -664,7 +680,7 @@ def list_blocked_keys(topic: TopicName, subscription: str, query: BlockedKeysQue
 
     end = query.offset + query.limit
     return {
-        "keys": [_serialize_blocked(each, names.get(each.oldest) if each.oldest else None) for each in keys],
+        "keys": [_serialize_blocked(key, names.get(key.oldest) if key.oldest else None) for key in keys],
         "total": total,
         "nextOffset": end if end < total else None,
     }
@@ -672,15 +688,23 @@ def list_blocked_keys(topic: TopicName, subscription: str, query: BlockedKeysQue
 
 def _serialize_blocked(key: BlockedKey, name: str | None) -> rest.BlockedKey:
     stored = key.stored
+    last_error = stored.attempt.error if stored.attempt else None
+    waits_for_retry = stored.attempt and not stored.holder
+
+    oldest_message: rest.MessageId | None = None
+    if key.oldest:
+        segment_id, offset = key.oldest
+        oldest_message = {"segmentId": segment_id, "offset": offset}
+
     return {
         "keyId": blocked_keys.format_key_id(stored.key_id),
         "key": name,
         "state": key.state,
         "holder": stored.holder,
         "attempts": key.failures,
-        "lastError": (stored.attempt.error or None) if stored.attempt else None,
-        "nextRetryAtMs": min(stored.due_at_ms, MAX_TIME_MS) if stored.attempt and not stored.holder else None,
-        "message": {"segmentId": key.oldest[0], "offset": key.oldest[1]} if key.oldest else None,
+        "lastError": last_error or None,
+        "nextRetryAtMs": min(stored.due_at_ms, MAX_TIME_MS) if waits_for_retry else None,
+        "message": oldest_message,
         "msgPending": key.messages,
         "backlogExact": key.is_exact,
     }
@@ -703,9 +727,8 @@ def retry_blocked_keys(
 ) -> rest.RetriedKeys:
     """Retry failed keys now, except those whose handler timed out and may still run."""
     key_id = None if query.key_id is None else int(query.key_id, 16)
-    return {
-        "retried": blocked_keys.retry(name=topic, subscription=subscription, key_id=key_id, subject=subject)
-    }
+    retried = blocked_keys.retry(name=topic, subscription=subscription, key_id=key_id, subject=subject)
+    return {"retried": retried}
 
 
 class ReleaseKeyQuery(Query):
@@ -761,12 +784,15 @@ def hold_checkpoint(
     topic: TopicName, subscription: str, body: HoldBody, subject: Subject
 ) -> rest.RetentionHold:
     """Retain the messages after a checkpoint, in a CHECKPOINT subscription without consumers."""
-    firsts = body.read_from
-    held = checkpoints.hold(
+    read_from = None
+    if body.read_from is not None:
+        read_from = {int(segment_id): offset for segment_id, offset in body.read_from.items()}
+
+    hold = checkpoints.hold(
         name=topic,
         subscription=subscription,
         checkpoint=body.to_checkpoint(),
-        read_from=None if firsts is None else {int(key): offset for key, offset in firsts.items()},
+        read_from=read_from,
         engine=body.engine,
         interval_ms=body.interval_ms,
         finished=body.finished,
@@ -774,8 +800,8 @@ def hold_checkpoint(
     )
 
     return {
-        "checkpoint": serialize_checkpoint(held.checkpoint),
-        "skippedSegmentIds": [each.segment_id for each in held.skipped],
+        "checkpoint": serialize_checkpoint(hold.checkpoint),
+        "skippedSegmentIds": [segment.segment_id for segment in hold.skipped],
     }
 
 
@@ -911,13 +937,15 @@ def redrive_selected(
 ) -> rest.SelectedRedrive:
     """Publish chosen dead letters or edited copies again (also needs consume on the dead-letter topic)."""
     source = query.authorize(topic, subscription, subject)
-    selection = {LetterId(each.segment_id, each.offset): each.edited for each in body.messages}
+    selection = {LetterId(letter.segment_id, letter.offset): letter.edited for letter in body.messages}
     if len(selection) < len(body.messages):
         raise MalformedBody(problem="a dead letter is listed twice")
 
     # Unlike a dead letter, an edited copy is new data.
-    if edited := [each for each in selection.values() if each]:
-        Throttle.for_publishing(topic).admit(len(edited), len(msgspec.json.encode(edited)))
+    edits = [changes for changes in selection.values() if changes]
+    if edits:
+        size_bytes = len(msgspec.json.encode(edits))
+        Throttle.for_publishing(topic).admit(len(edits), size_bytes)
 
     result = redrive_service.redrive_selected(
         name=topic,

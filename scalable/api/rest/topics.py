@@ -131,10 +131,10 @@ class ListSummariesQuery(PageQuery):
 )
 def list_topic_summaries(namespace: NamespaceName, query: ListSummariesQuery) -> rest.TopicSummaryPage:
     """List topic summaries, with filtering and sorting."""
-    found = topics.list_summaries(
+    page = topics.list_summaries(
         **asdict(namespace), wanted=parse_criteria(query), limit=query.fetch_limit, offset=query.offset
     )
-    return serialize_summaries(query, found)
+    return serialize_summaries(query, page)
 
 
 def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
@@ -147,16 +147,22 @@ def parse_criteria(query: ListSummariesQuery) -> topics.TopicFilter:
     )
 
 
-def serialize_summaries(query: PageQuery, found: topics.Page) -> rest.TopicSummaryPage:
-    statuses = read_topic_statuses([f"{each.namespace}/{each.name}" for each in found.topics])
+def serialize_summaries(query: PageQuery, page: topics.Page) -> rest.TopicSummaryPage:
+    statuses = read_topic_statuses([_topic_path(summary) for summary in page.topics])
+
+    def serialize(summary: topics.TopicSummaryRecord) -> rest.TopicSummary:
+        return serialize_summary(summary, statuses[_topic_path(summary)])
+
     return {
-        "topics": query.page(
-            found.topics, lambda each: serialize_summary(each, statuses[f"{each.namespace}/{each.name}"])
-        ),
-        "nextOffset": query.next_offset(found.topics),
-        "total": found.total,
-        "totalExact": found.exact,
+        "topics": query.page(page.topics, serialize),
+        "nextOffset": query.next_offset(page.topics),
+        "total": page.total,
+        "totalExact": page.exact,
     }
+
+
+def _topic_path(summary: topics.TopicSummaryRecord) -> str:
+    return f"{summary.namespace}/{summary.name}"
 
 
 def serialize_summary(summary: topics.TopicSummaryRecord, status: Status) -> rest.TopicSummary:
@@ -234,7 +240,9 @@ def get_topic(topic: TopicName) -> rest.Topic:
 
 def serialize_topic(topic: topics.TopicRecord) -> rest.Topic:
     """Serialize a topic as PIP-468's ScalableTopicMetadata."""
-    segments = {str(key): segment.to_json() for key, segment in sorted(topic.layout.segments.items())}
+    segments = {
+        str(segment_id): segment.to_json() for segment_id, segment in sorted(topic.layout.segments.items())
+    }
     return {
         "name": str(topic.name),
         "incarnation": topic.incarnation,
@@ -278,7 +286,8 @@ def delete_topic(topic: TopicName, query: DeleteTopicQuery, subject: Subject, re
         expected_epoch=query.epoch,
         actor=subject.role,
     )
-    retry_while_claimed(request, topic, partial(retry_while_in_use, request, delete))
+    delete_when_unused = partial(retry_while_in_use, request, delete)
+    retry_while_claimed(request, topic, delete_when_unused)
 
 
 @api.get(f"{TOPIC}/properties", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
@@ -297,7 +306,8 @@ def set_properties(topic: TopicName, query: EpochQuery, body: Properties) -> Non
     """Replace a topic's properties. `pulsar.partitions` and `dead-letter-topic` stay unless they are set."""
 
     def change(stored: Mapping[str, str]) -> Properties:
-        return merge_properties({key: stored[key] for key in KEPT_PROPERTIES if key in stored}, body)
+        kept_properties = {key: stored[key] for key in KEPT_PROPERTIES if key in stored}
+        return merge_properties(kept_properties, body)
 
     topics.change_properties(name=topic, change=change, expected_epoch=query.epoch)
 
@@ -322,8 +332,8 @@ class LocateQuery(Query):
 def locate(topic: TopicName, query: LocateQuery) -> rest.KeyLocation:
     """Find the segment that holds a key, and each subscription's progress in it."""
     at_time_ms = None if query.at_time is UNSET else query.at_time
-    found = segment_stats.locate(name=topic, hash32=_parse_hash(query), at_time_ms=at_time_ms)
-    return serialize_key_location(found, at_time_ms)
+    location = segment_stats.locate(name=topic, hash32=_parse_hash(query), at_time_ms=at_time_ms)
+    return serialize_key_location(location, at_time_ms)
 
 
 def _parse_hash(query: LocateQuery) -> int:
@@ -347,7 +357,7 @@ def serialize_key_location(location: KeyLocation, at_time_ms: int | None) -> res
         "entryBucket": location.bucket,
         "lineage": [serialize_segment_node(segment) for segment in location.lineage],
         "subscriptions": {
-            subscription.name: [_serialize_progress(each) for each in readings]
+            subscription.name: [_serialize_progress(reading) for reading in readings]
             for subscription, readings in location.readings
         },
     }
@@ -392,8 +402,8 @@ class LineageQuery(Query):
 @api.get(f"{TOPIC}/lineage", Permission.LOOKUP, errors=[TopicNotFound], attached=True, tag="Split and merge")
 def get_lineage(topic: TopicName, query: LineageQuery) -> rest.Lineage:
     """Get the segment DAG, including pruned segments."""
-    found = segment_stats.lineage(name=topic, pruned_limit=query.pruned, pruned_offset=query.pruned_offset)
-    return serialize_lineage(found)
+    lineage = segment_stats.lineage(name=topic, pruned_limit=query.pruned, pruned_offset=query.pruned_offset)
+    return serialize_lineage(lineage)
 
 
 def serialize_lineage(lineage: Lineage) -> rest.Lineage:
@@ -410,10 +420,10 @@ def serialize_lineage(lineage: Lineage) -> rest.Lineage:
 )
 def list_pruned_segments(topic: TopicName, query: PageQuery) -> rest.PrunedSegmentPage:
     """List pruned segments, most recently pruned first."""
-    found, total = segment_stats.pruned_segments(name=topic, limit=query.fetch_limit, offset=query.offset)
+    segments, total = segment_stats.pruned_segments(name=topic, limit=query.fetch_limit, offset=query.offset)
     return {
-        "segments": query.page(found, serialize_segment_node),
-        "nextOffset": query.next_offset(found),
+        "segments": query.page(segments, serialize_segment_node),
+        "nextOffset": query.next_offset(segments),
         "total": total,
     }
 
@@ -431,7 +441,7 @@ class SearchTopicsQuery(ListSummariesQuery):
 @api.get("admin/v2/scalable-topics", Permission.AUTHENTICATED, errors=[InvalidFilter])
 def search_topics(query: SearchTopicsQuery, subject: Subject) -> rest.TopicSummaryPage:
     """Search the caller's topics in all namespaces."""
-    found = grants.search_topics(
+    page = grants.search_topics(
         subject=subject,
         namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
         criteria=parse_criteria(query),
@@ -439,4 +449,4 @@ def search_topics(query: SearchTopicsQuery, subject: Subject) -> rest.TopicSumma
         limit=query.fetch_limit,
         offset=query.offset,
     )
-    return serialize_summaries(query, found)
+    return serialize_summaries(query, page)

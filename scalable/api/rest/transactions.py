@@ -100,10 +100,9 @@ def _serialize_detail(record: TransactionRecord, subject: Subject) -> rest.Trans
 @api.get(TRANSACTION, Permission.AUTHENTICATED, errors=[TransactionUnknown])
 def get_transaction(transaction_id: str, subject: Subject) -> rest.TransactionInfo:
     """Get a transaction's state and the subscriptions that it blocks."""
-    key = parse_transaction_id(transaction_id)
-    return _serialize_detail(
-        transaction_service.get_transaction(subject=subject, transaction_id=key), subject
-    )
+    parsed_id = parse_transaction_id(transaction_id)
+    record = transaction_service.get_transaction(subject=subject, transaction_id=parsed_id)
+    return _serialize_detail(record, subject)
 
 
 @api.post(
@@ -114,8 +113,9 @@ def get_transaction(transaction_id: str, subject: Subject) -> rest.TransactionIn
 )
 def commit_transaction(transaction_id: str, subject: Subject) -> rest.TransactionInfo:
     """Commit a transaction (safe to retry)."""
-    key = parse_transaction_id(transaction_id)
-    return _serialize_detail(transaction_service.commit(subject=subject, transaction_id=key), subject)
+    parsed_id = parse_transaction_id(transaction_id)
+    record = transaction_service.commit(subject=subject, transaction_id=parsed_id)
+    return _serialize_detail(record, subject)
 
 
 @api.post(
@@ -126,5 +126,6 @@ def commit_transaction(transaction_id: str, subject: Subject) -> rest.Transactio
 )
 def abort_transaction(transaction_id: str, subject: Subject) -> rest.TransactionInfo:
     """Abort a transaction (safe to retry)."""
-    key = parse_transaction_id(transaction_id)
-    return _serialize_detail(transaction_service.abort(subject=subject, transaction_id=key), subject)
+    parsed_id = parse_transaction_id(transaction_id)
+    record = transaction_service.abort(subject=subject, transaction_id=parsed_id)
+    return _serialize_detail(record, subject)

@@ -65,7 +65,8 @@ def run_operation(request: Request, start: Callable[[], OperationRecord]) -> Acc
 def prefers_async(request: Request) -> bool:
     """Return whether the request has `Prefer: respond-async` (RFC 7240)."""
     preferences = str(request.headers.get("Prefer", "")).split(",")
-    return any(each.partition(";")[0].strip().lower() == RESPOND_ASYNC for each in preferences)
+    names = [preference.partition(";")[0].strip().lower() for preference in preferences]
+    return RESPOND_ASYNC in names
 
 
 def retry_while_in_use(request: Request, delete: Callable[[], None]) -> None:
@@ -116,7 +117,8 @@ def pause_and_confirm(pause: Callable[[], int]) -> bool:
         version = pause()
 
         timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS + settings.SCALABLE_NODE_HEARTBEAT_SECONDS
-        deadline, delay_seconds = time.monotonic() + timeout_seconds, FIRST_CONFIRMATION_POLL_SECONDS
+        deadline = time.monotonic() + timeout_seconds
+        delay_seconds = FIRST_CONFIRMATION_POLL_SECONDS
 
         while not pauses.is_confirmed(version):
             if time.monotonic() >= deadline:
@@ -128,19 +130,22 @@ def pause_and_confirm(pause: Callable[[], int]) -> bool:
 
 
 def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
+    """Return True, or None while the operation runs, because `wait_blocking` waits as long as it gets None."""
     try:
         operation = operation_requests.get_operation(name=name, operation_id=operation_id)
     except OperationNotFound:  # The topic was deleted.
         return True
     finally:
         release_before_waiting()
-    return operation.outcome is not None or None
+    return None if operation.outcome is None else True
 
 
 def _wait_slot() -> AbstractContextManager[None]:
     # Callers take a slot before they create the operation, so a rejected request changes nothing.
-    caller, name = fairness.current(), "requests that wait for an operation per tenant"
-    return _waiting.slot(caller.allocation, partial(fairness.refusal, caller, "sleeping requests", name))
+    caller = fairness.current()
+    limit_name = "requests that wait for an operation per tenant"
+    refusal = partial(fairness.refusal, caller, "sleeping requests", limit_name)
+    return _waiting.slot(caller.allocation, refusal)
 
 
 def _wait_until_finished(started: OperationRecord) -> OperationRecord:

@@ -35,7 +35,8 @@ Kinds = Annotated[list[ProblemKind], Meta(max_length=100)]
 @api.get("admin/v2/webhooks", Permission.SUPERUSER)
 def list_webhooks() -> rest.WebhookList:
     """List the webhooks."""
-    return {"webhooks": [serialize_webhook(*each) for each in lifecycle.list_webhooks()]}
+    webhooks = lifecycle.list_webhooks()
+    return {"webhooks": [serialize_webhook(webhook, pending) for webhook, pending in webhooks]}
 
 
 def serialize_webhook(webhook: WebhookRecord, pending: int) -> rest.Webhook:
@@ -135,8 +136,11 @@ def send_test_notification(webhook: str) -> Accepted[rest.WebhookDelivery]:
 @api.get(f"{WEBHOOK}/deliveries", Permission.SUPERUSER, errors=[WebhookNotFound])
 def list_webhook_deliveries(webhook: str, query: PageQuery) -> rest.WebhookDeliveryPage:
     """List a webhook's deliveries, newest first."""
-    found = lifecycle.list_deliveries(name=webhook, limit=query.fetch_limit, offset=query.offset)
-    return {"deliveries": query.page(found, serialize_delivery), "nextOffset": query.next_offset(found)}
+    deliveries = lifecycle.list_deliveries(name=webhook, limit=query.fetch_limit, offset=query.offset)
+    return {
+        "deliveries": query.page(deliveries, serialize_delivery),
+        "nextOffset": query.next_offset(deliveries),
+    }
 
 
 def serialize_delivery(delivery: DeliveryRecord) -> rest.WebhookDelivery:
