@@ -38,6 +38,7 @@ class StaticFilesMiddleware(WhiteNoiseMiddleware):  # type: ignore[misc]
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if match := FINGERPRINTED.match(request.path_info):
             request.path_info = f"/static/webui/{request.path_info[match.end() :]}"
+
         response: HttpResponseBase = super().__call__(request)
         if match and response.status_code in {200, 304}:
             response["Cache-Control"] = FOREVER if match[1] == fingerprint() else "no-store"

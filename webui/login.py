@@ -15,6 +15,7 @@ class LoginView(views.LoginView):
     def post(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
         if "link_token" not in request.POST:
             return super().post(request, *args, **kwargs)
+
         if user := authenticate(request, link_token=request.POST["link_token"]):
             login(request, user)
         if request.user.is_authenticated:

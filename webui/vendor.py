@@ -89,6 +89,7 @@ def _download(package: Package) -> bytes:
             content: bytes = response.read(MAX_ARCHIVE_BYTES)
     except (OSError, HTTPException, ValueError) as error:
         raise InstallError(f"could not download {url}: {error}", NETWORK_HINT) from error
+
     if f"sha512-{base64.b64encode(hashlib.sha512(content).digest()).decode()}" != package.integrity:
         raise InstallError(f"{url} does not match its pinned hash", NETWORK_HINT)
     return content
@@ -98,6 +99,7 @@ def _registry() -> str:
     """Return the registry that npm would use: from the environment, from ~/.npmrc, or the default."""
     if url := os.environ.get("npm_config_registry") or os.environ.get("NPM_CONFIG_REGISTRY"):  # noqa: SIM112
         return url
+
     settings = Path.home() / ".npmrc"
     text = settings.read_text() if os.access(settings, os.R_OK) else ""
     urls = re.findall(r"""^\s*registry\s*=\s*["']?([^"'\s]+)""", text, re.MULTILINE)

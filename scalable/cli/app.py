@@ -16,12 +16,14 @@ def main() -> None:
     interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
+
     gc.disable()  # The modules live as long as the process, so the collector need not scan them.
     from scalable.cli.root import run  # Slow, so imported after the handler is set.
     from scalable.cli.streams import drop_unwritten, wrap_streams
 
     gc.freeze()
     gc.enable()
+
     wrap_streams()
     try:
         if interruptible:
@@ -29,6 +31,7 @@ def main() -> None:
         status = run(sys.argv[1:])
     except KeyboardInterrupt:
         status = INTERRUPTED
+
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
     drop_unwritten()

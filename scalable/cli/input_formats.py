@@ -127,6 +127,7 @@ def parse_csv(lines: Lines, *, key_field: str | None, delimiter: str) -> Iterato
         raise BadLine(number, "repeats a column name")
     if columns and key_field is not None and key_field not in columns:
         raise BadLine(number, f"has no column {key_field!r}. The columns are {', '.join(columns)[:500]}")
+
     for number, cells in rows:
         if len(cells) != len(columns):
             raise BadLine(number, f"has {len(cells)} fields, but the header has {len(columns)}")
@@ -138,6 +139,7 @@ def parse_csv(lines: Lines, *, key_field: str | None, delimiter: str) -> Iterato
 def _read_rows(lines: Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
     csv.field_size_limit(MAX_LINE_BYTES)
     reader = csv.reader((_decode(*line) for line in lines), delimiter=delimiter, strict=True)
+
     number = 1
     try:
         for cells in reader:
@@ -254,6 +256,7 @@ def _find_key(number: int, value: Any, field: str, unit: str) -> str | None:
         if not isinstance(value, dict) or name not in value:
             raise BadLine(number, f"has no field {field!r}", unit)
         value = value[name]
+
     if isinstance(value, dict | list):
         raise BadLine(number, f"has an object or array in the key field {field!r}", unit)
     return value if isinstance(value, str | None) else json.dumps(value)
@@ -270,13 +273,16 @@ def parse_messages(lines: Lines, renumber: Callable[[PrintedMessage], int | None
             raise BadLine(number, f"is not a valid message: {error}") from error
         if message.truncated:
             raise BadLine(number, "has a truncated value. Use 'messages export' to get complete values")
+
         try:
             version = renumber(message)
         except (ScalableError, ConnectionLost) as error:
             raise BadLine(number, f"needs schema version {message.schema_version}: {error}") from error
+
         # An exported value that looks like text can be Avro.
         is_typed = message.is_structured or (version is None and message.value_base64 is msgspec.UNSET)
         is_encoded = not (is_typed if message.encode is None else message.encode)
+
         # The extra half millisecond keeps the producer's conversion from rounding down.
         deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
         yield InputMessage(number, record, deliver_at if message.deliver_at_ms else None, version, is_encoded)

@@ -54,10 +54,12 @@ def read_config(path: Path, *, required: bool) -> dict[str, str]:
     """Read and validate the TOML configuration file. Raises UsageError."""
     if not path.exists() and not required:
         return {}
+
     try:
         values = tomllib.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError) as error:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
+
     invalid = sorted(
         name for name, value in values.items() if name not in CONFIG_KEYS or not isinstance(value, str)
     )
@@ -65,6 +67,7 @@ def read_config(path: Path, *, required: bool) -> dict[str, str]:
         raise click.UsageError(
             f"Invalid settings in {path}: {invalid}. Use the strings url, token and token_file."
         )
+
     if "token" in values:
         _require_private(path)
     return values

@@ -59,6 +59,7 @@ class Output:
         if self.console.is_terminal:
             self.console.print(renderable)
             return
+
         with self.console.capture() as capture:
             self.console.print(renderable)
         _echo("\n".join(line.rstrip() for line in capture.get().splitlines()))
@@ -117,6 +118,7 @@ def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int
         _echo(f"error: {body['reason']} [{body['code']}]", err=True)
         if body["hint"]:
             _echo(f"hint: {body['hint']}", err=True)
+
     if isinstance(error, ConnectionLost):
         return UNREACHABLE
     return NO_ACCESS if isinstance(error, Unauthenticated | Forbidden) else FAILED
@@ -127,6 +129,7 @@ def report_click_error(error: click.ClickException, *, as_json: bool) -> int:
     if not as_json:
         error.show(escaping(sys.stderr))
         return error.exit_code
+
     context = error.ctx if isinstance(error, click.UsageError) else None
     _print_json_error(
         {
@@ -236,6 +239,7 @@ def private_file(path: str) -> Iterator[IO[str]]:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
         raise click.UsageError(f"Cannot create {path}: {error.strerror}") from error
+
     try:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             yield file

@@ -160,9 +160,11 @@ class DurationType(click.ParamType[float]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         if isinstance(value, int | float):
             return float(value)
+
         found = _DURATION.fullmatch(value)
         if found is None:
             self.fail(f"Expected a duration such as 90s, 15m, 1h or 2d, got {value!r}.", param, ctx)
+
         seconds = float(found["number"]) * UNIT_SECONDS.get(found["unit"], 1)
         if seconds > MAX_DURATION_SECONDS:
             self.fail(f"{value!r} exceeds the maximum of 100 years.", param, ctx)
@@ -177,9 +179,11 @@ class TimestampType(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
+
         if _DURATION.fullmatch(value):
             ago = DURATION.convert(value, param, ctx)
             return max(0, int((datetime.now(UTC).timestamp() - ago) * 1000))
+
         try:
             timestamp = datetime.fromisoformat(value)
         except ValueError:

@@ -188,6 +188,7 @@ def run(arguments: Sequence[str]) -> int:
     as_json = _wants_json(arguments)
     if as_json:  # Keep SDK log lines out of the JSON on stderr.
         logging.getLogger("scalable.client").addHandler(logging.NullHandler())
+
     try:
         _require_utf8(arguments)
         status = command.main(list(arguments), prog_name=PROGRAM, standalone_mode=False)

@@ -36,11 +36,13 @@ class TargetSchemas:
         latest = None
         with suppress(SchemaNotFound):
             latest = self._get_schema(None)["version"]
+
         for message in messages:
             version = latest if message.schema_version is None else message.schema_version
             if version is None or message.is_encoded or message.record.value is None:
                 yield message
                 continue
+
             try:
                 record = self._get_encoder(message.schema_version)(message.record)
             except ValueUnencodable as error:
@@ -57,11 +59,14 @@ class TargetSchemas:
             self._import(history)
         if version is None:
             return None
+
         if message.topic and (source := TopicName.resolve(message.topic)) != self._topic:
             return self._get_copy(source, version)
+
         if single := message.schema:
             self._exported[version] = parse_schema(single.type, single.data, single.properties), False
             self._versions.pop(version, None)
+
         if version not in self._versions:
             exported = self._exported.get(version)
             self._versions[version] = (
@@ -77,10 +82,12 @@ class TargetSchemas:
     def _import(self, history: SchemaHistory) -> None:
         versions = history["versions"]
         self._exported = {each["version"]: (read_schema(each), each["deleted"]) for each in versions}
+
         with self._invocation.admin() as admin:
             is_new = not admin.get_schema_history(self._topic)["versions"]
             is_copied = is_new and copy_history(admin, self._topic, history)
             stored = admin.get_schema_history(self._topic)["versions"]
+
         pairs = zip(versions, stored, strict=False)
         self._versions = {
             old["version"]: new["version"]

@@ -80,6 +80,7 @@ class Sender:
                 input_error = self._parse(messages)
                 self._run(self._submit_parsed())
                 self._run(self._wait_for_receipts())
+
                 error = self.error or input_error
                 with suppress(*SEND_ERRORS):  # `unconfirmed_lines` reports these messages.
                     self._runner.run(self._producer.close(POLL_INTERVAL_SECONDS))
@@ -100,6 +101,7 @@ class Sender:
         self._run(self._wait_for_input(descriptor))
         if self.error or self._input_closed or not _is_readable(descriptor, 0):
             raise _Stopped
+
         # Read once more after a signal, because the lines left in a pipe would be lost.
         self._input_closed = self.signal_number is not None
         return os.read(descriptor, size_bytes)
@@ -136,6 +138,7 @@ class Sender:
             )
         except (BatchInvalid, MessageTooLarge) as error:
             raise BadLine(message.line, f"cannot be sent: {error.reason}", message.unit) from error
+
         if not self._unconfirmed:
             self._progress_at = time.monotonic()
         self._unconfirmed[sequence] = message.line
@@ -145,6 +148,7 @@ class Sender:
         if error := receipt.exception():
             self.error = self.error or error
             return
+
         del self._unconfirmed[sequence]
         self._progress, self._progress_at = max(self._progress, sequence + 1), time.monotonic()
         if receipt.result().duplicate:
@@ -179,6 +183,7 @@ class Sender:
             for number in (signal.SIGINT, signal.SIGTERM)
             if is_main and signal.getsignal(number) is not signal.SIG_IGN
         }
+
         try:
             yield
         finally:

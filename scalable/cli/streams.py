@@ -53,6 +53,7 @@ def wrap_streams() -> None:
         sys.stdin = os.fdopen(os.open(os.devnull, os.O_RDONLY))
     sys.stdout = _wrap_stdout(sys.stdout)
     sys.stderr = _wrap_stderr(sys.stderr)
+
     # shutil.get_terminal_size() uses sys.__stdout__, and the original stream is now detached.
     for name in ("stdout", "stderr"):
         setattr(sys, f"__{name}__", getattr(sys, name))
@@ -62,6 +63,7 @@ def _wrap_stdout(stream: TextIO | None) -> CheckedStdout:
     if stream is None:
         stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
     assert isinstance(stream, io.TextIOWrapper)
+
     encoding, errors = stream.encoding, stream.errors
     line_buffering, write_through = stream.line_buffering, stream.write_through
     return CheckedStdout(

@@ -46,15 +46,18 @@ def _add_descendants(tree: Tree, topology: Topology, loads: Loads) -> None:
     known = topology.segments
     roots = [each for each in known.values() if not any(parent in known for parent in each.parentIds)]
     stack = [(tree, each) for each in sorted(roots, key=_order, reverse=True)]
+
     drawn: set[int] = set()
     while stack and len(drawn) < MAX_LINES:
         parent_node, segment = stack.pop()
         if segment.segmentId in drawn:
             continue
+
         drawn.add(segment.segmentId)
         node = parent_node.add(_line(segment, loads))
         children = [known[child] for child in segment.childIds if child in known]
         stack += [(node, child) for child in sorted(children, key=_order, reverse=True)]
+
     _add_rest(tree, len(known) - len(drawn))
 
 
@@ -73,6 +76,7 @@ def _line(segment: SegmentFrame, loads: Loads) -> Text:
     line.append(f"{segment.start:04x}-{segment.end:04x} ")
     line.append(_bar(segment), style="green" if active else "dim")
     line.append(" active" if active else f" sealed at epoch {segment.sealedAtEpoch}")
+
     if len(segment.parentIds) > 1:
         line.append(f", merged from {', '.join(map(str, segment.parentIds))}", style="dim")
     load = loads.get(str(segment.segmentId))

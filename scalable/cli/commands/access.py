@@ -138,6 +138,7 @@ def list_permissions(invocation: Invocation, admin: Admin, scope: Scope) -> None
     if invocation.output.as_json:
         invocation.output.document(granted)
         return
+
     rows = [{"role": role, "actions": actions} for role, actions in granted.items()]
     invocation.output.rows(rows, ("role", "actions"), empty="No permissions.")
 
@@ -172,6 +173,7 @@ def grant_permissions(
         admin.grant_on_installation(role, actions)
     else:
         admin.grant_on_tenant(scope, role, actions)
+
     message = f"Granted {', '.join(actions)} on {scope} to {role}"
     invocation.output.done(message, scope=str(scope), role=role, actions=list(actions))
 
@@ -222,6 +224,7 @@ def issue_token(invocation: Invocation, admin: Admin, role: str, ttl: float | No
     if path is None:
         _show(invocation, admin.mint_token(role, ttl_seconds=ttl))
         return
+
     with private_file(path) as file:
         issued = admin.mint_token(role, ttl_seconds=ttl)
         file.write(issued["token"] + "\n")
@@ -239,6 +242,7 @@ def _show(invocation: Invocation, issued: rest.IssuedToken) -> None:
     if invocation.output.as_json:
         invocation.output.document(issued)
         return
+
     invocation.output.document(issued["token"])
     invocation.output.note(f"Issued token {issued['id']} for {issued['role']}")
 
@@ -275,9 +279,11 @@ def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | N
     old_claims = _read_claims(path)
     issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
     replace_private_file(path, issued["token"] + "\n")
+
     if "jti" in old_claims:
         with suppress(TokenNotFound):  # An external token's id may be too long to store.
             admin.revoke_token(old_claims["jti"], role=old_claims["sub"], keep_issued=True)
+
     invocation.output.done(
         f"Rotated {path} to token {issued['id']} for {issued['role']}", **_without_secret(issued), file=path
     )

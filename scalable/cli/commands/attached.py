@@ -109,6 +109,7 @@ def update(
     selected = namespaces if namespaces or all_namespaces else None
     if {admin_url, mode, selected, pulsar_token, pulsar_ca} == {None}:
         raise click.UsageError("Pass at least one option to change.")
+
     admin.update_attached_cluster(
         name,
         admin_url=admin_url,

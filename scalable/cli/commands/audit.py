@@ -71,6 +71,7 @@ def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters:
     """Export audit events as JSON Lines, newest first."""
     fetch = partial(admin.list_audit_events, limit=MAX_PAGE_SIZE, **filters)
     console = Console(stderr=True, quiet=invocation.output.as_json)
+
     count = 0
     with (
         private_file(path) if path else nullcontext(escaping(sys.stdout)) as out,
@@ -80,6 +81,7 @@ def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters:
             out.writelines(json.dumps(event, ensure_ascii=False) + "\n" for event in page)
             count += len(page)
             status.update(f"exporting: {count:,} events")
+
     invocation.output.note(f"Exported {count} events")
 
 

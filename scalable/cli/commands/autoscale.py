@@ -78,10 +78,12 @@ def set_policy(
     if not override:
         raise click.UsageError("Specify at least one field, or use remove-policy to delete the override.")
     _check_epoch(target, expected_epoch)
+
     previous = admin.get_policy(target) or {}
     if merge:
         override = {**previous, **override}
     admin.set_policy(target, override, expected_epoch=expected_epoch)
+
     removed = {name: value for name, value in previous.items() if name not in override}
     invocation.output.done(
         f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
@@ -179,6 +181,7 @@ def remove_schedule(invocation: Invocation, admin: Admin, target: Target, name: 
     matches = [each["id"] for each in own if name in {each["name"], each["id"]}]
     if not matches:
         raise click.UsageError(f"{target} has no schedule named {name!r}. List them with list-schedules.")
+
     for window_id in matches:
         admin.remove_scaling_window(target, window_id)
     invocation.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
@@ -218,9 +221,11 @@ def effective_policy(
         body = admin.preview_decision(target, override)["policy"]
     else:
         body = admin.preview_namespace_policy(str(target), override)
+
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     sources = body["sources"]
     rows = [
         {"field": field, "value": value, "from": sources.get(field)}
@@ -253,6 +258,7 @@ def _read_object(text: str) -> dict[str, Any]:
         raise click.UsageError(f"--json: {error}") from error
     except ValueError as error:
         raise click.UsageError(f"--json is not valid JSON: {error}") from error
+
     if not isinstance(body, dict):
         raise click.UsageError("--json must be a JSON object.")
     return body
@@ -288,6 +294,7 @@ def preview(
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     notes = body["decision"]["summary"]["notes"]
     invocation.output.document(_summarize(body["decision"]) | ({"notes": " ".join(notes)} if notes else {}))
 
@@ -334,6 +341,7 @@ def simulate(
     if invocation.output.as_json:
         invocation.output.document(result or {})
         return
+
     runs = (
         {"actual": result["actual"], "current": result["current"], "proposed": result["proposed"]}
         if result

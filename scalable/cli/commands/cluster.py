@@ -84,6 +84,7 @@ def list_nodes(invocation: Invocation, admin: Admin, limit: int | None) -> None:
     """List nodes, oldest first, and show how busy they are."""
     rows = fetch_all(lambda size, offset: admin.list_nodes(limit=size, offset=offset), limit)
     invocation.output.rows(rows, NODE_COLUMNS, empty="No nodes.")
+
     usages = [{"url": row["url"], **row["usage"]} for row in rows if row["usage"]]
     if usages and not invocation.output.as_json:
         invocation.output.rows(usages, USAGE_COLUMNS, empty="")

@@ -117,6 +117,7 @@ def consume(
         raise click.UsageError("Pass either TOPIC or --namespace.")
     if properties and namespace is None:
         raise click.UsageError("--property requires --namespace.")
+
     if subscription is None:
         if topic is None or kind != "stream" or name or isinstance(start, Checkpoint):
             raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
@@ -124,6 +125,7 @@ def consume(
             f"Messages consumed: {_browse(invocation, topic, start, count=count, idle=idle)}"
         )
         return
+
     given = {"name": name, "replicated": replicated, "exclusive": exclusive}
     options: dict[str, Any] = {option: value for option, value in given.items() if value}
     if max_poll_interval is not None:
@@ -240,6 +242,7 @@ def _namespace_consumer(
 ) -> AnyConsumer:
     if isinstance(start, Checkpoint):
         raise click.UsageError("A checkpoint applies to one topic. With --namespace, pass a time to --from.")
+
     common: dict[str, Any] = {"properties": properties, **options}
     arguments = (invocation.url, namespace, subscription, invocation.token)
     if kind == "queue":
@@ -269,10 +272,12 @@ async def _read(
             except asyncio.CancelledError:  # Ctrl-C. Commit so that printed messages are not repeated.
                 await _commit(consumer, min(invocation.timeout_seconds, INTERRUPTED_SECONDS))
                 raise
+
             invocation.output.event(*_format_message(message))
             if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
                 consumer.acknowledge(message)
             read += 1
+
         await _commit(consumer, invocation.timeout_seconds)
     return read
 
@@ -294,12 +299,14 @@ def _raise_topic_error(consumer: AnyConsumer, *, only_final: bool = False) -> No
     """
     if not isinstance(consumer, AsyncMultiTopicStreamConsumer | AsyncMultiTopicQueueConsumer):
         return
+
     errors = consumer.topic_errors
     recoverable = len(errors) < len(consumer.topics) or any(
         isinstance(error, (*RETRIABLE_ERRORS, TopicDeleted, TopicNotFound)) for error in errors.values()
     )
     if not errors or (only_final and recoverable):
         return
+
     topic, error = next(iter(errors.items()))
     if isinstance(error, ScalableError):
         raise error
@@ -322,6 +329,7 @@ def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], st
     }
     if isinstance(message, QueueMessage):
         body["deliveries"] = message.deliveries
+
     line = format_message(body)
     multi_topic = isinstance(message, MultiTopicMessage | MultiTopicQueueMessage)
     return body, f"{message.topic}\t{line}" if multi_topic else line

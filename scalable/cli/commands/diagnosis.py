@@ -48,6 +48,7 @@ def problems(
 
     found = fetch_all(fetch_page, limit)
     is_stale = any(page["stale"] for page in pages)
+
     if invocation.output.as_json:
         invocation.output.document(found)
     else:
@@ -62,6 +63,7 @@ def problems(
         invocation.output.rows(
             rows, PROBLEM_COLUMNS, empty="No known problems." if is_stale else "No problems."
         )
+
     if is_stale:
         invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
     return FAILED if found or is_stale else 0

@@ -147,6 +147,7 @@ def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, pa
     name = file or next(iter((job["result"] or {}).get("files", ())), "")
     if not name:
         raise click.UsageError("The job has no result files. Check its state with `jobs get`.")
+
     target = path or Path(name)
     target.write_bytes(admin.get_job_file(job_id, name))
     invocation.output.done(f"Wrote {target}", file=name, path=str(target))
@@ -181,6 +182,7 @@ def _start(invocation: Invocation, admin: Admin, kind: JobKind, options: dict[st
     provided = {name: value for name, value in options.items() if value not in (None, (), {})}
     body = {_camel_case(name): _to_json(value) for name, value in provided.items()}
     job = admin.start_job(kind.value, body)
+
     if wait:
         return _follow(invocation, admin, job)
     invocation.output.document(job)
@@ -202,6 +204,7 @@ def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
     """Show progress until the job ends and return the exit status."""
     console = Console(stderr=True, quiet=invocation.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+
     with Progress(*columns, console=console) as progress:
         bars = {name: progress.add_task(name, total=None) for name in ("stages", "tasks")}
         while True:
@@ -209,10 +212,12 @@ def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
                 done, total = counts["done"], counts["total"] or None
                 text = f"{job['kind']} {job['state'].lower()}: {name}"
                 progress.update(bars[name], completed=done, total=total, description=text)
+
             if job["state"] not in UNFINISHED:
                 break
             time.sleep(POLL_SECONDS)
             job = admin.get_job(job["jobId"])
+
     _show_result(invocation, job)
     _warn_if_incomplete(invocation, job)
     return 0 if job["state"] == JobState.SUCCEEDED else FAILED

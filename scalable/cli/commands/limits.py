@@ -26,6 +26,7 @@ def get_limits(invocation: Invocation, admin: Admin, scope: str) -> None:
     if invocation.output.as_json:
         invocation.output.document(found)
         return
+
     rows = [
         {"name": name, **each, "limit": each["limit"] or "unlimited"}
         for name, each in found["limits"].items()

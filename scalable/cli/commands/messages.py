@@ -73,9 +73,11 @@ class MessageReader:
             cursor, self.tail_cursor = page["cursor"], self.tail_cursor or page["tailCursor"]
             for warning in _find_warnings(page):
                 self._warn(warning)
+
             yield from page["messages"]
             if page["messages"]:
                 deadline = time.monotonic() + idle_seconds
+
             if not page["hasMore"]:
                 if time.monotonic() >= deadline:
                     return
@@ -96,6 +98,7 @@ def format_message(message: Mapping[str, Any]) -> str:
         text += f"... ({message['sizeBytes']:,} bytes)"
     if problem := message.get("decodingProblem"):
         text += f" ({problem})"
+
     text = message.get("decoded") or text
     position = f"{message['segmentId']}:{message['offset']}"
     return f"{position}\t{message['key'] or '-'}\t{'(null)' if text is None else text}"
@@ -229,14 +232,17 @@ def search(
     """
     fetch = partial(admin.browse_messages, topic, order="oldest" if oldest_first else "newest", **options)
     found, scanned, has_more, warnings = 0, 0, True, set[str]()
+
     progress = progress_bar(quiet=invocation.output.as_json)
     task = progress.add_task("searching", total=None)
+
     try:
         while has_more and found < count:
             # A running bar would send the matches to stderr.
             with nullcontext() if progress.disable else progress:
                 page = fetch(cursor=cursor, count=min(count - found, DECODED_PAGE_SIZE), decode=True)
             _print(invocation, page["messages"])
+
             cursor, has_more = page["cursor"], page["hasMore"]
             found, scanned = found + len(page["messages"]), scanned + page["scanned"]
             warnings.update(_find_warnings(page))
@@ -272,15 +278,18 @@ def trace(
 ) -> None:
     """Print a key's last messages in order, with their state in every subscription."""
     fetch = partial(admin.trace_key, topic, key, order="newest", decode=True, **options)
+
     pages = [fetch(count=min(count, DECODED_PAGE_SIZE))]
     found = list(pages[0]["messages"])
     while pages[-1]["hasMore"] and len(found) < count:
         pages.append(fetch(cursor=pages[-1]["cursor"], count=min(count - len(found), DECODED_PAGE_SIZE)))
         found += pages[-1]["messages"]
+
     invocation.output.note("Segments: " + " -> ".join(str(each["segmentId"]) for each in pages[0]["path"]))
     for message in reversed(found):
         states = (f"\n    {name}: {_describe(each)}" for name, each in message["subscriptions"].items())
         invocation.output.event(message, format_message(message) + "".join(states))
+
     warnings = {warning for page in pages for warning in _find_warnings(page)} | {
         f"Acknowledged messages of {each['name']} may be dead letters. Not all of those could be read."
         for page in pages
@@ -368,11 +377,13 @@ def read_edited(
     """Return the changes for a copy of a stored message."""
     if value is not None and value_file is not None:
         raise click.UsageError("Pass either --value or --value-file.")
+
     edited: dict[str, Any] = {} if key is None else {"key": key}
     if (content := value_file.read() if value_file else value) is not None:
         edited.update(
             value_to_json(content) if isinstance(content, bytes) else {"value": content}, encode=not raw
         )
+
     if properties:  # The server reports a missing message.
         page = admin.browse_messages(
             topic, segment_id=message_id["segmentId"], offset=message_id["offset"], count=1
@@ -435,9 +446,11 @@ def export(
         # Set an end, or a busy topic would never finish. The local clock may be behind the server's.
         newest = admin.browse_messages(topic, order="newest", count=1)["messages"]
         filters["until_ms"] = 1 + max([time.time_ns() // 1_000_000, *(each["storedAtMs"] for each in newest)])
+
     warnings: set[str] = set()
     reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
     read = partial(reader.read, max_value_bytes=WHOLE_VALUE_BYTES)
+
     with private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout)) as file:
         if file_format == "csv":
             exported = _write_csv(
@@ -449,6 +462,7 @@ def export(
                 file, read(count=MAX_PAGE_SIZE), partial(admin.get_schema_history, topic)
             )
         file.flush()
+
     if warnings:
         raise click.ClickException(f"Exported {exported} messages. {' '.join(sorted(warnings))}")
     invocation.output.note(f"Messages exported: {exported}")
@@ -463,6 +477,7 @@ def _report_undecoded(
             count += 1
             warn(f"Message {message['segmentId']}:{message['offset']}: {problem}")
         yield message
+
     if count:
         failures.add(f"{count} of them could not be decoded.")
 
@@ -489,6 +504,7 @@ def _write_json_lines(
 def _write_csv(file: IO[str], found: Iterable[BrowsedMessage]) -> int:
     writer, count = csv.writer(file, quoting=csv.QUOTE_ALL), 0
     writer.writerow(CSV_COLUMNS)
+
     for message in found:
         forms = {"decoded": "decoded", "text": "value", "base64": "valueBase64"}
         encoding = next((name for name, field in forms.items() if message.get(field) is not None), "null")
@@ -542,6 +558,7 @@ def skip_corrupt(
     """
     if not yes:
         click.confirm(f"Drop the batch at offset {offset} of segment {segment_id}?", abort=True, err=True)
+
     skipped = admin.skip_corrupt_batch(topic, segment_id, offset)
     invocation.output.done(f"Messages dropped: {skipped['count']}. {skipped['problem']}", **skipped)
 
@@ -560,6 +577,7 @@ def skip_lost(invocation: Invocation, admin: Admin, topic: TopicName, dry_run: b
     The command lists them first. The server drops only batches that Pulsar confirms as missing.
     """
     output, total = invocation.output, None
+
     if dry_run or not yes:
         lost = _collect_losses(partial(admin.list_lost_batches, topic), "Lost messages")
         output.rows(lost, LOSS_COLUMNS, empty="Pulsar has every batch of this topic.")

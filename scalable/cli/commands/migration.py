@@ -94,6 +94,7 @@ def cut_over(
             invocation.output.warn(f"[{warning['kind']}] {warning['message']}")
         question = f"{source} will never accept messages again. This cannot be undone. Terminate it?"
         click.confirm(question, abort=True, err=True)
+
     migration = admin.cut_over_migration(topic, terminate_source=source, **options)
     return _follow(invocation, admin, migration, wait=wait)
 
@@ -158,9 +159,11 @@ def _follow(invocation: Invocation, admin: Admin, migration: rest.Migration, *, 
     was_cutting_over = MigrationState(migration["state"]).is_cutting_over
     if wait:
         migration = _show_progress(invocation, admin, migration)
+
     is_abandoned = was_cutting_over and migration["state"] in {"COPYING", "READY"}
     if migration["error"] and (migration["blocked"] or is_abandoned):
         raise error_from_json(migration["error"])
+
     invocation.output.document(migration)
     if migration["state"] == "READY":
         command = f"scalable-topics migrations cut-over {shlex.quote(migration['topic'])}"
@@ -171,6 +174,7 @@ def _follow(invocation: Invocation, admin: Admin, migration: rest.Migration, *, 
 def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migration) -> rest.Migration:
     console = Console(stderr=True, quiet=invocation.output.as_json)
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+
     with Progress(*columns, console=console) as progress:
         bar, reported = progress.add_task("", total=None), None
         while True:
@@ -179,9 +183,11 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migrati
             progress.update(bar, completed=done, total=total, description=f"{state.title()}: {unit}")
             if migration["blocked"] or state.is_finished or state is MigrationState.READY:
                 return migration
+
             if (error := migration["error"]) and error != reported:
                 invocation.output.warn(error["reason"])
             reported = error
+
             time.sleep(POLL_SECONDS)
             migration = admin.get_migration(migration["topic"])
 
@@ -190,5 +196,6 @@ def _measure(migration: rest.Migration) -> tuple[str, int, int]:
     partitions = migration["partitions"]
     if verified := sum(each["verifiedMessages"] for each in partitions):
         return "messages verified", verified, sum(each["copiedMessages"] for each in partitions)
+
     copied = sum(each["copiedEntries"] for each in partitions)
     return "entries copied", copied, copied + sum(each["remainingEntries"] for each in partitions)

@@ -135,15 +135,18 @@ def produce(
         raise click.UsageError("--format, --encoding and --key-separator require --file.")
     if resume and not name:
         raise click.UsageError("--resume requires --name.")
+
     suffix = Path(str(source.name)).suffix.lower() if source else ""
     is_guessed = not (input_format or key_separator or suffix in FORMATS_BY_SUFFIX)
     input_format = input_format or FORMATS_BY_SUFFIX.get(suffix, "lines")
     _check_format_options(input_format, key_field, key_separator, delimiter)
+
     schemas = TargetSchemas(invocation, topic)
     common = pairs_to_dict(properties)
     line_count = _count_lines(source) if source else len(values)
     if input_format == "json":
         line_count = None  # The lines of a document do not tell how many items it has.
+
     with progress_bar(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
         sender = Sender(
@@ -161,6 +164,7 @@ def produce(
             flush_seconds=flush_seconds,
             on_progress=lambda completed: progress.update(task, completed=completed),
         )
+
         messages: Iterator[InputMessage]
         if source:
             lines = input_formats.read_lines(sender.open(source), encoding)
@@ -171,8 +175,10 @@ def produce(
             messages = (
                 InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1)
             )
+
         messages = _with_defaults(messages, key, common)
         sender.send(messages if raw else schemas.encode(messages))
+
     _report(invocation, topic, sender)
 
 
@@ -186,6 +192,7 @@ def _check_format_options(
     ):
         if value is not None and input_format not in formats:
             raise click.UsageError(f"{option} requires --format {' or '.join(formats)}.")
+
     if delimiter is not None and (len(delimiter) != 1 or delimiter in '"\r\n'):
         raise click.UsageError("--delimiter must be one character other than a quote or a line break.")
 
@@ -231,6 +238,7 @@ def _report(invocation: Invocation, topic: TopicName, sender: Sender) -> None:
     if sender.error is None and sender.signal_number is None:
         invocation.output.done(text, **fields)
         return
+
     lines = sender.unconfirmed_lines
     if lines:
         text += (
@@ -239,10 +247,12 @@ def _report(invocation: Invocation, topic: TopicName, sender: Sender) -> None:
     if sender.last_line:
         text += f"\nInput after the message on {sender.unit} {sender.last_line} was not sent."
     invocation.output.note(text)
+
     if invocation.output.as_json:
         invocation.output.document(
             {"done": False, **fields, "lastLine": sender.last_line, "unconfirmedLines": lines}
         )
+
     status = TERMINATED if sender.signal_number == signal.SIGTERM else INTERRUPTED
     raise sender.error or click.exceptions.Exit(status)
 

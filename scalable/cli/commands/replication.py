@@ -79,6 +79,7 @@ def set_peer(
     else:
         token = peer_token_file.read(MAX_FILE_CHARACTERS)
     tls = {option: file.read(MAX_FILE_CHARACTERS) for option, file in files.items() if file}
+
     admin.set_peer(name, url=peer_url, token=token.strip(), **tls)
     invocation.output.done(f"Saved peer {name}", peer=name)
 
@@ -127,6 +128,7 @@ def status(invocation: Invocation, admin: Admin, target: Target | None, limit: i
         lambda size, offset: admin.get_replication(target, limit=size, offset=offset)["links"], limit
     )
     invocation.output.rows(links, LINK_COLUMNS, empty="No replicated topics.")
+
     for link in links:
         for gap in link["gaps"]:
             extent = f" of up to {gap['messages']:,} messages" if gap["messages"] else ""

@@ -74,12 +74,14 @@ def register(
     if class_name:
         if source or schema_type not in {"AVRO", "PROTOBUF_NATIVE"}:
             raise click.UsageError("--class requires --type AVRO or PROTOBUF_NATIVE, and no --file.")
+
         found = import_object(class_name, "class", "module:Class")
         try:
             serializer = Serializer.avro(found) if schema_type == "AVRO" else Serializer.protobuf(found)
         except (ValueError, ImportError) as error:
             raise click.ClickException(str(error)) from error
         definition = cast("TypedSerializer", serializer).schema.data.decode()
+
     version = admin.register_schema(topic, schema_type, definition)
     invocation.output.done(f"The schema has version {version}", version=version)
 

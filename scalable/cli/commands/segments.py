@@ -74,9 +74,11 @@ def split_segment(
     """
     if boundaries and by_load:
         raise click.UsageError("Pass either --boundary or --by-load.")
+
     split_points = sorted(boundaries) or None
     if by_load:
         split_points = admin.get_split_points(topic, segment_id, parts=by_load)["boundaries"]
+
     if preview:
         _show_preview(
             invocation,
@@ -122,6 +124,7 @@ def merge_segments(
     segment_ids = [*pair, *other_ids]
     if len(segment_ids) < 2:
         raise click.UsageError("Specify at least two segments, for example -s 0 -s 1.")
+
     if preview:
         _show_preview(invocation, admin.preview_merge(topic, segment_ids, expected_epoch=expected_epoch))
         return
@@ -181,9 +184,11 @@ def segment_stats(
     """
     if isinstance(target, SegmentName) == (segment_id is not None):
         raise click.UsageError("Pass either TOPIC with --segment-id, or a full segment name.")
+
     if isinstance(target, TopicName):
         invocation.output.document(admin.get_segment_stats(target, segment_id or 0))
         return
+
     body = admin.get_segment_stats(target.topic, target.segment_id)
     if body["name"] != str(target):
         raise SegmentNotFound(segment_id=target.segment_id)
@@ -237,6 +242,7 @@ def load_map(
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     rows = [
         {"range": format_range(row), "peak": f"{max(ratio or 0 for ratio in row['ratios']):.0%}"}
         for row in body["rows"]
@@ -274,9 +280,11 @@ def _show_preview(invocation: Invocation, preview: rest.LayoutChangePreview) -> 
     if invocation.output.as_json:
         invocation.output.document(preview)
         return
+
     invocation.output.rows(
         [_child_row(each) for each in preview["children"]], CHILD_COLUMNS, empty="No segments."
     )
+
     moves = [
         {
             "subscription": name,
@@ -326,10 +334,12 @@ def hot_keys(
     """Show the busiest keys among each segment's newest messages."""
     known = admin.get_positions(topic)["segments"]
     active = [int(key) for key, segment in known.items() if segment["state"] == "ACTIVE"]
+
     samples = [
         admin.get_hot_keys(topic, each, count=count)
         for each in (active if segment_id is None else [segment_id])
     ]
+
     rows = [
         {"segmentId": sample["segmentId"], **key, "sampledMessages": sample["sampledMessages"]}
         for sample in samples

@@ -109,6 +109,7 @@ class SizeLimitType(click.ParamType[int]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if value == "unlimited":
             return UNLIMITED
+
         found = _SIZE.fullmatch(str(value).upper())
         if found is None:
             self.fail(f"Expected a size such as 500M or 10G, or unlimited, got {value!r}.", param, ctx)
@@ -168,6 +169,7 @@ def set_quota(
         raise click.UsageError("Pass at least one limit, such as --storage 10G.")
     if total_storage is not None and isinstance(target, TopicName):
         raise click.UsageError("--total-storage applies to a namespace. Use --storage for a topic.")
+
     admin.set_quota(target, total_storage_bytes=total_storage, **limits)
     invocation.output.done(f"Set the quota of {target}", **target_field(target))
 

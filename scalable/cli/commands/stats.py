@@ -82,6 +82,7 @@ def history(
         found = admin.get_cluster_stats_history(
             str(target or ""), window_seconds=math.ceil(window), to_ms=until
         )
+
     if invocation.output.as_json:
         invocation.output.document(found)
     else:
@@ -102,6 +103,7 @@ def list_annotations(
     if invocation.output.as_json:
         invocation.output.document(found)
         return
+
     rows = [
         {**each, "from": format_timestamp(each["fromMs"]), "to": format_timestamp(each["toMs"])}
         for each in found["annotations"]
@@ -142,6 +144,7 @@ def subscriptions(
 
     rows = fetch_all(fetch_page, limit)
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
+
     for row in rows:
         if paused := row.get("pause"):
             invocation.output.note(describe_pause(f"{row['topic']}/{row['name']}", paused))
@@ -152,6 +155,7 @@ def subscriptions(
             invocation.output.note(
                 f"{row['topic']}/{row['name']} is held by a {holder}, last seen at {seen}."
             )
+
     if estimated := [f"{row['topic']}/{row['name']}" for row in rows if not row["backlogExact"]]:
         invocation.output.note(f"These backlogs are estimates: {', '.join(estimated)}.")
 

@@ -70,6 +70,7 @@ def list_subscriptions(invocation: Invocation, admin: Admin, topic: TopicName) -
     invocation.output.rows(
         rows, ("name", "type", "exclusive", "holdsPruning", "replicated", "roles"), empty="No subscriptions."
     )
+
     for row in rows:
         if paused := row.get("pause"):
             invocation.output.note(describe_pause(row["name"], paused))
@@ -99,6 +100,7 @@ def ranges(invocation: Invocation, admin: Admin, topic: TopicName, subscription:
     if invocation.output.as_json:
         invocation.output.document(found["keyRanges"])
         return
+
     rows = [
         {**each, "hashes": format_hashes(each["hashes"])}
         for each in found["keyRanges"]
@@ -123,6 +125,7 @@ def blocked_keys(
     if invocation.output.as_json:
         invocation.output.document(page)
         return
+
     rows = [
         {
             **each,
@@ -372,6 +375,7 @@ def skip(
 
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
     _confirm_skip(invocation, peers, ask=not (yes or preview))
+
     _show_result(
         invocation,
         "Skipped the message" if message else f"Skipped up to {count} messages",
@@ -437,6 +441,7 @@ def clear_backlog(
     """
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
     _confirm_skip(invocation, peers, ask=not (yes or preview))
+
     _show_result(
         invocation,
         f"Cleared the backlog of {subscription}",
@@ -493,6 +498,7 @@ def redrive(
         raise click.UsageError("--preview requires --reason.")
 
     _confirm_redrive(invocation, admin, topic, subscription, ask=not (yes or preview))
+
     if reason is not None:
         verb = "to redrive" if preview else "redriven"
         totals = admin.redrive_by_reason(
@@ -508,6 +514,7 @@ def redrive(
         )
         invocation.output.document({"redriven": totals["redriven"], "skipped": totals["skipped"]})
         return
+
     if selected:
         source = dead_letter_topic or default_topic(topic, subscription)
         letters = [
@@ -520,6 +527,7 @@ def redrive(
             )
         )
         return
+
     result = admin.redrive(
         topic,
         subscription,

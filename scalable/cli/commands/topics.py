@@ -137,8 +137,10 @@ def _show_stats(invocation: Invocation, body: rest.TopicStats) -> None:
         {key: value for key, value in body.items() if key not in nested}
         | {"connectedProducers": len(body["connectedProducers"])}
     )
+
     segments = [{"segment": segment_id, **each} for segment_id, each in body["layout"]["segments"].items()]
     invocation.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
+
     loads = [
         {"segment": segment_id, **load}
         for segment_id, each in body["layout"]["segments"].items()
@@ -146,6 +148,7 @@ def _show_stats(invocation: Invocation, body: rest.TopicStats) -> None:
     ]
     rate_columns = ("segment", "msgRateIn", "byteRateIn", "msgRateOut", "byteRateOut")
     invocation.output.rows(loads, rate_columns, empty="No load data.")
+
     rows = [
         {"subscription": name, **each, "consumers": len(each.get("consumers", []))}
         for name, each in body["subscriptions"].items()
@@ -215,6 +218,7 @@ def find(
     if invocation.output.as_json:
         invocation.output.document(page)
         return
+
     columns = SUMMARY_COLUMNS if namespace else ("namespace", *SUMMARY_COLUMNS)
     invocation.output.rows(page["topics"], columns, empty="No topics.")
     invocation.output.note(f"{len(page['topics'])} of {page['total']}")
@@ -272,6 +276,7 @@ def locate(invocation: Invocation, admin: Admin, topic: TopicName, key: str, at_
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     segment = body["segment"]
     invocation.output.document(
         {
@@ -282,6 +287,7 @@ def locate(invocation: Invocation, admin: Admin, topic: TopicName, key: str, at_
             "lineage": [each["segmentId"] for each in body["lineage"]],
         }
     )
+
     rows = [{"subscription": name, **each} for name, found in body["subscriptions"].items() for each in found]
     invocation.output.rows(rows, POSITION_COLUMNS, empty="No subscriptions.")
 
@@ -302,6 +308,7 @@ def lineage(invocation: Invocation, admin: Admin, topic: TopicName, pruned: int)
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     parents: dict[int, list[int]] = {}
     for edge in body["edges"]:
         parents.setdefault(edge["childId"], []).append(edge["parentId"])
@@ -345,6 +352,7 @@ def loads(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     if invocation.output.as_json:
         invocation.output.document(body)
         return
+
     invocation.output.document({"known": body["known"], "as of": format_timestamp(body["watermarkMs"])})
     rows = [{"segment": number, **rates} for number, rates in body["segments"].items()]
     invocation.output.rows(rows, LOAD_COLUMNS, empty="No load reported.")

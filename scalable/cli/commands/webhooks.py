@@ -84,6 +84,7 @@ def create(
     """
     if receiver_url is None:
         receiver_url = click.prompt("The receiver's URL", hide_input=True, err=True)
+
     created = admin.create_webhook(
         name,
         receiver_url,
@@ -127,6 +128,7 @@ def update(
     selected = kinds if kinds or all_kinds else None
     if {receiver_url, format_name, scope, selected, console_url} == {None}:
         raise click.UsageError("Pass at least one option to change.")
+
     admin.update_webhook(
         name,
         url=receiver_url,
@@ -191,10 +193,12 @@ def unmute(invocation: Invocation, admin: Admin, name: str) -> None:
 def send_test(invocation: Invocation, admin: Admin, name: str, wait: float) -> None:
     """Send a test notification, and fail unless the receiver accepts it."""
     delivery, deadline = admin.send_test_notification(name), time.monotonic() + wait
+
     while delivery["state"] == "pending" and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
         latest = admin.list_webhook_deliveries(name, limit=MAX_DELIVERIES)
         delivery = next((each for each in latest if each["id"] == delivery["id"]), delivery)
+
     if delivery["state"] != "delivered":
         raise click.ClickException(delivery["error"] or "The test is still queued. Check that a worker runs.")
     invocation.output.done(f"The receiver of {name} accepted the test", webhook=name)

@@ -91,6 +91,7 @@ def worker(
     """
     if exclusive and kind != "stream":
         raise click.UsageError("--exclusive requires --type stream.")
+
     function = import_object(handler, "handler", "module:function")
     logging.basicConfig(
         level=logging.INFO,
@@ -98,6 +99,7 @@ def worker(
         stream=escaping(sys.stderr),
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
+
     options = {
         "serializer": SERIALIZERS[serializer]
         if serializer in SERIALIZERS
@@ -107,6 +109,7 @@ def worker(
         "prefetch_messages": prefetch,
     }
     given = {name: value for name, value in options.items() if value is not None}
+
     try:
         consumer = CONSUMERS[kind](invocation.url, topic, subscription, invocation.token, **given)
         runner = Worker(
@@ -119,6 +122,7 @@ def worker(
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+
     try:
         runner.run()
     except (HandlerStuck, ShutdownTimeout) as error:
