@@ -21,8 +21,10 @@ FOREVER = "max-age=31536000, public, immutable"
 
 @cache
 def fingerprint() -> str:
+    files = sorted(path for path in DIRECTORY.rglob("*") if path.is_file())
+
     digest = hashlib.sha256()
-    for path in sorted(each for each in DIRECTORY.rglob("*") if each.is_file()):
+    for path in files:
         digest.update(path.relative_to(DIRECTORY).as_posix().encode() + path.read_bytes())
     return digest.hexdigest()[:12]
 

@@ -62,12 +62,13 @@ class InstallError(Exception):
 
 def missing_packages() -> list[Package]:
     """Return the packages that are absent, incomplete or of another version."""
-    return [
-        package
-        for package in PACKAGES
-        if not all((DIRECTORY / package.name / name).is_file() for name in (*package.files, "INTEGRITY"))
-        or (DIRECTORY / package.name / "INTEGRITY").read_text() != package.integrity
-    ]
+    return [package for package in PACKAGES if not _is_installed(package)]
+
+
+def _is_installed(package: Package) -> bool:
+    directory = DIRECTORY / package.name
+    is_complete = all((directory / name).is_file() for name in (*package.files, "INTEGRITY"))
+    return is_complete and (directory / "INTEGRITY").read_text() == package.integrity
 
 
 def install() -> None:
@@ -90,7 +91,8 @@ def _download(package: Package) -> bytes:
     except (OSError, HTTPException, ValueError) as error:
         raise InstallError(f"could not download {url}: {error}", NETWORK_HINT) from error
 
-    if f"sha512-{base64.b64encode(hashlib.sha512(content).digest()).decode()}" != package.integrity:
+    digest = base64.b64encode(hashlib.sha512(content).digest()).decode()
+    if f"sha512-{digest}" != package.integrity:
         raise InstallError(f"{url} does not match its pinned hash", NETWORK_HINT)
     return content
 

@@ -123,33 +123,51 @@ def _views_context(request: HttpRequest, page: Page, shown: Page) -> dict[str, A
         route = f"webui:{entry.slug}"
         return [(view, reverse(route, query={**scope, "view": view.slug})) for view in entry.views]
 
-    others = [entry for entry in chain(*SIDEBAR.values()) if entry.views and entry != page]
-    visible = [entry for entry in others if _viewer(request).can_open(entry.slug)]
-    return {
-        "view": shown,
-        "views": link_views(page),
-        "other_views": [link for entry in visible for link in link_views(entry)],
-    }
+    other_views = []
+    for entry in chain(*SIDEBAR.values()):
+        if entry.views and entry != page and _viewer(request).can_open(entry.slug):
+            other_views += link_views(entry)
+
+    return {"view": shown, "views": link_views(page), "other_views": other_views}
 
 
 def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> dict[str, Any]:
-    """The scope is the namespace that the user chose in the switcher. A page's path does not change it."""
-    viewer, topic = _viewer(request), path.get("topic")
+    """Return the context of the frame around every page: the sidebar, a topic's tabs and the script's config.
+
+    The scope is the namespace that the user chose in the switcher. A page's path does not change the scope.
+    """
+    viewer = _viewer(request)
+    topic = path.get("topic")
     scope = request.GET.get("namespace", "")
     query = {"namespace": scope} if scope else {}
     namespace = f"{path['tenant']}/{path['namespace']}" if path else ""
     attached = viewer.is_attached(namespace or scope)
 
-    tabs = [tab for tab in TOPIC_TABS if topic and not (attached and tab.needs_storage)]
-    links = {
-        entry: reverse(f"webui:{entry.slug}", query=query)
-        for entries in SIDEBAR.values()
-        for entry in entries
-        if viewer.can_open(entry.slug)
+    tabs = []
+    if topic:
+        tabs = [tab for tab in TOPIC_TABS if not (attached and tab.needs_storage)]
+
+    links = {}
+    unused_links = {}
+    for entry in chain(*SIDEBAR.values()):
+        if not viewer.can_open(entry.slug):
+            continue
+        url = reverse(f"webui:{entry.slug}", query=query)
+        if entry == page or viewer.is_set_up(entry.slug):
+            links[entry] = url
+        else:
+            unused_links[entry] = url
+
+    config = viewer.to_json() | {
+        "root": reverse("webui:home"),
+        "csrfCookie": settings.CSRF_COOKIE_NAME,
+        "chartLibrary": static("webui/vendor/chart.js/dist/chart.umd.min.js"),
+        "namespace": scope or None,
+        "pageNamespace": namespace or None,
+        "attached": attached,
+        "topic": f"{namespace}/{topic}" if topic else None,
     }
-    unused = {
-        entry: links.pop(entry) for entry in list(links) if entry != page and not viewer.is_set_up(entry.slug)
-    }
+
     return {
         "page": page,
         "attached": attached,
@@ -164,16 +182,7 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
             heading: [(entry, links[entry]) for entry in entries if entry in links]
             for heading, entries in SIDEBAR.items()
         },
-        "unused": unused.items(),
+        "unused": unused_links.items(),
         "tabs": [(tab, reverse(f"webui:topic-{tab.slug}", kwargs=path, query=query)) for tab in tabs],
-        "config": viewer.to_json()
-        | {
-            "root": reverse("webui:home"),
-            "csrfCookie": settings.CSRF_COOKIE_NAME,
-            "chartLibrary": static("webui/vendor/chart.js/dist/chart.umd.min.js"),
-            "namespace": scope or None,
-            "pageNamespace": namespace or None,
-            "attached": attached,
-            "topic": topic and f"{namespace}/{topic}",
-        },
+        "config": config,
     }

@@ -87,8 +87,12 @@ def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:
 
     With an `encoding`, the lines are converted to UTF-8.
     """
-    lines = iter(partial(source.readline, MAX_LINE_BYTES + 1), b"")
-    for number, line in enumerate(_transcode(source, encoding) if encoding else lines, start=1):
+    if encoding:
+        lines = _transcode(source, encoding)
+    else:
+        lines = iter(partial(source.readline, MAX_LINE_BYTES + 1), b"")
+
+    for number, line in enumerate(lines, start=1):
         if len(line) > MAX_LINE_BYTES:
             raise BadLine(number, f"is longer than {MAX_LINE_BYTES:,} bytes")
         yield number, line
@@ -112,7 +116,8 @@ def parse_plain(lines: Lines, *, key_separator: str | None) -> Iterator[InputMes
     """Each line is a value, which may contain any bytes."""
     separator = (key_separator or "").encode()
     for number, line in lines:
-        key, value = None, line.removesuffix(b"\n").removesuffix(b"\r")
+        key = None
+        value = line.removesuffix(b"\n").removesuffix(b"\r")
         if separator and separator in value:
             prefix, _, value = value.partition(separator)
             key = _decode(number, prefix)
@@ -132,13 +137,15 @@ def parse_csv(lines: Lines, *, key_field: str | None, delimiter: str) -> Iterato
         if len(cells) != len(columns):
             raise BadLine(number, f"has {len(cells)} fields, but the header has {len(columns)}")
         row = dict(zip(columns, cells, strict=True))
-        key = None if key_field is None else row[key_field] or None
-        yield InputMessage(number, Record(key, msgspec.json.encode(row)))
+        key = None if key_field is None else row[key_field]
+        yield InputMessage(number, Record(key or None, msgspec.json.encode(row)))
 
 
 def _read_rows(lines: Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows that are not empty, each with the number of the line on which it starts."""
     csv.field_size_limit(MAX_LINE_BYTES)
-    reader = csv.reader((_decode(*line) for line in lines), delimiter=delimiter, strict=True)
+    texts = (_decode(number, line) for number, line in lines)
+    reader = csv.reader(texts, delimiter=delimiter, strict=True)
 
     number = 1
     try:
@@ -164,16 +171,17 @@ def parse_json(lines: Lines, *, key_field: str | None) -> Iterator[InputMessage]
     Many tools write JSON Lines to a .json file, so more text after a complete first line means that format.
     """
     remaining = iter(lines)
-    non_blank = (line for line in remaining if line[1].strip())
+    non_blank = ((number, line) for number, line in remaining if line.strip())
     first = next(non_blank, None)
     if first is None:
         return
 
-    if _is_json(first[1]) and (second := next(non_blank, None)):
+    number, first_line = first
+    second = next(non_blank, None) if _is_json(first_line) else None
+    if second is not None:
         yield from parse_json_lines(chain([first, second], remaining), key_field=key_field)
         return
 
-    number = first[0]
     text = _join_document(chain([first], remaining))
     document = _load_document(number, text)
     if not isinstance(document, list):
@@ -181,7 +189,8 @@ def parse_json(lines: Lines, *, key_field: str | None) -> Iterator[InputMessage]
         yield InputMessage(number, Record(key, text.strip().encode()))
         return
 
-    for position, (item, value) in enumerate(zip(document, _split_array(number, text), strict=True), start=1):
+    values = _split_array(number, text)
+    for position, (item, value) in enumerate(zip(document, values, strict=True), start=1):
         key = _find_first_key(position, item, key_field, "item")
         yield InputMessage(position, Record(key, value), unit="item")
 
@@ -207,7 +216,8 @@ def _is_json(line: bytes) -> bool:
 
 
 def _join_document(lines: Lines) -> str:
-    text, size_bytes = io.StringIO(), 0
+    text = io.StringIO()
+    size_bytes = 0
     for number, line in lines:
         size_bytes += len(line)
         if size_bytes > MAX_DOCUMENT_BYTES:
@@ -252,7 +262,10 @@ def _find_first_key(number: int, document: Any, fields: str | None, unit: str) -
 
 
 def _find_key(number: int, value: Any, field: str, unit: str) -> str | None:
-    for name in [field] if isinstance(value, dict) and field in value else field.split("."):
+    """Return the key at a dotted path. A top-level field whose name contains the dots takes precedence."""
+    is_top_level = isinstance(value, dict) and field in value
+    path = [field] if is_top_level else field.split(".")
+    for name in path:
         if not isinstance(value, dict) or name not in value:
             raise BadLine(number, f"has no field {field!r}", unit)
         value = value[name]
@@ -281,19 +294,30 @@ def parse_messages(lines: Lines, renumber: Callable[[PrintedMessage], int | None
 
         # An exported value that looks like text can be Avro.
         is_typed = message.is_structured or (version is None and message.value_base64 is msgspec.UNSET)
-        is_encoded = not (is_typed if message.encode is None else message.encode)
+        needs_encoding = is_typed if message.encode is None else message.encode
 
         # The extra half millisecond keeps the producer's conversion from rounding down.
         deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
-        yield InputMessage(number, record, deliver_at if message.deliver_at_ms else None, version, is_encoded)
+        yield InputMessage(
+            number,
+            record,
+            deliver_at=deliver_at if message.deliver_at_ms else None,
+            schema_version=version,
+            is_encoded=not needs_encoding,
+        )
 
 
 def _non_blank(lines: Lines) -> Iterator[tuple[int, str]]:
-    return ((number, text) for number, line in lines if (text := _decode(number, line.strip())))
+    for number, line in lines:
+        if text := _decode(number, line.strip()):
+            yield number, text
 
 
 def _decode(number: int, line: bytes) -> str:
+    if number == 1:
+        line = line.removeprefix(codecs.BOM_UTF8)
+
     try:
-        return (line.removeprefix(codecs.BOM_UTF8) if number == 1 else line).decode()
+        return line.decode()
     except UnicodeDecodeError as error:
         raise BadLine(number, "is not valid UTF-8. Name the encoding with --encoding") from error

@@ -60,12 +60,12 @@ def read_config(path: Path, *, required: bool) -> dict[str, str]:
     except (OSError, ValueError, RecursionError) as error:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
 
-    invalid = sorted(
+    invalid_names = sorted(
         name for name, value in values.items() if name not in CONFIG_KEYS or not isinstance(value, str)
     )
-    if invalid:
+    if invalid_names:
         raise click.UsageError(
-            f"Invalid settings in {path}: {invalid}. Use the strings url, token and token_file."
+            f"Invalid settings in {path}: {invalid_names}. Use the strings url, token and token_file."
         )
 
     if "token" in values:
@@ -80,10 +80,17 @@ def find_token(token: str | None, token_file: str | None, config: dict[str, str]
     """
     if token and token_file:
         raise click.UsageError("Pass either --token or --token-file.")
-    environment = os.environ.get("SCALABLE_TOKEN"), os.environ.get("SCALABLE_TOKEN_FILE")
-    for value, path in ((token, token_file), environment, (config.get("token"), config.get("token_file"))):
-        if value or path:
-            return value or _read_token(Path(path or "").expanduser())
+
+    sources = (
+        (token, token_file),
+        (os.environ.get("SCALABLE_TOKEN"), os.environ.get("SCALABLE_TOKEN_FILE")),
+        (config.get("token"), config.get("token_file")),
+    )
+    for value, path in sources:
+        if value:
+            return value
+        if path:
+            return _read_token(Path(path).expanduser())
     return ""
 
 

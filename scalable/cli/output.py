@@ -177,12 +177,17 @@ def _fields(body: Mapping[str, Any]) -> Table:
 def _cell(value: Any) -> str:
     """Format a table cell, with one line per nested object."""
     if isinstance(value, Mapping):
-        nested = any(isinstance(each, Mapping) for each in value.values())
-        return ("\n" if nested else ", ").join(f"{key}: {_cell(each)}" for key, each in value.items()) or "-"
-    if isinstance(value, list | tuple):
-        nested = any(isinstance(each, Mapping) for each in value)
-        return ("\n" if nested else ", ").join(map(_cell, value)) or "-"
-    return _scalar(value)
+        members = list(value.values())
+        texts = [f"{key}: {_cell(member)}" for key, member in value.items()]
+    elif isinstance(value, list | tuple):
+        members = list(value)
+        texts = [_cell(member) for member in members]
+    else:
+        return _scalar(value)
+
+    has_nested_objects = any(isinstance(member, Mapping) for member in members)
+    separator = "\n" if has_nested_objects else ", "
+    return separator.join(texts) or "-"
 
 
 def _scalar(value: Any) -> str:
@@ -213,14 +218,14 @@ def format_hashes(hashes: rest.HashRange) -> str:
 
 
 def lineage_row(node: rest.SegmentNode, parents: list[int]) -> dict[str, Any]:
-    sealed = node["sealedAtMs"]
+    sealed_at_ms = node["sealedAtMs"]
     return {
         "segment": node["segmentId"],
         "state": node["state"],
         "range": format_range(node),
         "parents": ",".join(map(str, parents)),
         "created epoch": node["createdAtEpoch"],
-        "sealed": format_timestamp(sealed if sealed >= 0 else None),
+        "sealed": format_timestamp(sealed_at_ms if sealed_at_ms >= 0 else None),
         "pruned": format_timestamp(node["prunedAtMs"]),
         "end offset": node["endOffset"],
     }
@@ -250,12 +255,12 @@ def private_file(path: str) -> Iterator[IO[str]]:
 
 def replace_private_file(path: str, content: str) -> None:
     """Replace a file atomically. Raises ClickException on failure."""
-    new = Path(path).with_name(f".{Path(path).name}.{os.getpid()}")
+    temporary = Path(path).with_name(f".{Path(path).name}.{os.getpid()}")
     try:
-        descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "w") as opened:
-            opened.write(content)
-        new.replace(path)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "w") as file:
+            file.write(content)
+        temporary.replace(path)
     except OSError as error:
-        new.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
         raise click.ClickException(f"Cannot write {path}: {error.strerror}") from error

@@ -58,8 +58,11 @@ class RegularTopicType(TopicType):
     """A regular Pulsar topic, which may also have the `persistent://` scheme."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> TopicName:
-        plain = value.removeprefix(PERSISTENT_SCHEME) if isinstance(value, str) else value
-        return super().convert(value if "://" in plain and plain != value else plain, param, ctx)
+        if isinstance(value, str):
+            without_scheme = value.removeprefix(PERSISTENT_SCHEME)
+            if "://" not in without_scheme:
+                value = without_scheme
+        return super().convert(value, param, ctx)
 
 
 class TopicOrSegmentType(click.ParamType["TopicName | SegmentName"]):
@@ -116,10 +119,13 @@ class ScopeType(click.ParamType["TopicName | NamespaceName | str"]):
     ) -> TopicName | NamespaceName | str:
         if not isinstance(value, str):
             return value  # type: ignore[no-any-return]
+
         slashes = value.removeprefix(TOPIC_SCHEME).count("/")
+        is_tenant = value != "" and slashes == 0
+        if self._tenants and (is_tenant or value == INSTALLATION):
+            return value
+
         try:
-            if self._tenants and value and (slashes == 0 or value == INSTALLATION):
-                return value
             return NamespaceName.parse(value) if slashes == 1 else TOPIC.convert(value, param, ctx)
         except ScalableError as error:
             self.fail(error.reason, param, ctx)
@@ -135,10 +141,10 @@ class PairType(click.ParamType[tuple[str, str]]):
     ) -> tuple[str, str]:
         if isinstance(value, tuple):
             return value
-        key, found, rest = value.partition("=")
-        if not key or not found:
+        key, separator, text = value.partition("=")
+        if not key or not separator:
             self.fail(f"Expected key=value, got {value!r}.", param, ctx)
-        return key, rest
+        return key, text
 
 
 class MessageIdType(click.ParamType[MessageId]):
@@ -147,9 +153,10 @@ class MessageIdType(click.ParamType[MessageId]):
     name = "segment:offset"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> MessageId:
-        if (found := re.fullmatch("([0-9]{1,18}):([0-9]{1,18})", value)) is None:
+        match = re.fullmatch("(?P<segment>[0-9]{1,18}):(?P<offset>[0-9]{1,18})", value)
+        if match is None:
             self.fail(f"Expected segment:offset, such as 0:17, got {value!r}.", param, ctx)
-        return {"segmentId": int(found[1]), "offset": int(found[2])}
+        return {"segmentId": int(match["segment"]), "offset": int(match["offset"])}
 
 
 class DurationType(click.ParamType[float]):
@@ -161,11 +168,11 @@ class DurationType(click.ParamType[float]):
         if isinstance(value, int | float):
             return float(value)
 
-        found = _DURATION.fullmatch(value)
-        if found is None:
+        match = _DURATION.fullmatch(value)
+        if match is None:
             self.fail(f"Expected a duration such as 90s, 15m, 1h or 2d, got {value!r}.", param, ctx)
 
-        seconds = float(found["number"]) * UNIT_SECONDS.get(found["unit"], 1)
+        seconds = float(match["number"]) * UNIT_SECONDS.get(match["unit"], 1)
         if seconds > MAX_DURATION_SECONDS:
             self.fail(f"{value!r} exceeds the maximum of 100 years.", param, ctx)
         return seconds
@@ -181,8 +188,8 @@ class TimestampType(click.ParamType[int]):
             return value
 
         if _DURATION.fullmatch(value):
-            ago = DURATION.convert(value, param, ctx)
-            return max(0, int((datetime.now(UTC).timestamp() - ago) * 1000))
+            age_seconds = DURATION.convert(value, param, ctx)
+            return max(0, int((datetime.now(UTC).timestamp() - age_seconds) * 1000))
 
         try:
             timestamp = datetime.fromisoformat(value)
@@ -271,12 +278,12 @@ yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation pro
 
 def pairs_to_dict(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Build a dict. Raises UsageError for a duplicate key."""
-    found: dict[str, str] = {}
+    values: dict[str, str] = {}
     for key, value in pairs:
-        if key in found:
+        if key in values:
             raise click.UsageError(f"Duplicate key {key!r}.")
-        found[key] = value
-    return found
+        values[key] = value
+    return values
 
 
 def read_json(text: str) -> Any:

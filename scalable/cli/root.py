@@ -69,6 +69,7 @@ class RootGroup(click.Group):
 
 
 def _leaves(parent: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
+    """Yield each command that is not a group, with the names that lead to it."""
     if isinstance(parent, click.Group):
         for name, child in parent.commands.items():
             yield from _leaves(child, *path, name)
@@ -218,6 +219,6 @@ def _require_utf8(arguments: Sequence[str]) -> None:
 
 def _wants_json(arguments: Sequence[str]) -> bool:
     """Detect JSON mode before Click parses the arguments, so that usage errors are JSON too."""
-    return not {"--output=json", "-ojson"}.isdisjoint(arguments) or any(
-        flag in ("-o", "--output") and value == "json" for flag, value in pairwise(arguments)
-    )
+    if "--output=json" in arguments or "-ojson" in arguments:
+        return True
+    return any(flag in ("-o", "--output") and value == "json" for flag, value in pairwise(arguments))

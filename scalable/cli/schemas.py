@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property
+from typing import NamedTuple
 
 from scalable.cli.input_formats import BadLine, InputMessage, PrintedMessage
 from scalable.cli.invocation import Invocation
@@ -16,13 +17,24 @@ from scalable.wire.rest import SchemaHistory, SchemaInfo
 from scalable.wire.schemas import build_encoder, format_definition, parse_schema, read_schema
 
 
+class ExportedVersion(NamedTuple):
+    """The definition of a schema version in an export."""
+
+    schema: Schema
+    is_deleted: bool
+
+
 class TargetSchemas:
     """The schemas of the topic that receives the input."""
 
     def __init__(self, invocation: Invocation, topic: TopicName) -> None:
-        self._invocation, self._topic = invocation, topic
-        self._exported: dict[int, tuple[Schema, bool]] = {}
-        self._versions: dict[int, int] = {}
+        self._invocation = invocation
+        self._topic = topic
+
+        # Both are keyed by a version number of the exported topic.
+        self._exported: dict[int, ExportedVersion] = {}
+        self._target_versions: dict[int, int] = {}
+
         self._get_copy = cache(self._copy)
         self._get_schema = cache(self._fetch)
         self._get_encoder = cache(lambda version: build_encoder(read_schema(self._get_schema(version))))
@@ -33,12 +45,12 @@ class TargetSchemas:
 
     def encode(self, messages: Iterable[InputMessage]) -> Iterator[InputMessage]:
         """Encode the values that a person has written, with their own schema version or else the latest."""
-        latest = None
+        latest_version = None
         with suppress(SchemaNotFound):
-            latest = self._get_schema(None)["version"]
+            latest_version = self._get_schema(None)["version"]
 
         for message in messages:
-            version = latest if message.schema_version is None else message.schema_version
+            version = latest_version if message.schema_version is None else message.schema_version
             if version is None or message.is_encoded or message.record.value is None:
                 yield message
                 continue
@@ -53,46 +65,54 @@ class TargetSchemas:
             yield message._replace(record=record, schema_version=version)
 
     def renumber(self, message: PrintedMessage) -> int | None:
-        """Return the topic's version for an exported message. Without a definition, it keeps its number."""
+        """Return the version that an exported message's schema has in this topic.
+
+        If the input has no definition of the schema, the message keeps its version number.
+        """
         version = message.schema_version
         if history := message.schema_history:
             self._import(history)
         if version is None:
             return None
 
-        if message.topic and (source := TopicName.resolve(message.topic)) != self._topic:
+        source = TopicName.resolve(message.topic) if message.topic else self._topic
+        if source != self._topic:
             return self._get_copy(source, version)
 
-        if single := message.schema:
-            self._exported[version] = parse_schema(single.type, single.data, single.properties), False
-            self._versions.pop(version, None)
+        if definition := message.schema:
+            schema = parse_schema(definition.type, definition.data, definition.properties)
+            self._exported[version] = ExportedVersion(schema, is_deleted=False)
+            self._target_versions.pop(version, None)
 
-        if version not in self._versions:
-            exported = self._exported.get(version)
-            self._versions[version] = (
-                self._register(*exported) if exported else self._fetch(version)["version"]
-            )
-        return self._versions[version]
+        if version not in self._target_versions:
+            if exported := self._exported.get(version):
+                self._target_versions[version] = self._register(exported.schema, exported.is_deleted)
+            else:
+                self._target_versions[version] = self._fetch(version)["version"]
+        return self._target_versions[version]
 
     def _copy(self, source: TopicName, version: int) -> int:
-        """The output of `consume` has no definitions, but it names its topic."""
+        """Register a version of another topic. The output of `consume` names its topic, but has no schemas."""
         with self._invocation.admin() as admin:
             return self._register(read_schema(admin.get_schema(source, version)), is_deleted=False)
 
     def _import(self, history: SchemaHistory) -> None:
+        """Copy an export's schema history if this topic has none, and record the versions that both have."""
         versions = history["versions"]
-        self._exported = {each["version"]: (read_schema(each), each["deleted"]) for each in versions}
+        self._exported = {
+            version["version"]: ExportedVersion(read_schema(version), version["deleted"])
+            for version in versions
+        }
 
         with self._invocation.admin() as admin:
             is_new = not admin.get_schema_history(self._topic)["versions"]
             is_copied = is_new and copy_history(admin, self._topic, history)
-            stored = admin.get_schema_history(self._topic)["versions"]
+            stored_versions = admin.get_schema_history(self._topic)["versions"]
 
-        pairs = zip(versions, stored, strict=False)
-        self._versions = {
-            old["version"]: new["version"]
-            for old, new in pairs
-            if is_copied or read_schema(old) == read_schema(new)
+        self._target_versions = {
+            exported["version"]: stored["version"]
+            for exported, stored in zip(versions, stored_versions, strict=False)
+            if is_copied or read_schema(exported) == read_schema(stored)
         }
 
     @cached_property
@@ -107,8 +127,10 @@ class TargetSchemas:
             return self._add(Schema.invalid(error.problem), is_deleted=True)
 
     def _add(self, schema: Schema, is_deleted: bool) -> int:
-        arguments = self._topic, schema.type.name, format_definition(schema)
+        definition = format_definition(schema)
         with self._invocation.admin() as admin:
             if self._has_own_schema:
                 return register_copied_schema(admin, self._topic, schema)
-            return admin.register_schema(*arguments, properties=schema.properties, deleted=is_deleted)
+            return admin.register_schema(
+                self._topic, schema.type.name, definition, properties=schema.properties, deleted=is_deleted
+            )

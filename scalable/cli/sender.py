@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from math import inf
 from typing import IO, Any
 
 import click
@@ -48,19 +47,27 @@ class Sender:
         flush_seconds: float,
         on_progress: Callable[[int], None],
     ) -> None:
-        self.stored = self.duplicates = self.last_line = 0
+        self.stored = 0
+        self.duplicates = 0
+        self.last_line = 0
         self.unit = "line"
         self.error: BaseException | None = None
         self.signal_number: int | None = None
+
         self._producer = producer
-        self._repeat, self._deduplicate = repeat, deduplicate
-        self._timeout_seconds, self._flush_seconds = timeout_seconds, flush_seconds
+        self._repeat = repeat
+        self._deduplicate = deduplicate
+        self._timeout_seconds = timeout_seconds
+        self._flush_seconds = flush_seconds
         self._on_progress = on_progress
+
         self._runner = asyncio.Runner()
-        self._parsed: deque[InputMessage] = deque()
+        self._parsed: deque[InputMessage] = deque()  # Read, but not yet submitted.
         self._unconfirmed: dict[int, int] = {}  # The input line of each sequence id.
-        self._progress, self._progress_at = 0, inf
-        self._deadline = inf
+        self._progress = 0  # One more than the highest confirmed sequence id.
+        self._waiting_since: float | None = None  # When the wait for the next receipt began.
+
+        self._flush_deadline: float | None = None  # Set by the first signal.
         self._input_closed = False
 
     @property
@@ -87,6 +94,7 @@ class Sender:
         self.error = error
 
     def _parse(self, messages: Iterable[InputMessage]) -> Exception | None:
+        """Queue the messages until the input ends, and return the error that ended it, if any."""
         try:
             with suppress(_Stopped):
                 for message in messages:
@@ -118,7 +126,8 @@ class Sender:
     async def _submit_parsed(self) -> None:
         while self._parsed and not self.error:
             message = self._parsed[0]
-            for sequence in range((message.line - 1) * self._repeat, message.line * self._repeat):
+            first_sequence = (message.line - 1) * self._repeat
+            for sequence in range(first_sequence, first_sequence + self._repeat):
                 await self._submit(message, sequence)
                 if self.error or self.signal_number:
                     break
@@ -140,7 +149,7 @@ class Sender:
             raise BadLine(message.line, f"cannot be sent: {error.reason}", message.unit) from error
 
         if not self._unconfirmed:
-            self._progress_at = time.monotonic()
+            self._waiting_since = time.monotonic()
         self._unconfirmed[sequence] = message.line
         receipt.add_done_callback(partial(self._on_receipt, sequence))
 
@@ -150,7 +159,8 @@ class Sender:
             return
 
         del self._unconfirmed[sequence]
-        self._progress, self._progress_at = max(self._progress, sequence + 1), time.monotonic()
+        self._progress = max(self._progress, sequence + 1)
+        self._waiting_since = time.monotonic()
         if receipt.result().duplicate:
             self.duplicates += 1
         else:
@@ -170,29 +180,36 @@ class Sender:
             self._on_progress(self._progress)
             if task.done():
                 return task.result()
-            stalled_at = self._progress_at + self._timeout_seconds if self._unconfirmed else inf
-            if time.monotonic() > min(self._deadline, stalled_at):
+            if self._is_overdue():
                 task.cancel()
                 raise ConnectionLost(1006, "the server did not confirm the messages in time")
 
+    def _is_overdue(self) -> bool:
+        now = time.monotonic()
+        if self._flush_deadline is not None and now > self._flush_deadline:
+            return True
+        if not self._unconfirmed or self._waiting_since is None:
+            return False
+        return now > self._waiting_since + self._timeout_seconds
+
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
-        is_main = threading.current_thread() is threading.main_thread()
-        previous = {
-            number: signal.signal(number, self._on_signal)
-            for number in (signal.SIGINT, signal.SIGTERM)
-            if is_main and signal.getsignal(number) is not signal.SIG_IGN
-        }
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        previous_handlers = {}
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if is_main_thread and signal.getsignal(number) is not signal.SIG_IGN:
+                previous_handlers[number] = signal.signal(number, self._on_signal)
 
         try:
             yield
         finally:
-            for number, handler in previous.items():
+            for number, handler in previous_handlers.items():
                 signal.signal(number, handler)
 
     def _on_signal(self, number: int, _frame: object) -> None:
         # A repeated signal does not shorten the flush: `timeout` and similar wrappers send two.
-        self._deadline = min(self._deadline, time.monotonic() + self._flush_seconds)
+        if self._flush_deadline is None:
+            self._flush_deadline = time.monotonic() + self._flush_seconds
         self.signal_number = number
 
 
@@ -210,4 +227,5 @@ class _CallbackReader(io.RawIOBase):
 
 
 def _is_readable(descriptor: int, timeout_seconds: float) -> bool:
-    return bool(select.select([descriptor], [], [], timeout_seconds)[0])
+    readable, _, _ = select.select([descriptor], [], [], timeout_seconds)
+    return bool(readable)

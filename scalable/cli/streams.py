@@ -64,8 +64,10 @@ def _wrap_stdout(stream: TextIO | None) -> CheckedStdout:
         stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
     assert isinstance(stream, io.TextIOWrapper)
 
-    encoding, errors = stream.encoding, stream.errors
-    line_buffering, write_through = stream.line_buffering, stream.write_through
+    encoding = stream.encoding
+    errors = stream.errors
+    line_buffering = stream.line_buffering
+    write_through = stream.write_through
     return CheckedStdout(
         stream.detach(),
         encoding=encoding,

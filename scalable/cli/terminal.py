@@ -13,7 +13,9 @@ _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zl", "Zp"})
 
 def escape_for(stream: IO[str], text: str) -> str:
     """On a terminal, replace control and formatting characters with JSON escapes, so JSON stays valid."""
-    return text if text.isprintable() or not stream.isatty() else _UNUSUAL.sub(_escape, text)
+    if text.isprintable() or not stream.isatty():
+        return text
+    return _UNUSUAL.sub(_escape, text)
 
 
 def _escape(match: re.Match[str]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import ceil
 from typing import Any
 
 from rich.text import Text
@@ -43,9 +44,13 @@ def _add_rows(tree: Tree, segments: Sequence[SegmentFrame], loads: Loads) -> Non
 
 def _add_descendants(tree: Tree, topology: Topology, loads: Loads) -> None:
     """Add segments depth first. The walk is iterative because a lineage can be very deep."""
-    known = topology.segments
-    roots = [each for each in known.values() if not any(parent in known for parent in each.parentIds)]
-    stack = [(tree, each) for each in sorted(roots, key=_order, reverse=True)]
+    segments = topology.segments
+    roots = [
+        segment
+        for segment in segments.values()
+        if not any(parent in segments for parent in segment.parentIds)
+    ]
+    stack = [(tree, root) for root in sorted(roots, key=_order, reverse=True)]
 
     drawn: set[int] = set()
     while stack and len(drawn) < MAX_LINES:
@@ -55,10 +60,10 @@ def _add_descendants(tree: Tree, topology: Topology, loads: Loads) -> None:
 
         drawn.add(segment.segmentId)
         node = parent_node.add(_line(segment, loads))
-        children = [known[child] for child in segment.childIds if child in known]
+        children = [segments[child] for child in segment.childIds if child in segments]
         stack += [(node, child) for child in sorted(children, key=_order, reverse=True)]
 
-    _add_rest(tree, len(known) - len(drawn))
+    _add_rest(tree, len(segments) - len(drawn))
 
 
 def _order(segment: SegmentFrame) -> tuple[int, int]:
@@ -71,11 +76,11 @@ def _add_rest(tree: Tree, count: int) -> None:
 
 
 def _line(segment: SegmentFrame, loads: Loads) -> Text:
-    active = segment.state == "ACTIVE"
-    line = Text(f"{segment.segmentId:>4} ", style="bold green" if active else "dim")
+    is_active = segment.state == "ACTIVE"
+    line = Text(f"{segment.segmentId:>4} ", style="bold green" if is_active else "dim")
     line.append(f"{segment.start:04x}-{segment.end:04x} ")
-    line.append(_bar(segment), style="green" if active else "dim")
-    line.append(" active" if active else f" sealed at epoch {segment.sealedAtEpoch}")
+    line.append(_bar(segment), style="green" if is_active else "dim")
+    line.append(" active" if is_active else f" sealed at epoch {segment.sealedAtEpoch}")
 
     if len(segment.parentIds) > 1:
         line.append(f", merged from {', '.join(map(str, segment.parentIds))}", style="dim")
@@ -88,7 +93,7 @@ def _line(segment: SegmentFrame, loads: Loads) -> Text:
 def _bar(segment: SegmentFrame) -> str:
     """Draw the segment's share of the hash space, at least one cell wide."""
     first = segment.start * BAR_CELLS // KEYSPACE_SIZE
-    last = max(first + 1, -(-(segment.end + 1) * BAR_CELLS // KEYSPACE_SIZE))
+    last = max(first + 1, ceil((segment.end + 1) * BAR_CELLS / KEYSPACE_SIZE))
     return "·" * first + "█" * (last - first) + "·" * (BAR_CELLS - last)
 
 

@@ -148,9 +148,9 @@ def _granted(admin: Admin, scope: Scope) -> Permissions:
         return admin.get_topic_permissions(scope)
     if isinstance(scope, NamespaceName):
         return admin.get_namespace_permissions(str(scope))
-    return (
-        admin.get_installation_permissions() if scope == INSTALLATION else admin.get_tenant_permissions(scope)
-    )
+    if scope == INSTALLATION:
+        return admin.get_installation_permissions()
+    return admin.get_tenant_permissions(scope)
 
 
 @permissions.command("grant")
@@ -253,14 +253,15 @@ def _show(invocation: Invocation, issued: rest.IssuedToken) -> None:
 def list_tokens(invocation: Invocation, admin: Admin, limit: int | None) -> None:
     """List issued tokens without their secrets, newest first."""
     rows = fetch_all(lambda size, offset: admin.list_tokens(limit=size, offset=offset), limit)
-    invocation.output.rows([_row(each) for each in rows], TOKEN_COLUMNS, empty="No tokens.")
+    invocation.output.rows([_row(token) for token in rows], TOKEN_COLUMNS, empty="No tokens.")
 
 
 def _row(token: rest.TokenInfo) -> dict[str, Any]:
+    origins = [token.get("issuer"), *token.get("issuerMappings", ())]
     return {
         **token,
         "created by": token["createdBy"],
-        "origin": ", ".join(filter(None, [token.get("issuer"), *token.get("issuerMappings", ())])),
+        "origin": ", ".join(origin for origin in origins if origin),
         "created": format_timestamp(token["createdAtMs"]),
         "expires": format_timestamp(token["expiresAtMs"]),
         "revoked": format_timestamp(token["revokedAtMs"]),
@@ -293,8 +294,13 @@ def _read_claims(path: str) -> dict[str, str]:
     """Read `sub` and `jti` from a token file without verifying the signature."""
     try:
         payload = Path(path).read_text().strip().split(".")[1]
-        claims = load_json(urlsafe_b64decode(payload + "=" * (-len(payload) % 4)))
-        return {name: str(claims[name]) for name in ("sub", "jti") if name in claims or name == "sub"}
+        padding = "=" * (-len(payload) % 4)
+        all_claims = load_json(urlsafe_b64decode(payload + padding))
+
+        claims = {"sub": str(all_claims["sub"])}
+        if "jti" in all_claims:
+            claims["jti"] = str(all_claims["jti"])
+        return claims
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise click.UsageError(f"{path} does not contain a valid token.") from error
 
@@ -336,8 +342,8 @@ def users() -> None:
 @with_admin
 def list_users(invocation: Invocation, admin: Admin, search: str, limit: int | None) -> None:
     """List users."""
-    found = fetch_all(lambda size, offset: admin.list_users(search, limit=size, offset=offset), limit)
-    rows = [{**user, "last login": format_timestamp(user["lastLoginAtMs"])} for user in found]
+    records = fetch_all(lambda size, offset: admin.list_users(search, limit=size, offset=offset), limit)
+    rows = [{**user, "last login": format_timestamp(user["lastLoginAtMs"])} for user in records]
     invocation.output.rows(rows, USER_COLUMNS, empty="No users.")
 
 
@@ -392,9 +398,9 @@ def change_password(invocation: Invocation, admin: Admin) -> None:
 
     Needs a token for your role user:NAME. The other user commands need a superuser.
     """
-    current = click.prompt("Current password", hide_input=True, err=True)
-    new = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
-    admin.change_password(current, new)
+    current_password = click.prompt("Current password", hide_input=True, err=True)
+    new_password = click.prompt("New password", hide_input=True, confirmation_prompt=True, err=True)
+    admin.change_password(current_password, new_password)
     invocation.output.done("Changed your password")
 
 

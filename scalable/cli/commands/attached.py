@@ -106,8 +106,8 @@ def update(
     """Change a cluster's mode, namespaces or credentials."""
     if namespaces and all_namespaces:
         raise click.UsageError("Pass either --namespace or --all-namespaces.")
-    selected = namespaces if namespaces or all_namespaces else None
-    if {admin_url, mode, selected, pulsar_token, pulsar_ca} == {None}:
+    new_namespaces = namespaces if namespaces or all_namespaces else None
+    if {admin_url, mode, new_namespaces, pulsar_token, pulsar_ca} == {None}:
         raise click.UsageError("Pass at least one option to change.")
 
     admin.update_attached_cluster(
@@ -115,7 +115,7 @@ def update(
         admin_url=admin_url,
         token=pulsar_token,
         ca_certificate=pulsar_ca,
-        namespaces=selected,
+        namespaces=new_namespaces,
         mode=mode,
     )
     invocation.output.done(f"Updated {name}", cluster=name)

@@ -74,11 +74,11 @@ def export(invocation: Invocation, admin: Admin, /, path: str | None, **filters:
 
     count = 0
     with (
-        private_file(path) if path else nullcontext(escaping(sys.stdout)) as out,
+        private_file(path) if path else nullcontext(escaping(sys.stdout)) as file,
         console.status("exporting") as status,
     ):
         for page in _pages(fetch):
-            out.writelines(json.dumps(event, ensure_ascii=False) + "\n" for event in page)
+            file.writelines(json.dumps(event, ensure_ascii=False) + "\n" for event in page)
             count += len(page)
             status.update(f"exporting: {count:,} events")
 

@@ -74,7 +74,8 @@ def set_policy(
 
     FIELDS are NAME=VALUE pairs, such as maxSegments=8.
     """
-    override = {**(_read_object(text) if text else {}), **_parse_fields(fields)}
+    override = _read_object(text) if text else {}
+    override = {**override, **_parse_fields(fields)}
     if not override:
         raise click.UsageError("Specify at least one field, or use remove-policy to delete the override.")
     _check_epoch(target, expected_epoch)
@@ -84,12 +85,12 @@ def set_policy(
         override = {**previous, **override}
     admin.set_policy(target, override, expected_epoch=expected_epoch)
 
-    removed = {name: value for name, value in previous.items() if name not in override}
+    removed_fields = {name: value for name, value in previous.items() if name not in override}
     invocation.output.done(
-        f"Set the policy of {target}", **target_field(target), policy=override, removed=removed
+        f"Set the policy of {target}", **target_field(target), policy=override, removed=removed_fields
     )
-    if removed:
-        pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed.items())
+    if removed_fields:
+        pairs = ", ".join(f"{name}={json.dumps(value)}" for name, value in removed_fields.items())
         invocation.output.note(f"Removed {pairs}. Pass --merge to keep the fields that you do not specify.")
 
 
@@ -100,19 +101,26 @@ def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) 
     """List scaling windows with their last and next opening."""
     rows = [
         {
-            **each,
-            "opens": f"{each['description']} ({each['timeZone']})",
-            "status": "ended" if each.get("ended") else "open" if each["open"] else "closed",
-            "last": format_timestamp(each["lastOpeningMs"]),
-            "next": format_timestamp(each["nextOpeningMs"]),
+            **window,
+            "opens": f"{window['description']} ({window['timeZone']})",
+            "status": _describe_status(window),
+            "last": format_timestamp(window["lastOpeningMs"]),
+            "next": format_timestamp(window["nextOpeningMs"]),
         }
-        for each in _fetch_windows(admin, target)
+        for window in _fetch_windows(admin, target)
     ]
     invocation.output.rows(rows, WINDOW_COLUMNS, empty="No scaling windows.")
 
 
+def _describe_status(window: rest.ScalingWindow) -> str:
+    if window.get("ended"):
+        return "ended"
+    return "open" if window["open"] else "closed"
+
+
 def _fetch_windows(admin: Admin, target: Target | None) -> list[rest.ScalingWindow]:
-    topic, namespace = (target, None) if isinstance(target, TopicName) else (None, str(target or ""))
+    topic = target if isinstance(target, TopicName) else None
+    namespace = None if isinstance(target, TopicName) else str(target or "")
     return fetch_all(
         lambda size, offset: admin.list_scaling_windows(namespace, topic=topic, limit=size, offset=offset),
         None,
@@ -152,22 +160,25 @@ def set_schedule(
         raise click.UsageError("Specify either --cron or --at.")
 
     starts_at = at.isoformat(timespec="minutes") if at else None
-    schedule = {
-        "name": name,
-        **({"startsAt": starts_at} if starts_at else {"cron": cron}),
-        "timeZone": time_zone,
-        "durationSeconds": math.ceil(duration),
-        "minSegments": min_segments,
-    }
+    duration_seconds = math.ceil(duration)
     admin.set_scaling_window(
         target,
         name,
         cron=cron,
         starts_at=starts_at,
         time_zone=time_zone,
-        duration_seconds=math.ceil(duration),
+        duration_seconds=duration_seconds,
         min_segments=min_segments,
     )
+
+    opening = {"startsAt": starts_at} if starts_at else {"cron": cron}
+    schedule = {
+        "name": name,
+        **opening,
+        "timeZone": time_zone,
+        "durationSeconds": duration_seconds,
+        "minSegments": min_segments,
+    }
     invocation.output.done(f"Set the schedule {name} of {target}", **target_field(target), schedule=schedule)
 
 
@@ -177,12 +188,12 @@ def set_schedule(
 @with_admin
 def remove_schedule(invocation: Invocation, admin: Admin, target: Target, name: str) -> None:
     """Remove a scaling window, given its name or id."""
-    own = [each for each in _fetch_windows(admin, target) if each["scope"] == target.path]
-    matches = [each["id"] for each in own if name in {each["name"], each["id"]}]
-    if not matches:
+    own_windows = [window for window in _fetch_windows(admin, target) if window["scope"] == target.path]
+    window_ids = [window["id"] for window in own_windows if name in {window["name"], window["id"]}]
+    if not window_ids:
         raise click.UsageError(f"{target} has no schedule named {name!r}. List them with list-schedules.")
 
-    for window_id in matches:
+    for window_id in window_ids:
         admin.remove_scaling_window(target, window_id)
     invocation.output.done(f"Removed the schedule {name} of {target}", **target_field(target))
 
@@ -273,8 +284,8 @@ def _read_object(text: str) -> dict[str, Any]:
 @with_admin
 def decisions(invocation: Invocation, admin: Admin, topic: TopicName, limit: int, before: int | None) -> None:
     """List the autoscaler's decisions, newest first."""
-    found = admin.list_decisions(topic, limit=limit, before_id=before)
-    rows = [_decision_row(each) for each in found]
+    records = admin.list_decisions(topic, limit=limit, before_id=before)
+    rows = [_decision_row(record) for record in records]
     invocation.output.rows(rows, DECISION_COLUMNS, empty="No decisions.")
 
 
@@ -295,8 +306,10 @@ def preview(
         invocation.output.document(body)
         return
 
-    notes = body["decision"]["summary"]["notes"]
-    invocation.output.document(_summarize(body["decision"]) | ({"notes": " ".join(notes)} if notes else {}))
+    summary = _summarize(body["decision"])
+    if notes := body["decision"]["summary"]["notes"]:
+        summary["notes"] = " ".join(notes)
+    invocation.output.document(summary)
 
 
 @autoscale.command()
@@ -313,7 +326,7 @@ def search(invocation: Invocation, admin: Admin, /, namespace: NamespaceName | N
 
     Pass --latest --kind BLOCKED to list the topics that are blocked now.
     """
-    rows = [_decision_row(each) for each in admin.search_decisions(str(namespace or ""), **criteria)]
+    rows = [_decision_row(decision) for decision in admin.search_decisions(str(namespace or ""), **criteria)]
     invocation.output.rows(rows, ("topic", *DECISION_COLUMNS), empty="No decisions.")
 
 
@@ -342,11 +355,9 @@ def simulate(
         invocation.output.document(result or {})
         return
 
-    runs = (
-        {"actual": result["actual"], "current": result["current"], "proposed": result["proposed"]}
-        if result
-        else {}
-    )
+    runs = {}
+    if result:
+        runs = {"actual": result["actual"], "current": result["current"], "proposed": result["proposed"]}
     rows = [{**run, "policy": name, "peakSegments": max(run["segments"])} for name, run in runs.items()]
     columns = ("policy", "overloadedMs", "peakSegments", "splits", "merges")
     invocation.output.rows(rows, columns, empty="No load was recorded in this window.")

@@ -44,9 +44,9 @@ def outlook(
     def fetch_page(size: int, offset: int) -> list[rest.ResourceOutlook]:
         return admin.list_outlooks(scope, limit=size, offset=offset)
 
-    found = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
+    outlooks = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
     columns = ("kind", "owner", "used", "limit", "daysLeft", "summary", "fix")
-    invocation.output.rows(found, columns, empty="No storage quota that you may see applies here.")
+    invocation.output.rows(outlooks, columns, empty="No storage quota that you may see applies here.")
 
 
 @click.command()
@@ -91,13 +91,15 @@ def usage(
     def fetch_page(size: int, offset: int) -> list[rest.OwnerUsage]:
         return admin.list_usage(scope, limit=size, offset=offset, **options)
 
-    found = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
+    owners = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(owners)
         return
 
-    rows = [_to_row(owner, group_by, sort) for owner in found]
-    columns = [group_by, *MEASURES, "weeklyChange", *(["activity"] if group_by == "topic" else [])]
+    rows = [_to_row(owner, group_by, sort) for owner in owners]
+    columns = [group_by, *MEASURES, "weeklyChange"]
+    if group_by == "topic":
+        columns.append("activity")
     invocation.output.rows(rows, columns, empty="The report has no such topics.")
 
 

@@ -11,6 +11,7 @@ from scalable.cli.params import (
     limit_option,
 )
 from scalable.client import Admin
+from scalable.wire import rest
 
 # The `cluster` commands
 
@@ -36,24 +37,27 @@ def health(invocation: Invocation, admin: Admin) -> int:
     if invocation.output.as_json:
         invocation.output.document(result)
     else:
-        invocation.output.rows(
-            result["components"], HEALTH_COLUMNS, empty=f"The cluster is {result['status']}."
-        )
-        if result["database"]:
-            invocation.output.rows([result["database"]], DATABASE_COLUMNS, empty="")
-        if result["pipeline"]:
-            invocation.output.rows(result["pipeline"], PIPELINE_COLUMNS, empty="")
-        restarts = [
-            {
-                **process,
-                "restarts": process["count"],
-                "last restart": format_timestamp(process["lastRestartAtMs"]),
-            }
-            for process in result["restarts"]
-        ]
-        if restarts:
-            invocation.output.rows(restarts, RESTART_COLUMNS, empty="")
+        _show_health(invocation, result)
     return 0 if result["status"] == "healthy" else FAILED
+
+
+def _show_health(invocation: Invocation, result: rest.Health) -> None:
+    invocation.output.rows(result["components"], HEALTH_COLUMNS, empty=f"The cluster is {result['status']}.")
+    if result["database"]:
+        invocation.output.rows([result["database"]], DATABASE_COLUMNS, empty="")
+    if result["pipeline"]:
+        invocation.output.rows(result["pipeline"], PIPELINE_COLUMNS, empty="")
+
+    restarts = [
+        {
+            **process,
+            "restarts": process["count"],
+            "last restart": format_timestamp(process["lastRestartAtMs"]),
+        }
+        for process in result["restarts"]
+    ]
+    if restarts:
+        invocation.output.rows(restarts, RESTART_COLUMNS, empty="")
 
 
 # The `nodes` commands

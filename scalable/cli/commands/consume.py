@@ -121,30 +121,36 @@ def consume(
     if subscription is None:
         if topic is None or kind != "stream" or name or isinstance(start, Checkpoint):
             raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
-        invocation.output.note(
-            f"Messages consumed: {_browse(invocation, topic, start, count=count, idle=idle)}"
-        )
+        count_read = _browse(invocation, topic, start, count=count, idle=idle)
+        invocation.output.note(f"Messages consumed: {count_read}")
         return
 
-    given = {"name": name, "replicated": replicated, "exclusive": exclusive}
-    options: dict[str, Any] = {option: value for option, value in given.items() if value}
-    if max_poll_interval is not None:
-        if not MIN_INTERVAL_SECONDS <= max_poll_interval <= MAX_INTERVAL_SECONDS:
-            raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
-        options["max_poll_interval_seconds"] = max_poll_interval
-
-    consumer = (
-        _topic_consumer(invocation, topic, subscription, kind, start, options)
-        if topic is not None
-        else _namespace_consumer(
+    options = _consumer_options(name, max_poll_interval, replicated=replicated, exclusive=exclusive)
+    if topic is not None:
+        consumer = _topic_consumer(invocation, topic, subscription, kind, start, options)
+    else:
+        consumer = _namespace_consumer(
             invocation, str(namespace), pairs_to_dict(properties), subscription, kind, start, options
         )
-    )
 
     # This makes the first request, so it comes after all checks of the arguments.
     _confirm_takeover(invocation, topic, str(namespace), subscription, yes=yes)
-    read = asyncio.run(_read(invocation, consumer, count=count, idle=idle, acknowledge=ack))
-    invocation.output.note(f"Messages consumed: {read}")
+    count_read = asyncio.run(_read(invocation, consumer, count=count, idle=idle, acknowledge=ack))
+    invocation.output.note(f"Messages consumed: {count_read}")
+
+
+def _consumer_options(
+    name: str | None, max_poll_interval_seconds: float | None, *, replicated: bool, exclusive: bool
+) -> dict[str, Any]:
+    """Return only the options that are set, because not every type of consumer accepts all of them."""
+    all_options = {"name": name, "replicated": replicated, "exclusive": exclusive}
+    options: dict[str, Any] = {option: value for option, value in all_options.items() if value}
+
+    if max_poll_interval_seconds is not None:
+        if not MIN_INTERVAL_SECONDS <= max_poll_interval_seconds <= MAX_INTERVAL_SECONDS:
+            raise click.UsageError("--max-poll-interval must be between 0.1s and 7d.")
+        options["max_poll_interval_seconds"] = max_poll_interval_seconds
+    return options
 
 
 def _confirm_takeover(
@@ -173,10 +179,12 @@ def _find_active_peers(admin: Admin, topic: TopicName | None, namespace: str, su
             )["subscriptions"],
             None,
         )
-        standbys = [
-            summary for summary in summaries if summary["name"] == subscription and summary.get("standby")
-        ]
-        return {peer for summary in standbys for peer in summary.get("peers", [])}
+
+        peers: set[str] = set()
+        for summary in summaries:
+            if summary["name"] == subscription and summary.get("standby"):
+                peers.update(summary.get("peers", []))
+        return peers
 
     try:
         peer = admin.get_subscription_replication(topic, subscription).get("activePeer")
@@ -188,20 +196,24 @@ def _find_active_peers(admin: Admin, topic: TopicName | None, namespace: str, su
 def _browse(
     invocation: Invocation, topic: TopicName, start: str | int, *, count: int | None, idle: float | None
 ) -> int:
-    read = 0
+    """Print messages without a subscription, and return how many were printed."""
+    count_read = 0
     with invocation.admin() as admin:
         fetch = partial(admin.browse_messages, topic, since_ms=start if isinstance(start, int) else None)
-        for message in MessageReader(fetch, warn=invocation.output.warn).read(
-            cursor=fetch(count=1)["tailCursor"] if start == "latest" else None,
+        cursor = fetch(count=1)["tailCursor"] if start == "latest" else None
+        messages = MessageReader(fetch, warn=invocation.output.warn).read(
+            cursor=cursor,
             idle_seconds=inf if idle is None else idle,
             count=min(count or MAX_PAGE_SIZE, MAX_PAGE_SIZE),
             max_value_bytes=WHOLE_VALUE_BYTES,
-        ):
+        )
+
+        for message in messages:
             invocation.output.event({"topic": str(topic), **message}, format_message(message))
-            read += 1
-            if read == count:
+            count_read += 1
+            if count_read == count:
                 break
-    return read
+    return count_read
 
 
 def _topic_consumer(
@@ -243,22 +255,22 @@ def _namespace_consumer(
     if isinstance(start, Checkpoint):
         raise click.UsageError("A checkpoint applies to one topic. With --namespace, pass a time to --from.")
 
-    common: dict[str, Any] = {"properties": properties, **options}
+    keywords: dict[str, Any] = {"properties": properties, **options}
     arguments = (invocation.url, namespace, subscription, invocation.token)
     if kind == "queue":
-        return AsyncMultiTopicQueueConsumer(*arguments, **common, initial_position=start)
+        return AsyncMultiTopicQueueConsumer(*arguments, **keywords, initial_position=start)
     if kind == "stream":
-        return AsyncMultiTopicStreamConsumer(*arguments, **common, initial_position=start)
+        return AsyncMultiTopicStreamConsumer(*arguments, **keywords, initial_position=start)
     raise click.UsageError("--namespace requires --type stream or --type queue.")
 
 
 async def _read(
     invocation: Invocation, consumer: AnyConsumer, *, count: int | None, idle: float | None, acknowledge: bool
 ) -> int:
-    read = 0
+    count_read = 0
     async with consumer:
         _raise_topic_error(consumer, only_final=True)
-        while count is None or read < count:
+        while count is None or count_read < count:
             try:
                 message: Any = await consumer.receive(ERROR_CHECK_SECONDS if idle is None else idle)
             except TimeoutError:
@@ -276,10 +288,10 @@ async def _read(
             invocation.output.event(*_format_message(message))
             if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
                 consumer.acknowledge(message)
-            read += 1
+            count_read += 1
 
         await _commit(consumer, invocation.timeout_seconds)
-    return read
+    return count_read
 
 
 async def _commit(consumer: AnyConsumer, timeout_seconds: float) -> None:
@@ -301,10 +313,10 @@ def _raise_topic_error(consumer: AnyConsumer, *, only_final: bool = False) -> No
         return
 
     errors = consumer.topic_errors
-    recoverable = len(errors) < len(consumer.topics) or any(
-        isinstance(error, (*RETRIABLE_ERRORS, TopicDeleted, TopicNotFound)) for error in errors.values()
-    )
-    if not errors or (only_final and recoverable):
+    has_working_topic = len(errors) < len(consumer.topics)
+    temporary_errors = (*RETRIABLE_ERRORS, TopicDeleted, TopicNotFound)
+    may_recover = has_working_topic or any(isinstance(error, temporary_errors) for error in errors.values())
+    if not errors or (only_final and may_recover):
         return
 
     topic, error = next(iter(errors.items()))
@@ -331,5 +343,6 @@ def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], st
         body["deliveries"] = message.deliveries
 
     line = format_message(body)
-    multi_topic = isinstance(message, MultiTopicMessage | MultiTopicQueueMessage)
-    return body, f"{message.topic}\t{line}" if multi_topic else line
+    if isinstance(message, MultiTopicMessage | MultiTopicQueueMessage):
+        line = f"{message.topic}\t{line}"
+    return body, line

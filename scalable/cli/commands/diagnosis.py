@@ -46,11 +46,11 @@ def problems(
         pages.append(admin.get_diagnosis(kind=kind, limit=size, offset=offset, **select_topics(target)))
         return pages[-1]["problems"]
 
-    found = fetch_all(fetch_page, limit)
+    all_problems = fetch_all(fetch_page, limit)
     is_stale = any(page["stale"] for page in pages)
 
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(all_problems)
     else:
         rows = [
             {
@@ -58,7 +58,7 @@ def problems(
                 "summary": problem["summary"] + _name_key(admin, problem) + _describe_silence(problem),
                 "since": format_timestamp(problem["startedAtMs"]),
             }
-            for problem in found
+            for problem in all_problems
         ]
         invocation.output.rows(
             rows, PROBLEM_COLUMNS, empty="No known problems." if is_stale else "No problems."
@@ -66,7 +66,7 @@ def problems(
 
     if is_stale:
         invocation.output.note("Topics have not been diagnosed recently, so this list may be out of date.")
-    return FAILED if found or is_stale else 0
+    return FAILED if all_problems or is_stale else 0
 
 
 def _describe_silence(problem: rest.Problem) -> str:
@@ -75,41 +75,53 @@ def _describe_silence(problem: rest.Problem) -> str:
 
 
 def _name_key(admin: Admin, problem: rest.Problem) -> str:
-    """Return a sentence to add. A problem has no keys, because not all who see it may read messages."""
-    topic, details = problem["resource"], problem["details"]
+    """Return a sentence that names the key behind a problem, or an empty string.
+
+    The problem itself contains no keys, because not everyone who sees a problem may read messages.
+    """
+    topic = problem["resource"]
+    details = problem["details"]
+
     try:
         if "offset" in details:
-            page = admin.browse_messages(
-                topic, segment_id=details["segmentId"], offset=details["offset"], count=1
-            )
-            keys = [
-                each["key"]
-                for each in page["messages"]
-                if each["offset"] == details["offset"] and each["key"]
-            ]
-            return f" The key is {abbreviate_key(keys[0])!r}." if keys else ""
+            return _name_message_key(admin, topic, details["segmentId"], details["offset"])
         if details["cause"] in {GuardCode.HOT_KEY, GuardCode.SEGMENT_TOO_NARROW}:
-            for hot in admin.get_hot_keys(topic, details["segmentId"], count=1)["keys"]:
-                key = hot["key"]
-                return (
-                    " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
-                )
+            return _name_hot_key(admin, topic, details["segmentId"])
     except ScalableError as error:
         return f" The key is not shown: {error.reason}"
     return ""
+
+
+def _name_message_key(admin: Admin, topic: str, segment_id: int, offset: int) -> str:
+    page = admin.browse_messages(topic, segment_id=segment_id, offset=offset, count=1)
+    for message in page["messages"]:
+        if message["offset"] == offset and message["key"]:
+            return f" The key is {abbreviate_key(message['key'])!r}."
+    return ""
+
+
+def _name_hot_key(admin: Admin, topic: str, segment_id: int) -> str:
+    hot_keys = admin.get_hot_keys(topic, segment_id, count=1)["keys"]
+    if not hot_keys:
+        return ""
+
+    key = hot_keys[0]["key"]
+    return " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
 
 
 class ThresholdType(click.ParamType[int]):
     """A duration or a whole number, or "off"."""
 
     def __init__(self, base: click.ParamType[Any]) -> None:
-        self.name, self._base = base.name, base
+        self.name = base.name
+        self._base = base
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         return OFF if value == "off" else ceil(self._base.convert(value, param, ctx))
 
 
-AGE, NUMBER = ThresholdType(DURATION), ThresholdType(click.INT)
+AGE = ThresholdType(DURATION)
+NUMBER = ThresholdType(click.INT)
 
 
 @click.group()

@@ -96,9 +96,9 @@ def list_jobs(
     invocation: Invocation, admin: Admin, /, kind: str | None, state: str | None, limit: int
 ) -> None:
     """List jobs, newest first."""
-    found = admin.list_jobs(kind=kind or "", state=state or "", limit=limit)
-    invocation.output.rows([_row(job) for job in found], COLUMNS, empty="No jobs.")
-    for job in found:
+    recent_jobs = admin.list_jobs(kind=kind or "", state=state or "", limit=limit)
+    invocation.output.rows([_row(job) for job in recent_jobs], COLUMNS, empty="No jobs.")
+    for job in recent_jobs:
         _warn_if_incomplete(invocation, job)
 
 
@@ -144,7 +144,9 @@ def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, pa
     FILE defaults to the job's main result, such as results.csv.
     """
     job = admin.get_job(job_id)
-    name = file or next(iter((job["result"] or {}).get("files", ())), "")
+    result = job["result"] or {}
+    main_file = next(iter(result.get("files", ())), "")
+    name = file or main_file
     if not name:
         raise click.UsageError("The job has no result files. Check its state with `jobs get`.")
 
@@ -155,7 +157,8 @@ def download(invocation: Invocation, admin: Admin, /, job_id: str, file: str, pa
 
 
 def _warn_if_incomplete(invocation: Invocation, job: rest.Job) -> None:
-    if unreadable := (job["result"] or {}).get("unreadable"):
+    result = job["result"] or {}
+    if unreadable := result.get("unreadable"):
         invocation.output.warn(
             f"The result of job {job['jobId']} is incomplete, because Spark could not read "
             f"{len(unreadable)} of its history files, such as {unreadable[0]}."
@@ -179,8 +182,8 @@ def _read_policy(path: Path) -> Any:
 
 
 def _start(invocation: Invocation, admin: Admin, kind: JobKind, options: dict[str, Any], wait: bool) -> int:
-    provided = {name: value for name, value in options.items() if value not in (None, (), {})}
-    body = {_camel_case(name): _to_json(value) for name, value in provided.items()}
+    given_options = {name: value for name, value in options.items() if value not in (None, (), {})}
+    body = {_camel_case(name): _to_json(value) for name, value in given_options.items()}
     job = admin.start_job(kind.value, body)
 
     if wait:
@@ -209,7 +212,8 @@ def _follow(invocation: Invocation, admin: Admin, job: rest.Job) -> int:
         bars = {name: progress.add_task(name, total=None) for name in ("stages", "tasks")}
         while True:
             for name, counts in (("stages", job["stages"]), ("tasks", job["tasks"])):
-                done, total = counts["done"], counts["total"] or None
+                done = counts["done"]
+                total = counts["total"] or None
                 text = f"{job['kind']} {job['state'].lower()}: {name}"
                 progress.update(bars[name], completed=done, total=total, description=text)
 

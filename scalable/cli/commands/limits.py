@@ -22,14 +22,13 @@ def limits() -> None:
 @with_admin
 def get_limits(invocation: Invocation, admin: Admin, scope: str) -> None:
     """Show each limit and its use."""
-    found = admin.get_limits(scope)
+    body = admin.get_limits(scope)
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(body)
         return
 
     rows = [
-        {"name": name, **each, "limit": each["limit"] or "unlimited"}
-        for name, each in found["limits"].items()
+        {"name": name, **use, "limit": use["limit"] or "unlimited"} for name, use in body["limits"].items()
     ]
     invocation.output.rows(rows, ["name", "used", "limit", "isDefault"], empty="No limits.")
 

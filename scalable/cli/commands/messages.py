@@ -6,7 +6,7 @@ import csv
 import json
 import sys
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -38,6 +38,7 @@ from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest import (
     BrowsedMessage,
     FailureReason,
+    KeyTrace,
     LostBatches,
     MessageId,
     MessagePage,
@@ -59,7 +60,8 @@ class MessageReader:
     """Reads the pages of `fetch`, which is `Admin.browse_messages` with the topic and filters bound."""
 
     def __init__(self, fetch: Callable[..., MessagePage], *, warn: Callable[[str], None]) -> None:
-        self._fetch, self._warn = fetch, warn
+        self._fetch = fetch
+        self._warn = warn
         self.tail_cursor: str | None = None
         """The end of the topic at the time of the first page."""
 
@@ -70,7 +72,8 @@ class MessageReader:
         deadline = time.monotonic() + idle_seconds
         while True:
             page = self._fetch(cursor=cursor, **options)
-            cursor, self.tail_cursor = page["cursor"], self.tail_cursor or page["tailCursor"]
+            cursor = page["cursor"]
+            self.tail_cursor = self.tail_cursor or page["tailCursor"]
             for warning in _find_warnings(page):
                 self._warn(warning)
 
@@ -173,8 +176,8 @@ def browse(
 ) -> None:
     """Print retained messages, oldest first."""
     reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
-    found = reader.read(order="newest" if newest_first else "oldest", count=min(count, MAX_PAGE_SIZE))
-    _print(invocation, islice(found, count))
+    browsed = reader.read(order="newest" if newest_first else "oldest", count=min(count, MAX_PAGE_SIZE))
+    _print(invocation, islice(browsed, count))
 
 
 @messages.command()
@@ -197,14 +200,17 @@ def tail(
 ) -> None:
     """Print the last messages, and then new ones as they arrive."""
     reader = MessageReader(partial(admin.browse_messages, topic, **options), warn=invocation.output.warn)
+
     size = max(count, 1)  # The first page is always needed, for its tail cursor.
-    _print(invocation, reversed(list(islice(reader.read(order="newest", count=size), size))[:count]))
+    newest_first = list(islice(reader.read(order="newest", count=size), size))
+    _print(invocation, reversed(newest_first[:count]))
+
     idle_seconds = inf if idle is None else idle
     _print(invocation, reader.read(cursor=reader.tail_cursor, idle_seconds=idle_seconds, count=MAX_PAGE_SIZE))
 
 
-def _print(invocation: Invocation, found: Iterable[BrowsedMessage]) -> None:
-    for message in found:
+def _print(invocation: Invocation, browsed: Iterable[BrowsedMessage]) -> None:
+    for message in browsed:
         invocation.output.event(message, format_message(message))
 
 
@@ -231,31 +237,43 @@ def search(
     If the search stops at --count, at Ctrl-C or at an error, it prints how to continue.
     """
     fetch = partial(admin.browse_messages, topic, order="oldest" if oldest_first else "newest", **options)
-    found, scanned, has_more, warnings = 0, 0, True, set[str]()
+    matches = 0
+    scanned = 0
+    has_more = True
+    warnings = set[str]()
 
     progress = progress_bar(quiet=invocation.output.as_json)
     task = progress.add_task("searching", total=None)
 
     try:
-        while has_more and found < count:
+        while has_more and matches < count:
             # A running bar would send the matches to stderr.
             with nullcontext() if progress.disable else progress:
-                page = fetch(cursor=cursor, count=min(count - found, DECODED_PAGE_SIZE), decode=True)
+                page = fetch(cursor=cursor, count=min(count - matches, DECODED_PAGE_SIZE), decode=True)
             _print(invocation, page["messages"])
 
-            cursor, has_more = page["cursor"], page["hasMore"]
-            found, scanned = found + len(page["messages"]), scanned + page["scanned"]
+            cursor = page["cursor"]
+            has_more = page["hasMore"]
+            matches = matches + len(page["messages"])
+            scanned = scanned + page["scanned"]
             warnings.update(_find_warnings(page))
             progress.update(task, completed=scanned, total=scanned + page["remaining"])
     finally:
-        invocation.output.note(f"Found {found:,} in {scanned:,} messages.")
+        invocation.output.note(f"Found {matches:,} in {scanned:,} messages.")
         if has_more and cursor:
-            # An age such as 1h would mean another time in the next run.
-            times = {"--from": options["since_ms"], "--to": options["until_ms"]}
-            fixed = "".join(f" {name} {_iso_time(ms)}" for name, ms in times.items() if ms is not None)
-            warnings.add(f"The search is not finished. To continue, add{fixed} --cursor={cursor}")
+            warnings.add(_describe_continuation(cursor, options["since_ms"], options["until_ms"]))
         for warning in sorted(warnings):
             invocation.output.warn(warning)
+
+
+def _describe_continuation(cursor: str, since_ms: int | None, until_ms: int | None) -> str:
+    # An age such as 1h would mean another time in the next run.
+    time_options = ""
+    if since_ms is not None:
+        time_options += f" --from {_iso_time(since_ms)}"
+    if until_ms is not None:
+        time_options += f" --to {_iso_time(until_ms)}"
+    return f"The search is not finished. To continue, add{time_options} --cursor={cursor}"
 
 
 def _iso_time(time_ms: int) -> str:
@@ -280,26 +298,38 @@ def trace(
     fetch = partial(admin.trace_key, topic, key, order="newest", decode=True, **options)
 
     pages = [fetch(count=min(count, DECODED_PAGE_SIZE))]
-    found = list(pages[0]["messages"])
-    while pages[-1]["hasMore"] and len(found) < count:
-        pages.append(fetch(cursor=pages[-1]["cursor"], count=min(count - len(found), DECODED_PAGE_SIZE)))
-        found += pages[-1]["messages"]
+    newest_first = list(pages[0]["messages"])
+    while pages[-1]["hasMore"] and len(newest_first) < count:
+        page_size = min(count - len(newest_first), DECODED_PAGE_SIZE)
+        pages.append(fetch(cursor=pages[-1]["cursor"], count=page_size))
+        newest_first += pages[-1]["messages"]
 
-    invocation.output.note("Segments: " + " -> ".join(str(each["segmentId"]) for each in pages[0]["path"]))
-    for message in reversed(found):
-        states = (f"\n    {name}: {_describe(each)}" for name, each in message["subscriptions"].items())
+    segment_ids = [str(segment["segmentId"]) for segment in pages[0]["path"]]
+    invocation.output.note("Segments: " + " -> ".join(segment_ids))
+    for message in reversed(newest_first):
+        states = [
+            f"\n    {name}: {_describe(delivery)}" for name, delivery in message["subscriptions"].items()
+        ]
         invocation.output.event(message, format_message(message) + "".join(states))
 
-    warnings = {warning for page in pages for warning in _find_warnings(page)} | {
-        f"Acknowledged messages of {each['name']} may be dead letters. Not all of those could be read."
-        for page in pages
-        for each in page["subscriptions"]
-        if not each["deadLettersChecked"]
-    }
+    for warning in sorted(_find_trace_warnings(pages)):
+        invocation.output.warn(warning)
+
+
+def _find_trace_warnings(pages: Sequence[KeyTrace]) -> set[str]:
+    warnings: set[str] = set()
+    for page in pages:
+        warnings.update(_find_warnings(page))
+        for subscription in page["subscriptions"]:
+            if not subscription["deadLettersChecked"]:
+                name = subscription["name"]
+                warnings.add(
+                    f"Acknowledged messages of {name} may be dead letters. Not all of those could be read."
+                )
+
     if omitted := pages[0]["omittedSubscriptions"]:
         warnings.add(f"{omitted} subscriptions are not shown. Select one with --subscription.")
-    for warning in sorted(warnings):
-        invocation.output.warn(warning)
+    return warnings
 
 
 def _describe(delivery: TracedDelivery) -> str:
@@ -309,10 +339,10 @@ def _describe(delivery: TracedDelivery) -> str:
         "deliveries": delivery["deliveries"],
         "until": format_timestamp(delivery["dueAtMs"]),
         "transaction": delivery["transactionId"],
-        "as": letter and f"{letter['segmentId']}:{letter['offset']} of {letter['topic']}",
+        "as": f"{letter['segmentId']}:{letter['offset']} of {letter['topic']}" if letter else None,
     }
-    known = (f"{name} {value}" for name, value in details.items() if value)
-    return ", ".join([delivery["state"].replace("_", " "), *known])
+    known_details = (f"{name} {value}" for name, value in details.items() if value)
+    return ", ".join([delivery["state"].replace("_", " "), *known_details])
 
 
 @messages.command()
@@ -325,7 +355,10 @@ def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     "messages search" or "subscriptions redrive".
     """
     totals: dict[str, FailureReason] = {}
-    cursor, scanned, has_more, warnings = None, 0, True, set[str]()
+    cursor = None
+    scanned = 0
+    has_more = True
+    warnings = set[str]()
 
     with progress_bar(quiet=invocation.output.as_json) as progress:
         task = progress.add_task("counting", total=None)
@@ -336,7 +369,9 @@ def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
                 total["messages"] += count["messages"]
                 total["redriven"] += count["redriven"]
 
-            cursor, has_more, scanned = page["cursor"], page["hasMore"], scanned + page["scanned"]
+            cursor = page["cursor"]
+            has_more = page["hasMore"]
+            scanned = scanned + page["scanned"]
             warnings.update(_find_warnings(page))
             progress.update(task, completed=scanned, total=scanned + page["remaining"])
             if has_more and len(totals) > MAX_REASONS:
@@ -379,19 +414,18 @@ def read_edited(
         raise click.UsageError("Pass either --value or --value-file.")
 
     edited: dict[str, Any] = {} if key is None else {"key": key}
-    if (content := value_file.read() if value_file else value) is not None:
-        edited.update(
-            value_to_json(content) if isinstance(content, bytes) else {"value": content}, encode=not raw
-        )
+    content = value_file.read() if value_file else value
+    if content is not None:
+        value_fields = value_to_json(content) if isinstance(content, bytes) else {"value": content}
+        edited.update(value_fields, encode=not raw)
 
-    if properties:  # The server reports a missing message.
+    if properties:
         page = admin.browse_messages(
             topic, segment_id=message_id["segmentId"], offset=message_id["offset"], count=1
         )
-        edited["properties"] = {
-            **(page["messages"][0]["properties"] if page["messages"] else {}),
-            **properties,
-        }
+        # If the message is missing, the server reports that when it is asked for the copy.
+        stored_properties = page["messages"][0]["properties"] if page["messages"] else {}
+        edited["properties"] = {**stored_properties, **properties}
     return edited
 
 
@@ -408,9 +442,8 @@ def resend(
     To edit a dead letter, use "subscriptions redrive".
     """
     edited = read_edited(admin, topic, message_id, **edits)
-    (stored,) = admin.resend_message(topic, message_id["segmentId"], message_id["offset"], edited=edited)[
-        "messageIds"
-    ]
+    published = admin.resend_message(topic, message_id["segmentId"], message_id["offset"], edited=edited)
+    (stored,) = published["messageIds"]
     invocation.output.done(f"Stored the copy as {stored['segmentId']}:{stored['offset']}", **stored)
 
 
@@ -445,22 +478,22 @@ def export(
     if filters["until_ms"] is None:
         # Set an end, or a busy topic would never finish. The local clock may be behind the server's.
         newest = admin.browse_messages(topic, order="newest", count=1)["messages"]
-        filters["until_ms"] = 1 + max([time.time_ns() // 1_000_000, *(each["storedAtMs"] for each in newest)])
+        stored_times_ms = [message["storedAtMs"] for message in newest]
+        now_ms = time.time_ns() // 1_000_000
+        filters["until_ms"] = max([now_ms, *stored_times_ms]) + 1
 
     warnings: set[str] = set()
     reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
     read = partial(reader.read, max_value_bytes=WHOLE_VALUE_BYTES)
 
-    with private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout)) as file:
+    output = private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout))
+    with output as file:
         if file_format == "csv":
-            exported = _write_csv(
-                file,
-                _report_undecoded(read(count=MAX_PAGE_SIZE, decode=True), invocation.output.warn, warnings),
-            )
+            decoded = read(count=MAX_PAGE_SIZE, decode=True)
+            exported = _write_csv(file, _report_undecoded(decoded, invocation.output.warn, warnings))
         else:
-            exported = _write_json_lines(
-                file, read(count=MAX_PAGE_SIZE), partial(admin.get_schema_history, topic)
-            )
+            get_history = partial(admin.get_schema_history, topic)
+            exported = _write_json_lines(file, read(count=MAX_PAGE_SIZE), get_history)
         file.flush()
 
     if warnings:
@@ -469,11 +502,13 @@ def export(
 
 
 def _report_undecoded(
-    found: Iterable[BrowsedMessage], warn: Callable[[str], None], failures: set[str]
+    browsed: Iterable[BrowsedMessage], warn: Callable[[str], None], failures: set[str]
 ) -> Iterator[BrowsedMessage]:
+    """Pass the messages on, warn about each value that is not decoded, and add their number to `failures`."""
     count = 0
-    for message in found:
-        if problem := "The value is encrypted." if message["encrypted"] else message["decodingProblem"]:
+    for message in browsed:
+        problem = "The value is encrypted." if message["encrypted"] else message["decodingProblem"]
+        if problem:
             count += 1
             warn(f"Message {message['segmentId']}:{message['offset']}: {problem}")
         yield message
@@ -483,50 +518,59 @@ def _report_undecoded(
 
 
 def _write_json_lines(
-    file: IO[str], found: Iterable[BrowsedMessage], get_history: Callable[[], SchemaHistory]
+    file: IO[str], browsed: Iterable[BrowsedMessage], get_history: Callable[[], SchemaHistory]
 ) -> int:
-    """Versions are numbered per topic, so the first message that has one also has all definitions."""
-    count, known = 0, set[int]()
-    for message in found:
+    """Write one line for each message, and return their number.
+
+    Schema versions are numbered per topic. The first message that has a version therefore also carries the
+    topic's schema history, and so does a message whose version is newer than that history.
+    """
+    count = 0
+    known_versions = set[int]()
+    for message in browsed:
         count += 1
         fields = {name: value for name, value in message.items() if name in EXPORTED_FIELDS}
-        if (version := message["schemaVersion"]) is None:
+
+        version = message["schemaVersion"]
+        if version is None:
             del fields["schemaVersion"]
-        elif version not in known:
+        elif version not in known_versions:
             history = get_history()
-            known.update([version], range(len(history["versions"])))
-            if version < len(history["versions"]):  # A producer can state any version.
+            version_count = len(history["versions"])
+            known_versions.update([version], range(version_count))
+            if version < version_count:  # A producer can state any version.
                 fields["schemaHistory"] = history
+
         file.write(json.dumps(fields) + "\n")
     return count
 
 
-def _write_csv(file: IO[str], found: Iterable[BrowsedMessage]) -> int:
-    writer, count = csv.writer(file, quoting=csv.QUOTE_ALL), 0
+def _write_csv(file: IO[str], browsed: Iterable[BrowsedMessage]) -> int:
+    writer = csv.writer(file, quoting=csv.QUOTE_ALL)
     writer.writerow(CSV_COLUMNS)
 
-    for message in found:
-        forms = {"decoded": "decoded", "text": "value", "base64": "valueBase64"}
-        encoding = next((name for name, field in forms.items() if message.get(field) is not None), "null")
-        stored_at = datetime.fromtimestamp(message["storedAtMs"] / 1000, UTC).isoformat(
-            timespec="milliseconds"
-        )
-        value, properties = (
-            message.get(forms.get(encoding, "")),
-            json.dumps(message["properties"], ensure_ascii=False),
-        )
-        cells = (
-            message["segmentId"],
-            message["offset"],
-            stored_at,
-            message["key"],
-            value,
-            encoding,
-            properties,
-        )
+    count = 0
+    for message in browsed:
+        cells = _to_csv_cells(message)
         writer.writerow(defuse("" if cell is None else str(cell)) for cell in cells)
         count += 1
     return count
+
+
+def _to_csv_cells(message: BrowsedMessage) -> tuple[object, ...]:
+    """Return the values of `CSV_COLUMNS`."""
+    stored_at = datetime.fromtimestamp(message["storedAtMs"] / 1000, UTC).isoformat(timespec="milliseconds")
+    encoding, value = _choose_value(message)
+    properties = json.dumps(message["properties"], ensure_ascii=False)
+    return message["segmentId"], message["offset"], stored_at, message["key"], value, encoding, properties
+
+
+def _choose_value(message: BrowsedMessage) -> tuple[str, object]:
+    """Return the encoding and the content of the value's most readable form."""
+    for encoding, field in (("decoded", "decoded"), ("text", "value"), ("base64", "valueBase64")):
+        if (value := message.get(field)) is not None:
+            return encoding, value
+    return "null", None
 
 
 @messages.command("import")
@@ -576,7 +620,8 @@ def skip_lost(invocation: Invocation, admin: Admin, topic: TopicName, dry_run: b
 
     The command lists them first. The server drops only batches that Pulsar confirms as missing.
     """
-    output, total = invocation.output, None
+    output = invocation.output
+    total = None
 
     if dry_run or not yes:
         lost = _collect_losses(partial(admin.list_lost_batches, topic), "Lost messages")

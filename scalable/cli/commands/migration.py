@@ -107,8 +107,8 @@ def list_migrations(invocation: Invocation, admin: Admin, /) -> None:
         {
             **migration,
             "started": format_timestamp(migration["createdAtMs"]),
-            "copiedMessages": sum(each["copiedMessages"] for each in migration["partitions"]),
-            "remainingEntries": sum(each["remainingEntries"] for each in migration["partitions"]),
+            "copiedMessages": sum(partition["copiedMessages"] for partition in migration["partitions"]),
+            "remainingEntries": sum(partition["remainingEntries"] for partition in migration["partitions"]),
         }
         for migration in fetch_all(
             lambda limit, offset: admin.list_migrations(limit=limit, offset=offset), None
@@ -176,7 +176,8 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migrati
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
 
     with Progress(*columns, console=console) as progress:
-        bar, reported = progress.add_task("", total=None), None
+        bar = progress.add_task("", total=None)
+        reported_error = None
         while True:
             state = MigrationState(migration["state"])
             unit, done, total = _measure(migration)
@@ -184,18 +185,20 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migrati
             if migration["blocked"] or state.is_finished or state is MigrationState.READY:
                 return migration
 
-            if (error := migration["error"]) and error != reported:
+            error = migration["error"]
+            if error and error != reported_error:
                 invocation.output.warn(error["reason"])
-            reported = error
+            reported_error = error
 
             time.sleep(POLL_SECONDS)
             migration = admin.get_migration(migration["topic"])
 
 
 def _measure(migration: rest.Migration) -> tuple[str, int, int]:
+    """Return the unit of the current step, with the amount that is done and the total."""
     partitions = migration["partitions"]
-    if verified := sum(each["verifiedMessages"] for each in partitions):
-        return "messages verified", verified, sum(each["copiedMessages"] for each in partitions)
+    if verified := sum(partition["verifiedMessages"] for partition in partitions):
+        return "messages verified", verified, sum(partition["copiedMessages"] for partition in partitions)
 
-    copied = sum(each["copiedEntries"] for each in partitions)
-    return "entries copied", copied, copied + sum(each["remainingEntries"] for each in partitions)
+    copied = sum(partition["copiedEntries"] for partition in partitions)
+    return "entries copied", copied, copied + sum(partition["remainingEntries"] for partition in partitions)

@@ -57,9 +57,9 @@ def list_problems(
             **select_topics(target),
         )
 
-    found = fetch_all(fetch_page, limit)
+    problems = fetch_all(fetch_page, limit)
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(problems)
         return
 
     rows = [
@@ -68,7 +68,7 @@ def list_problems(
             "from": format_timestamp(problem["startedAtMs"]),
             "to": format_timestamp(problem["endedAtMs"]),
         }
-        for problem in found
+        for problem in problems
     ]
     invocation.output.rows(rows, PROBLEM_COLUMNS, empty="No ended problems in this window.")
 
@@ -82,14 +82,14 @@ def list_changes(
     invocation: Invocation, admin: Admin, target: Target | None, window: float, until: int | None
 ) -> None:
     """List the changes of the layouts and settings of a topic, a namespace or all topics."""
-    found = admin.list_changes(
+    body = admin.list_changes(
         window_seconds=math.ceil(window), to_ms=until, max_per_kind=MAX_PAGE_SIZE, **select_topics(target)
     )
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(body)
         return
 
-    rows = [{**change, "at": format_timestamp(change["atMs"])} for change in found["changes"]]
+    rows = [{**change, "at": format_timestamp(change["atMs"])} for change in body["changes"]]
     invocation.output.rows(rows, CHANGE_COLUMNS, empty="Nothing was changed in this window.")
-    if found["truncated"]:
+    if body["truncated"]:
         invocation.output.note("Older changes are missing. Choose a shorter window.")

@@ -137,27 +137,29 @@ def produce(
         raise click.UsageError("--resume requires --name.")
 
     suffix = Path(str(source.name)).suffix.lower() if source else ""
-    is_guessed = not (input_format or key_separator or suffix in FORMATS_BY_SUFFIX)
+    is_format_guessed = not (input_format or key_separator or suffix in FORMATS_BY_SUFFIX)
     input_format = input_format or FORMATS_BY_SUFFIX.get(suffix, "lines")
     _check_format_options(input_format, key_field, key_separator, delimiter)
 
     schemas = TargetSchemas(invocation, topic)
-    common = pairs_to_dict(properties)
+    default_properties = pairs_to_dict(properties)
     line_count = _count_lines(source) if source else len(values)
     if input_format == "json":
         line_count = None  # The lines of a document do not tell how many items it has.
 
-    with progress_bar(quiet=invocation.output.as_json or bool(source and source.isatty())) as progress:
+    is_typed_in = bool(source and source.isatty())
+    with progress_bar(quiet=invocation.output.as_json or is_typed_in) as progress:
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
+        producer = AsyncProducer(
+            url=invocation.url,
+            topic=topic,
+            token=invocation.token,
+            name=name,
+            compression=compression,
+            send_timeout_seconds=None,
+        )
         sender = Sender(
-            AsyncProducer(
-                url=invocation.url,
-                topic=topic,
-                token=invocation.token,
-                name=name,
-                compression=compression,
-                send_timeout_seconds=None,
-            ),
+            producer,
             repeat=repeat,
             deduplicate=resume,
             timeout_seconds=invocation.timeout_seconds,
@@ -168,7 +170,7 @@ def produce(
         messages: Iterator[InputMessage]
         if source:
             lines = input_formats.read_lines(sender.open(source), encoding)
-            if is_guessed:
+            if is_format_guessed:
                 lines = input_formats.refuse_json_fragments(lines)
             messages = _parse(lines, input_format, key_field, key_separator, delimiter, schemas)
         else:
@@ -176,7 +178,7 @@ def produce(
                 InputMessage(line, Record(None, value.encode())) for line, value in enumerate(values, 1)
             )
 
-        messages = _with_defaults(messages, key, common)
+        messages = _with_defaults(messages, key, default_properties)
         sender.send(messages if raw else schemas.encode(messages))
 
     _report(invocation, topic, sender)
@@ -262,7 +264,14 @@ def _count_lines(source: IO[bytes]) -> int | None:
     descriptor = source.fileno()
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return None
-    position, count, last = source.tell(), 0, b"\n"
+
+    position = source.tell()
+    count = 0
+    last_byte = b"\n"
     while chunk := os.pread(descriptor, 1024 * 1024, position):
-        position, count, last = position + len(chunk), count + chunk.count(b"\n"), chunk[-1:]
-    return count + (last != b"\n")
+        position += len(chunk)
+        count += chunk.count(b"\n")
+        last_byte = chunk[-1:]
+
+    has_unterminated_line = last_byte != b"\n"
+    return count + 1 if has_unterminated_line else count

@@ -78,9 +78,9 @@ def set_peer(
         token = str(click.prompt("Token of the peer", hide_input=True, err=True))
     else:
         token = peer_token_file.read(MAX_FILE_CHARACTERS)
-    tls = {option: file.read(MAX_FILE_CHARACTERS) for option, file in files.items() if file}
+    tls_options = {option: file.read(MAX_FILE_CHARACTERS) for option, file in files.items() if file}
 
-    admin.set_peer(name, url=peer_url, token=token.strip(), **tls)
+    admin.set_peer(name, url=peer_url, token=token.strip(), **tls_options)
     invocation.output.done(f"Saved peer {name}", peer=name)
 
 
@@ -141,10 +141,10 @@ def status(invocation: Invocation, admin: Admin, target: Target | None, limit: i
 @with_admin
 def rules(invocation: Invocation, admin: Admin, target: Target | None, limit: int | None) -> None:
     """List replication rules."""
-    found = fetch_all(
+    all_rules = fetch_all(
         lambda size, offset: admin.get_replication(target, limit=size, offset=offset)["rules"], limit
     )
-    invocation.output.rows(found, ("scope", "peer", "paused", "backlogQuotaBytes"), empty="No rules.")
+    invocation.output.rows(all_rules, ("scope", "peer", "paused", "backlogQuotaBytes"), empty="No rules.")
 
 
 @replication.command()

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from datetime import date
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 
 import click
 
 from scalable.cli.commands import capacity
+from scalable.cli.commands.diagnosis import select_topics
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DAY, TARGET, Target, limit_option
 from scalable.client import Admin
-from scalable.domain.names import TopicName
 from scalable.domain.reports import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
 
@@ -44,10 +44,11 @@ reports.add_command(capacity.usage)
 @with_admin
 def list_reports(invocation: Invocation, admin: Admin, target: Target | None) -> None:
     """List the totals of each stored day."""
-    found = admin.list_daily_reports(**_select(target))["reports"]
+    summaries = admin.list_daily_reports(**select_topics(target))["reports"]
     empty = "No reports. Create one with `jobs daily-report`."
-    invocation.output.rows(found, ("day", "complete", "topicCount", *MEASURES), empty=empty)
-    for report in found:
+    invocation.output.rows(summaries, ("day", "complete", "topicCount", *MEASURES), empty=empty)
+
+    for report in summaries:
         if report["unreadableFiles"]:
             _warn_if_incomplete(invocation, report)
 
@@ -71,14 +72,15 @@ def topics(
 
     JSON output adds the load over time and the busiest keys.
     """
-    chosen = day or _latest_day(admin)
+    report_day = day or _latest_day(admin)
+    selection = select_topics(target)
 
     def fetch_page(size: int, offset: int) -> list[rest.TopicReport]:
-        return admin.list_topic_reports(chosen, sort=sort, limit=size, offset=offset, **_select(target))
+        return admin.list_topic_reports(report_day, sort=sort, limit=size, offset=offset, **selection)
 
-    found = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
-    invocation.output.rows(found, ("topic", *MEASURES), empty=f"No load was recorded on {chosen}.")
-    _warn_if_incomplete(invocation, admin.get_daily_report(chosen, **_select(target)))
+    rows = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
+    invocation.output.rows(rows, ("topic", *MEASURES), empty=f"No load was recorded on {report_day}.")
+    _warn_if_incomplete(invocation, admin.get_daily_report(report_day, **selection))
 
 
 @reports.command()
@@ -87,9 +89,9 @@ def topics(
 @with_admin
 def recommendations(invocation: Invocation, admin: Admin, target: Target | None, day: date | None) -> None:
     """List the policy changes that helped in a replay of the last week's load."""
-    report = admin.get_daily_report(day or _latest_day(admin), **_select(target))
-    found = report["recommendations"]
-    rows = found if invocation.output.as_json else [{**row, **_describe_replay(row)} for row in found]
+    report = admin.get_daily_report(day or _latest_day(admin), **select_topics(target))
+    advice = report["recommendations"]
+    rows = advice if invocation.output.as_json else [{**row, **_describe_replay(row)} for row in advice]
     columns = ("topic", "advice", "finding", "changes", "key", "replayed", *REPLAYED_MEASURES)
     invocation.output.rows(rows, columns, empty="No recommendations.")
 
@@ -102,7 +104,8 @@ def recommendations(invocation: Invocation, admin: Admin, target: Target | None,
 
 
 def _describe_replay(recommendation: rest.Recommendation) -> dict[str, str]:
-    before, after = recommendation.get("before"), recommendation.get("after")
+    before = recommendation.get("before")
+    after = recommendation.get("after")
     if not (before and after):
         return {}
 
@@ -120,10 +123,6 @@ def _warn_if_incomplete(invocation: Invocation, report: rest.ReportSummary) -> N
     else:
         return
     invocation.output.warn(f"The report of {report['day']} is incomplete, because {reason}.")
-
-
-def _select(target: Target | None) -> dict[str, Any]:
-    return {"topic" if isinstance(target, TopicName) else "namespace": str(target or "")}
 
 
 def _latest_day(admin: Admin) -> str:

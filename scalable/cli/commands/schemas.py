@@ -34,8 +34,8 @@ def schemas() -> None:
 @with_admin
 def list_schemas(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
     """List the versions of a topic's schema."""
-    found = fetch_all(lambda size, offset: admin.list_schemas(topic, limit=size, offset=offset), limit)
-    rows = [{**each, "createdAtMs": each["timestamp"]} for each in found]
+    versions = fetch_all(lambda size, offset: admin.list_schemas(topic, limit=size, offset=offset), limit)
+    rows = [{**version, "createdAtMs": version["timestamp"]} for version in versions]
     invocation.output.rows(rows, COLUMNS, empty="No schemas.")
 
 
@@ -75,9 +75,11 @@ def register(
         if source or schema_type not in {"AVRO", "PROTOBUF_NATIVE"}:
             raise click.UsageError("--class requires --type AVRO or PROTOBUF_NATIVE, and no --file.")
 
-        found = import_object(class_name, "class", "module:Class")
+        value_class = import_object(class_name, "class", "module:Class")
         try:
-            serializer = Serializer.avro(found) if schema_type == "AVRO" else Serializer.protobuf(found)
+            serializer = (
+                Serializer.avro(value_class) if schema_type == "AVRO" else Serializer.protobuf(value_class)
+            )
         except (ValueError, ImportError) as error:
             raise click.ClickException(str(error)) from error
         definition = cast("TypedSerializer", serializer).schema.data.decode()

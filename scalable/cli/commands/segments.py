@@ -120,7 +120,7 @@ def merge_segments(
 
     Also available under Pulsar's name, merge-segments.
     """
-    pair = [each for each in (segment_id_1, segment_id_2) if each is not None]
+    pair = [segment_id for segment_id in (segment_id_1, segment_id_2) if segment_id is not None]
     segment_ids = [*pair, *other_ids]
     if len(segment_ids) < 2:
         raise click.UsageError("Specify at least two segments, for example -s 0 -s 1.")
@@ -206,7 +206,8 @@ def explain(invocation: Invocation, admin: Admin, topic: TopicName, segment_id: 
 
 
 def _summarize(explanation: rest.SegmentExplanation) -> dict[str, Any]:
-    operation, obstacles = explanation["operation"], explanation["obstacles"]
+    operation = explanation["operation"]
+    obstacles = explanation["obstacles"]
     if obstacles is not None:
         sentences = " ".join(obstacle["text"] for obstacle in obstacles)
         return {"obstacles": sentences or "None. The autoscaler's next evaluation splits the segment."}
@@ -243,10 +244,10 @@ def load_map(
         invocation.output.document(body)
         return
 
-    rows = [
-        {"range": format_range(row), "peak": f"{max(ratio or 0 for ratio in row['ratios']):.0%}"}
-        for row in body["rows"]
-    ]
+    rows = []
+    for row in body["rows"]:
+        peak_ratio = max(ratio or 0 for ratio in row["ratios"])
+        rows.append({"range": format_range(row), "peak": f"{peak_ratio:.0%}"})
     invocation.output.rows(rows, ("range", "peak"), empty="No load reported.")
 
 
@@ -256,10 +257,10 @@ def load_map(
 @with_admin
 def pruned_segments(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
     """List pruned segments, most recent first."""
-    found = fetch_all(
+    pruned = fetch_all(
         lambda size, offset: admin.list_pruned_segments(topic, limit=size, offset=offset), limit
     )
-    rows = found if invocation.output.as_json else [lineage_row(each, []) for each in found]
+    rows = pruned if invocation.output.as_json else [lineage_row(segment, []) for segment in pruned]
     invocation.output.rows(rows, PRUNED_COLUMNS, empty="No pruned segments.")
 
 
@@ -282,21 +283,23 @@ def _show_preview(invocation: Invocation, preview: rest.LayoutChangePreview) -> 
         return
 
     invocation.output.rows(
-        [_child_row(each) for each in preview["children"]], CHILD_COLUMNS, empty="No segments."
+        [_child_row(child) for child in preview["children"]], CHILD_COLUMNS, empty="No segments."
     )
 
-    moves = [
-        {
-            "subscription": name,
-            **each,
-            "hashes": format_hashes(each["hashes"]),
-            "from": each["fromConsumer"],
-            "to": each["toConsumer"],
-        }
-        for name, changes in preview["moves"].items()
-        for each in changes
-    ]
+    moves: list[dict[str, Any]] = []
+    for subscription, reassignments in preview["moves"].items():
+        moves += [_move_row(subscription, reassignment) for reassignment in reassignments]
     invocation.output.rows(moves, MOVE_COLUMNS, empty="No consumer assignments would change.")
+
+
+def _move_row(subscription: str, reassignment: rest.Reassignment) -> dict[str, Any]:
+    return {
+        "subscription": subscription,
+        **reassignment,
+        "hashes": format_hashes(reassignment["hashes"]),
+        "from": reassignment["fromConsumer"],
+        "to": reassignment["toConsumer"],
+    }
 
 
 def _child_row(child: rest.PlannedSegment) -> dict[str, Any]:
@@ -312,7 +315,8 @@ def _child_row(child: rest.PlannedSegment) -> dict[str, Any]:
 def _add_pulsar_name(command: click.Command, name: str) -> None:
     """Accept the name that `pulsar-admin scalable-topics` uses, without listing the command twice."""
     alias = copy(command)
-    alias.name, alias.hidden = name, True
+    alias.name = name
+    alias.hidden = True
     segments.add_command(alias)
 
 
@@ -332,17 +336,15 @@ def hot_keys(
     invocation: Invocation, admin: Admin, topic: TopicName, segment_id: int | None, count: int
 ) -> None:
     """Show the busiest keys among each segment's newest messages."""
-    known = admin.get_positions(topic)["segments"]
-    active = [int(key) for key, segment in known.items() if segment["state"] == "ACTIVE"]
+    positions = admin.get_positions(topic)["segments"]
+    active_ids = [int(key) for key, segment in positions.items() if segment["state"] == "ACTIVE"]
+    selected_ids = active_ids if segment_id is None else [segment_id]
 
-    samples = [
-        admin.get_hot_keys(topic, each, count=count)
-        for each in (active if segment_id is None else [segment_id])
-    ]
-
-    rows = [
-        {"segmentId": sample["segmentId"], **key, "sampledMessages": sample["sampledMessages"]}
-        for sample in samples
-        for key in sample["keys"]
-    ]
+    rows: list[dict[str, Any]] = []
+    for selected_id in selected_ids:
+        sample = admin.get_hot_keys(topic, selected_id, count=count)
+        rows += [
+            {"segmentId": sample["segmentId"], **key, "sampledMessages": sample["sampledMessages"]}
+            for key in sample["keys"]
+        ]
     invocation.output.rows(rows, HOT_KEY_COLUMNS, empty="No messages.")

@@ -110,10 +110,10 @@ class SizeLimitType(click.ParamType[int]):
         if value == "unlimited":
             return UNLIMITED
 
-        found = _SIZE.fullmatch(str(value).upper())
-        if found is None:
+        match = _SIZE.fullmatch(str(value).upper())
+        if match is None:
             self.fail(f"Expected a size such as 500M or 10G, or unlimited, got {value!r}.", param, ctx)
-        return ceil(float(found["number"]) * _UNIT_BYTES.get(found["unit"], 1))
+        return ceil(float(match["number"]) * _UNIT_BYTES.get(match["unit"], 1))
 
 
 class AgeLimitType(click.ParamType[int]):
@@ -125,7 +125,8 @@ class AgeLimitType(click.ParamType[int]):
         return UNLIMITED if value == "unlimited" else ceil(DURATION.convert(value, param, ctx))
 
 
-SIZE, AGE = SizeLimitType(), AgeLimitType()
+SIZE = SizeLimitType()
+AGE = AgeLimitType()
 
 
 @click.group("quotas")

@@ -65,8 +65,10 @@ def create(
 @with_admin
 def list_silences(invocation: Invocation, admin: Admin, resource: str | None, limit: int | None) -> None:
     """List the silences in effect, or those in and around a tenant, namespace or topic."""
-    found = fetch_all(lambda size, offset: admin.list_silences(resource, limit=size, offset=offset), limit)
-    _show(invocation, found)
+    in_effect = fetch_all(
+        lambda size, offset: admin.list_silences(resource, limit=size, offset=offset), limit
+    )
+    _show(invocation, in_effect)
 
 
 @silences.command()
@@ -78,10 +80,10 @@ def end(invocation: Invocation, admin: Admin, silence_id: int) -> None:
     invocation.output.done(f"Ended silence {silence_id}", id=silence_id)
 
 
-def _show(invocation: Invocation, found: Sequence[rest.Silence]) -> None:
+def _show(invocation: Invocation, records: Sequence[rest.Silence]) -> None:
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(records)
         return
 
-    rows = [{**silence, "until": format_timestamp(silence["endsAtMs"])} for silence in found]
+    rows = [{**silence, "until": format_timestamp(silence["endsAtMs"])} for silence in records]
     invocation.output.rows(rows, COLUMNS, empty="No silences.")

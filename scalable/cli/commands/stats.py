@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any, get_args
 
 import click
@@ -49,6 +50,15 @@ APPLICATION_COLUMNS = (
     "problemCount",
 )
 optional_target = click.argument("target", type=TARGET, required=False)
+optional_namespace = click.argument("namespace", type=NAMESPACE, required=False)
+search_option = click.option("--search", default="", help="Text that the name must contain.")
+descending_option = click.option("--descending", is_flag=True, help="Reverse the sort order.")
+
+
+def _sort_option(fields: tuple[str, ...]) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(
+        "--sort", type=click.Choice(fields), default="name", show_default=True, help="Sort field."
+    )
 
 
 @click.group()
@@ -77,16 +87,16 @@ def history(
 ) -> None:
     """Show the history of a topic, a namespace or all topics."""
     if isinstance(target, TopicName):
-        found = admin.get_stats_history(target, window_seconds=math.ceil(window), to_ms=until)
+        body = admin.get_stats_history(target, window_seconds=math.ceil(window), to_ms=until)
     else:
-        found = admin.get_cluster_stats_history(
+        body = admin.get_cluster_stats_history(
             str(target or ""), window_seconds=math.ceil(window), to_ms=until
         )
 
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(body)
     else:
-        rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in found["points"]]
+        rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in body["points"]]
         invocation.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
 
 
@@ -99,33 +109,31 @@ def list_annotations(
     invocation: Invocation, admin: Admin, topic: TopicName, window: float, until: int | None
 ) -> None:
     """List a topic's problems, scaling events and periods without autoscaling."""
-    found = admin.list_annotations(topic, window_seconds=math.ceil(window), to_ms=until)
+    body = admin.list_annotations(topic, window_seconds=math.ceil(window), to_ms=until)
     if invocation.output.as_json:
-        invocation.output.document(found)
+        invocation.output.document(body)
         return
 
     rows = [
-        {**each, "from": format_timestamp(each["fromMs"]), "to": format_timestamp(each["toMs"])}
-        for each in found["annotations"]
+        {
+            **annotation,
+            "from": format_timestamp(annotation["fromMs"]),
+            "to": format_timestamp(annotation["toMs"]),
+        }
+        for annotation in body["annotations"]
     ]
     invocation.output.rows(rows, ("from", "to", "text"), empty="Nothing happened in this window.")
-    if found["truncated"]:
+    if body["truncated"]:
         invocation.output.note("Some annotations may be missing. Choose a shorter or more recent window.")
 
 
 @stats.command()
-@click.argument("namespace", type=NAMESPACE, required=False)
-@click.option("--search", default="", help="Text that the name must contain.")
+@optional_namespace
+@search_option
 @click.option("--name", help="Only the subscriptions of this application.")
 @click.option("--lagging", is_flag=True, help="Only subscriptions whose lag has reached its threshold.")
-@click.option(
-    "--sort",
-    type=click.Choice(get_args(SubscriptionSort)),
-    default="name",
-    show_default=True,
-    help="Sort field.",
-)
-@click.option("--descending", is_flag=True, help="Reverse the sort order.")
+@_sort_option(get_args(SubscriptionSort))
+@descending_option
 @limit_option
 @with_admin
 def subscriptions(
@@ -146,31 +154,37 @@ def subscriptions(
     invocation.output.rows(rows, SUBSCRIPTION_COLUMNS, empty="No subscriptions.")
 
     for row in rows:
-        if paused := row.get("pause"):
-            invocation.output.note(describe_pause(f"{row['topic']}/{row['name']}", paused))
+        if pause := row.get("pause"):
+            invocation.output.note(describe_pause(_full_name(row), pause))
         if job := row["job"]:
-            state = "finished" if job.get("finished") else "running" if job["running"] else "stopped"
-            holder = f"{state} {job['engine'].title()} job"
-            seen = format_timestamp(job["lastSeenAtMs"])
-            invocation.output.note(
-                f"{row['topic']}/{row['name']} is held by a {holder}, last seen at {seen}."
-            )
+            invocation.output.note(_describe_job(_full_name(row), job))
 
-    if estimated := [f"{row['topic']}/{row['name']}" for row in rows if not row["backlogExact"]]:
-        invocation.output.note(f"These backlogs are estimates: {', '.join(estimated)}.")
+    estimated_names = [_full_name(row) for row in rows if not row["backlogExact"]]
+    if estimated_names:
+        invocation.output.note(f"These backlogs are estimates: {', '.join(estimated_names)}.")
+
+
+def _full_name(subscription: rest.ListedSubscription) -> str:
+    return f"{subscription['topic']}/{subscription['name']}"
+
+
+def _describe_job(subscription: str, job: rest.StreamJob) -> str:
+    if job.get("finished"):
+        state = "finished"
+    elif job["running"]:
+        state = "running"
+    else:
+        state = "stopped"
+
+    seen_at = format_timestamp(job["lastSeenAtMs"])
+    return f"{subscription} is held by a {state} {job['engine'].title()} job, last seen at {seen_at}."
 
 
 @stats.command()
-@click.argument("namespace", type=NAMESPACE, required=False)
-@click.option("--search", default="", help="Text that the name must contain.")
-@click.option(
-    "--sort",
-    type=click.Choice(get_args(ApplicationSort)),
-    default="name",
-    show_default=True,
-    help="Sort field.",
-)
-@click.option("--descending", is_flag=True, help="Reverse the sort order.")
+@optional_namespace
+@search_option
+@_sort_option(get_args(ApplicationSort))
+@descending_option
 @limit_option
 @with_admin
 def applications(

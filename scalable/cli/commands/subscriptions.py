@@ -96,18 +96,18 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, subscription: st
 @with_admin
 def ranges(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str) -> None:
     """Show who reads which keys, and how far behind."""
-    found = admin.get_subscription(topic, subscription)
+    details = admin.get_subscription(topic, subscription)
     if invocation.output.as_json:
-        invocation.output.document(found["keyRanges"])
+        invocation.output.document(details["keyRanges"])
         return
 
     rows = [
-        {**each, "hashes": format_hashes(each["hashes"])}
-        for each in found["keyRanges"]
-        if each["msgBacklog"] or not each["drained"]
+        {**key_range, "hashes": format_hashes(key_range["hashes"])}
+        for key_range in details["keyRanges"]
+        if key_range["msgBacklog"] or not key_range["drained"]
     ]
     invocation.output.rows(rows, RANGE_COLUMNS, empty="No key ranges.")
-    if found["keyRangeLimitReached"]:
+    if details["keyRangeLimitReached"]:
         invocation.output.note("The subscription has reached its limit of key ranges.")
 
 
@@ -126,19 +126,24 @@ def blocked_keys(
         invocation.output.document(page)
         return
 
-    rows = [
-        {
-            **each,
-            "key": each["key"] and repr(abbreviate_key(each["key"])),
-            "nextRetry": format_timestamp(each["nextRetryAtMs"]),
-            "message": each["message"] and "{segmentId}:{offset}".format_map(each["message"]),
-            "msgPending": f"{each['msgPending']:,}{'' if each['backlogExact'] else '+'}",
-        }
-        for each in page["keys"]
-    ]
+    rows = [_blocked_key_row(blocked) for blocked in page["keys"]]
     invocation.output.rows(rows, KEY_COLUMNS, empty="No blocked keys.")
     if page["nextOffset"] is not None:
         invocation.output.note(f"There are {page['total']:,}. For more, pass --offset {page['nextOffset']}.")
+
+
+def _blocked_key_row(blocked: rest.BlockedKey) -> dict[str, Any]:
+    key = blocked["key"]
+    message = blocked["message"]
+    at_least = "" if blocked["backlogExact"] else "+"
+
+    return {
+        **blocked,
+        "key": repr(abbreviate_key(key)) if key else key,
+        "nextRetry": format_timestamp(blocked["nextRetryAtMs"]),
+        "message": f"{message['segmentId']}:{message['offset']}" if message else None,
+        "msgPending": f"{blocked['msgPending']:,}{at_least}",
+    }
 
 
 @subscriptions.command("retry-keys")
@@ -335,15 +340,21 @@ def assignments(invocation: Invocation, admin: Admin, topic: TopicName, subscrip
 @with_admin
 def peek(invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, count: int) -> None:
     """Show the next messages without consuming them."""
-    rows = [{**each, "value": _decode_value(each)} for each in admin.peek(topic, subscription, count=count)]
+    rows = [
+        {**message, "value": _decode_value(message)}
+        for message in admin.peek(topic, subscription, count=count)
+    ]
     invocation.output.rows(rows, ("segmentId", "offset", "key", "value"), empty="No messages.")
 
 
 def _decode_value(message: rest.PeekedMessage) -> str | None:
     """Decode the value as UTF-8, falling back to its base64 form."""
     value = message["value"]
+    if not value:
+        return value
+
     try:
-        return value and base64.b64decode(value).decode()
+        return base64.b64decode(value).decode()
     except ValueError:
         return value
 
@@ -376,11 +387,9 @@ def skip(
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
     _confirm_skip(invocation, peers, ask=not (yes or preview))
 
-    _show_result(
-        invocation,
-        "Skipped the message" if message else f"Skipped up to {count} messages",
-        admin.skip(topic, subscription, count or 1, message=message, preview=preview),
-    )
+    prediction = admin.skip(topic, subscription, count or 1, message=message, preview=preview)
+    confirmation = "Skipped the message" if message else f"Skipped up to {count} messages"
+    _show_result(invocation, confirmation, prediction)
 
 
 @subscriptions.command()
@@ -419,11 +428,8 @@ def seek(
     if effect and any(segment["toPosition"] > segment["fromPosition"] for segment in effect["segments"]):
         _confirm_skip(invocation, peers, ask=not (yes or preview))
 
-    _show_result(
-        invocation,
-        f"Reset the position of {subscription}",
-        admin.seek(topic, subscription, start, preview=preview),
-    )
+    prediction = admin.seek(topic, subscription, start, preview=preview)
+    _show_result(invocation, f"Reset the position of {subscription}", prediction)
 
 
 @subscriptions.command("clear-backlog")
@@ -442,11 +448,8 @@ def clear_backlog(
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
     _confirm_skip(invocation, peers, ask=not (yes or preview))
 
-    _show_result(
-        invocation,
-        f"Cleared the backlog of {subscription}",
-        admin.clear_backlog(topic, subscription, preview=preview),
-    )
+    prediction = admin.clear_backlog(topic, subscription, preview=preview)
+    _show_result(invocation, f"Cleared the backlog of {subscription}", prediction)
 
 
 @subscriptions.command()
@@ -492,7 +495,8 @@ def redrive(
     is_edited = any(edit not in (None, {}, False) for edit in edits.values())
     if is_edited and len(selected) != 1:
         raise click.UsageError("To change a dead letter, select exactly one with --message.")
-    if sum([count is not None, bool(selected), reason is not None]) > 1:
+    given_selectors = [count is not None, bool(selected), reason is not None]
+    if given_selectors.count(True) > 1:
         raise click.UsageError("Pass only one of --count, --message and --reason.")
     if preview and reason is None:
         raise click.UsageError("--preview requires --reason.")
@@ -518,14 +522,13 @@ def redrive(
     if selected:
         source = dead_letter_topic or default_topic(topic, subscription)
         letters = [
-            {**each, "edited": read_edited(admin, source, each, **edits) if is_edited else None}
-            for each in selected
+            {**message_id, "edited": read_edited(admin, source, message_id, **edits) if is_edited else None}
+            for message_id in selected
         ]
-        invocation.output.document(
-            admin.redrive_selected(
-                topic, subscription, letters, dead_letter_topic=source, all_subscriptions=all_subscriptions
-            )
+        outcome = admin.redrive_selected(
+            topic, subscription, letters, dead_letter_topic=source, all_subscriptions=all_subscriptions
         )
+        invocation.output.document(outcome)
         return
 
     result = admin.redrive(
@@ -636,7 +639,9 @@ def _confirm_redrive(
         invocation.output.warn(
             f"If the dead-letter topic is replicated, the dead letters also count as redriven on {peers}."
         )
-    if ask and (peer := status.get("activePeer")):
+
+    peer = status.get("activePeer")
+    if ask and peer:
         question = f"The consumers on {peer} get them only if this topic is replicated to it. Redrive here?"
         click.confirm(question, abort=True, err=True)
 

@@ -94,9 +94,12 @@ def create(
 def get_metadata(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     """Show a topic's epoch, segments, properties and policy."""
     body = admin.get_topic(topic)
-    invocation.output.document(body if invocation.output.as_json else _without_segments(body))
-    if not invocation.output.as_json:
-        invocation.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
+    if invocation.output.as_json:
+        invocation.output.document(body)
+        return
+
+    invocation.output.document(_without_segments(body))
+    invocation.output.rows(_segment_rows(body), SEGMENT_COLUMNS, empty="No segments.")
 
 
 def _without_segments(body: rest.Topic) -> dict[str, Any]:
@@ -132,29 +135,28 @@ def stats(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
 
 
 def _show_stats(invocation: Invocation, body: rest.TopicStats) -> None:
-    nested = {"layout", "subscriptions", "producers", "connectedProducers", "autoScale"}
-    invocation.output.document(
-        {key: value for key, value in body.items() if key not in nested}
-        | {"connectedProducers": len(body["connectedProducers"])}
-    )
+    nested_fields = {"layout", "subscriptions", "producers", "connectedProducers", "autoScale"}
+    totals = {key: value for key, value in body.items() if key not in nested_fields}
+    totals["connectedProducers"] = len(body["connectedProducers"])
+    invocation.output.document(totals)
 
-    segments = [{"segment": segment_id, **each} for segment_id, each in body["layout"]["segments"].items()]
-    invocation.output.rows(segments, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
+    segments = body["layout"]["segments"]
+    segment_rows = [{"segment": segment_id, **segment} for segment_id, segment in segments.items()]
+    invocation.output.rows(segment_rows, ("segment", "state", "storageSize", "nodeUrl"), empty="No segments.")
 
-    loads = [
-        {"segment": segment_id, **load}
-        for segment_id, each in body["layout"]["segments"].items()
-        if (load := each["load"])
-    ]
+    load_rows = []
+    for segment_id, segment in segments.items():
+        if load := segment["load"]:
+            load_rows.append({"segment": segment_id, **load})
     rate_columns = ("segment", "msgRateIn", "byteRateIn", "msgRateOut", "byteRateOut")
-    invocation.output.rows(loads, rate_columns, empty="No load data.")
+    invocation.output.rows(load_rows, rate_columns, empty="No load data.")
 
-    rows = [
-        {"subscription": name, **each, "consumers": len(each.get("consumers", []))}
-        for name, each in body["subscriptions"].items()
+    subscription_rows = [
+        {"subscription": name, **subscription, "consumers": len(subscription.get("consumers", []))}
+        for name, subscription in body["subscriptions"].items()
     ]
     columns = ("subscription", "type", "msgBacklog", "consumers", "msgRateOut")
-    invocation.output.rows(rows, columns, empty="No subscriptions.")
+    invocation.output.rows(subscription_rows, columns, empty="No subscriptions.")
 
 
 @topics.command()
@@ -284,11 +286,13 @@ def locate(invocation: Invocation, admin: Admin, topic: TopicName, key: str, at_
             "range": None if segment is None else format_range(segment),
             "entry bucket": body["entryBucket"],
             "hash": f"{body['segmentHash']:04x}",
-            "lineage": [each["segmentId"] for each in body["lineage"]],
+            "lineage": [node["segmentId"] for node in body["lineage"]],
         }
     )
 
-    rows = [{"subscription": name, **each} for name, found in body["subscriptions"].items() for each in found]
+    rows: list[dict[str, Any]] = []
+    for subscription, readings in body["subscriptions"].items():
+        rows += [{"subscription": subscription, **reading} for reading in readings]
     invocation.output.rows(rows, POSITION_COLUMNS, empty="No subscriptions.")
 
 
@@ -354,7 +358,7 @@ def loads(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
         return
 
     invocation.output.document({"known": body["known"], "as of": format_timestamp(body["watermarkMs"])})
-    rows = [{"segment": number, **rates} for number, rates in body["segments"].items()]
+    rows = [{"segment": segment_id, **rates} for segment_id, rates in body["segments"].items()]
     invocation.output.rows(rows, LOAD_COLUMNS, empty="No load reported.")
 
 
@@ -368,14 +372,16 @@ def load_history(invocation: Invocation, admin: Admin, topic: TopicName, last: f
     Recent data has one-minute resolution. Older data is rolled up to ten minutes and then to one hour.
     """
     now_ms = int(datetime.now(UTC).timestamp() * 1000)
+    rollups = admin.get_load_history(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
+
     rows = [
         {
-            **each,
-            "from": format_timestamp(each["minuteMs"]),
-            "minutes": each["spanMs"] // 60_000,
-            "mean/s": sum(each["mean"]),
+            **rollup,
+            "from": format_timestamp(rollup["minuteMs"]),
+            "minutes": rollup["spanMs"] // 60_000,
+            "mean/s": sum(rollup["mean"]),
         }
-        for each in admin.get_load_history(topic, from_ms=now_ms - int(last * 1000), to_ms=now_ms)
+        for rollup in rollups
     ]
     invocation.output.rows(rows, ("from", "minutes", "segmentId", "mean/s"), empty="No load reported.")
 

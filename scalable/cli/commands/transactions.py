@@ -80,11 +80,13 @@ def list_transactions(
     invocation: Invocation, admin: Admin, /, state: TransactionState, limit: int | None
 ) -> None:
     """List the oldest open transactions, or the most recently ended ones."""
-    found = fetch_all(
+    records = fetch_all(
         lambda size, offset: admin.list_transactions(state=state, limit=size, offset=offset), limit
     )
+
+    rows = [_row(transaction) for transaction in records]
     columns = (*COLUMNS, *STATE_COLUMNS.get(state, ()))
-    invocation.output.rows([_row(each) for each in found], columns, empty=f"No {state.lower()} transactions.")
+    invocation.output.rows(rows, columns, empty=f"No {state.lower()} transactions.")
 
 
 def _row(transaction: rest.TransactionInfo) -> dict[str, Any]:

@@ -44,7 +44,9 @@ class TopologyDisplay:
     """Displays topology updates: redrawn in place on a terminal, and appended otherwise."""
 
     def __init__(self, invocation: Invocation, topic: TopicName, *, active_only: bool) -> None:
-        self._invocation, self._topic, self._active_only = invocation, topic, active_only
+        self._invocation = invocation
+        self._topic = topic
+        self._active_only = active_only
         self._watch = AsyncTopologyWatch(
             ServiceAddress(invocation.url, invocation.token), topic, client="scalable-topics", detail="full"
         )
@@ -62,7 +64,10 @@ class TopologyDisplay:
         async with self._watch as watch:
             with suppress(TimeoutError):
                 async with time_limit(seconds):
-                    await (self._print_each(watch) if self._appends else self._draw_each(watch))
+                    if self._appends:
+                        await self._print_each(watch)
+                    else:
+                        await self._draw_each(watch)
 
     @property
     def _appends(self) -> bool:
@@ -136,7 +141,9 @@ async def _follow(
 
 
 def _print(invocation: Invocation, change: TopicsChange) -> None:
-    removed, added = (sorted(map(str, names)) for names in (change.removed, change.added))
-    lines = [*(f"- {name}" for name in removed), *(f"+ {name}" for name in added)]
+    removed = sorted(str(name) for name in change.removed)
+    added = sorted(str(name) for name in change.added)
+
+    lines = [f"- {name}" for name in removed] + [f"+ {name}" for name in added]
     if lines or invocation.output.as_json:
         invocation.output.event({"removed": removed, "added": added}, "\n".join(lines))

@@ -125,8 +125,8 @@ def update(
     """Change a webhook's URL, format, scope or kinds."""
     if kinds and all_kinds:
         raise click.UsageError("Pass either --kind or --all-kinds.")
-    selected = kinds if kinds or all_kinds else None
-    if {receiver_url, format_name, scope, selected, console_url} == {None}:
+    new_kinds = kinds if kinds or all_kinds else None
+    if {receiver_url, format_name, scope, new_kinds, console_url} == {None}:
         raise click.UsageError("Pass at least one option to change.")
 
     admin.update_webhook(
@@ -134,7 +134,7 @@ def update(
         url=receiver_url,
         payload_format=format_name,
         scope=scope,
-        kinds=selected,
+        kinds=new_kinds,
         console_url=console_url,
     )
     invocation.output.done(f"Updated {name}", webhook=name)
@@ -192,12 +192,13 @@ def unmute(invocation: Invocation, admin: Admin, name: str) -> None:
 @with_admin
 def send_test(invocation: Invocation, admin: Admin, name: str, wait: float) -> None:
     """Send a test notification, and fail unless the receiver accepts it."""
-    delivery, deadline = admin.send_test_notification(name), time.monotonic() + wait
+    delivery = admin.send_test_notification(name)
+    deadline = time.monotonic() + wait
 
     while delivery["state"] == "pending" and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)
         latest = admin.list_webhook_deliveries(name, limit=MAX_DELIVERIES)
-        delivery = next((each for each in latest if each["id"] == delivery["id"]), delivery)
+        delivery = next((listed for listed in latest if listed["id"] == delivery["id"]), delivery)
 
     if delivery["state"] != "delivered":
         raise click.ClickException(delivery["error"] or "The test is still queued. Check that a worker runs.")
@@ -212,9 +213,9 @@ def send_test(invocation: Invocation, admin: Admin, name: str, wait: float) -> N
 @with_admin
 def deliveries(invocation: Invocation, admin: Admin, name: str, limit: int) -> None:
     """List a webhook's deliveries, newest first."""
-    found = admin.list_webhook_deliveries(name, limit=limit)
+    latest = admin.list_webhook_deliveries(name, limit=limit)
     rows: Sequence[Mapping[str, object]] = (
-        found if invocation.output.as_json else [_flatten(each) for each in found]
+        latest if invocation.output.as_json else [_flatten(delivery) for delivery in latest]
     )
     invocation.output.rows(rows, DELIVERY_COLUMNS, empty="No deliveries.")
 

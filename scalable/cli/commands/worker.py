@@ -100,18 +100,20 @@ def worker(
     )
     logging.getLogger("httpx").setLevel(logging.WARNING)
 
+    if serializer in SERIALIZERS:
+        value_serializer = SERIALIZERS[serializer]
+    else:
+        value_serializer = import_object(serializer, "serializer", "bytes, text, json or module:name")
     options = {
-        "serializer": SERIALIZERS[serializer]
-        if serializer in SERIALIZERS
-        else import_object(serializer, "serializer", "bytes, text, json or module:name"),
+        "serializer": value_serializer,
         "max_deliveries": max_deliveries if kind == "queue" else None,
         "exclusive": exclusive or None,
         "prefetch_messages": prefetch,
     }
-    given = {name: value for name, value in options.items() if value is not None}
+    given_options = {name: value for name, value in options.items() if value is not None}
 
     try:
-        consumer = CONSUMERS[kind](invocation.url, topic, subscription, invocation.token, **given)
+        consumer = CONSUMERS[kind](invocation.url, topic, subscription, invocation.token, **given_options)
         runner = Worker(
             consumer,
             function,
