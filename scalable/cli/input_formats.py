@@ -293,8 +293,10 @@ def parse_messages(lines: Lines, renumber: Callable[[PrintedMessage], int | None
             raise BadLine(number, f"needs schema version {message.schema_version}: {error}") from error
 
         # An exported value that looks like text can be Avro.
-        is_typed = message.is_structured or (version is None and message.value_base64 is msgspec.UNSET)
-        needs_encoding = is_typed if message.encode is None else message.encode
+        is_plain_text = version is None and message.value_base64 is msgspec.UNSET
+        needs_encoding = message.encode
+        if needs_encoding is None:
+            needs_encoding = message.is_structured or is_plain_text
 
         # The extra half millisecond keeps the producer's conversion from rounding down.
         deliver_at = EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)

@@ -60,6 +60,7 @@ class RegularTopicType(TopicType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> TopicName:
         if isinstance(value, str):
             without_scheme = value.removeprefix(PERSISTENT_SCHEME)
+            # A name with two schemes stays as it is, so that it is rejected.
             if "://" not in without_scheme:
                 value = without_scheme
         return super().convert(value, param, ctx)

@@ -92,7 +92,7 @@ class TargetSchemas:
         return self._target_versions[version]
 
     def _copy(self, source: TopicName, version: int) -> int:
-        """Register a version of another topic. The output of `consume` names its topic, but has no schemas."""
+        """Register a version of another topic. `consume` prints the name of its topic, but no schemas."""
         with self._invocation.admin() as admin:
             return self._register(read_schema(admin.get_schema(source, version)), is_deleted=False)
 

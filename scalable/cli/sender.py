@@ -99,7 +99,8 @@ class Sender:
             with suppress(_Stopped):
                 for message in messages:
                     self._parsed.append(message)
-                    self.last_line, self.unit = message.line, message.unit
+                    self.last_line = message.line
+                    self.unit = message.unit
         except (click.ClickException, OSError, *SEND_ERRORS) as error:
             return error
         return None

@@ -64,6 +64,7 @@ def _wrap_stdout(stream: TextIO | None) -> CheckedStdout:
         stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
     assert isinstance(stream, io.TextIOWrapper)
 
+    # These are read first, because the stream cannot be used after `detach`.
     encoding = stream.encoding
     errors = stream.errors
     line_buffering = stream.line_buffering

@@ -444,7 +444,7 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
     listed = [
         _serialize_listed(summary, surroundings[subscription_id])
         for subscription_id, summary in zip(ids, _serialize_subscriptions(page), strict=True)
-        if subscription_id in surroundings  # It may have been deleted since.
+        if subscription_id in surroundings  # The subscription may have been deleted.
     ]
     return {"subscriptions": listed, "nextOffset": query.next_offset(summaries), "total": total}
 
@@ -507,7 +507,7 @@ def serialize_backlogs(
     }
 
 
-def _serialize_segment_backlogs(stats: TopicStats) -> list[rest.SegmentBacklog]:
+def _serialize_segment_backlogs(stats: TopicStats) -> list[rest.SegmentBacklogSummary]:
     owners: defaultdict[int, list[str]] = defaultdict(list)
     queue_consumers: list[str] = []
     blocked_ids: set[int] = set()
@@ -521,7 +521,7 @@ def _serialize_segment_backlogs(stats: TopicStats) -> list[rest.SegmentBacklog]:
         blocking_ids.update(subscription.backlog.find_blocking())
 
     unacknowledged = [subscription.backlog.unacknowledged for subscription in stats.subscriptions]
-    segments: list[rest.SegmentBacklog] = []
+    segments: list[rest.SegmentBacklogSummary] = []
     for segment_id in sorted(stats.topic.layout.segments):
         consumers = owners[segment_id] + queue_consumers
         segments.append(
@@ -576,8 +576,10 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
     store = stats.store
     rates = stats.load.rates
     subscriptions = {
-        reader.subscription.name: _serialize_segment_subscription(reader) for reader in stats.subscriptions
+        progress.subscription.name: _serialize_segment_subscription(progress)
+        for progress in stats.subscriptions
     }
+    backlog_sizes = [subscription["backlogSize"] for subscription in subscriptions.values()]
 
     return {
         "name": str(SegmentName(stats.topic, segment.hash_range, segment.segment_id)),
@@ -593,9 +595,7 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
         "endOffset": store.end_offset,
         "topicCreationTimeMs": store.created_at_ms,
         "storageSize": store.bytes_stored,
-        "backlogSize": max(
-            (subscription["backlogSize"] for subscription in subscriptions.values()), default=0
-        ),
+        "backlogSize": max(backlog_sizes, default=0),
         "msgRateIn": round(rates.msg_rate_in, 3),
         "byteRateIn": round(rates.bytes_rate_in, 3),
         "msgRateOut": round(rates.msg_rate_out, 3),
@@ -607,13 +607,13 @@ def serialize_segment_stats(stats: SegmentDetails) -> rest.SegmentStats:
     }
 
 
-def _serialize_segment_subscription(reader: SegmentSubscription) -> rest.SegmentSubscriptionStats:
+def _serialize_segment_subscription(progress: SegmentSubscription) -> rest.SegmentSubscriptionStats:
     return {
-        "type": reader.subscription.type.value,
-        "msgBacklog": reader.backlog.messages,
-        "backlogExact": reader.backlog.exact,
-        "backlogSize": reader.backlog_bytes,
-        "position": reader.backlog.position,
-        "endOffset": reader.backlog.end_offset,
-        "consumers": [{"consumerName": name} for name in reader.consumers],
+        "type": progress.subscription.type.value,
+        "msgBacklog": progress.backlog.messages,
+        "backlogExact": progress.backlog.exact,
+        "backlogSize": progress.backlog_bytes,
+        "position": progress.backlog.position,
+        "endOffset": progress.backlog.end_offset,
+        "consumers": [{"consumerName": name} for name in progress.consumers],
     }

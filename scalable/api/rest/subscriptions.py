@@ -293,13 +293,12 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
     consumers: list[rest.ConsumerStats] = []
     for consumer in stats.consumers:
         client = clients.get(consumer.name)
+        address = _find_address(stats.subscription, consumer.name) if client is None else client.address
         consumers.append(
             {
                 **_serialize_session(consumer.name, sessions(consumer.name), consumer.registered_at_ms),
                 "clientVersion": None if client is None else client.client_version,
-                "address": _find_address(stats.subscription, consumer.name)
-                if client is None
-                else client.address,
+                "address": address,
                 "standby": consumer.standby,
                 "segmentIds": list(consumer.segment_ids),
             }

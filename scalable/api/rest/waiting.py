@@ -130,7 +130,7 @@ def pause_and_confirm(pause: Callable[[], int]) -> bool:
 
 
 def _is_finished_or_deleted(name: TopicName, operation_id: str) -> bool | None:
-    """Return True, or None while the operation runs, because `wait_blocking` waits as long as it gets None."""
+    """Return None instead of False, because `wait_blocking` keeps waiting only while it gets None."""
     try:
         operation = operation_requests.get_operation(name=name, operation_id=operation_id)
     except OperationNotFound:  # The topic was deleted.

@@ -240,7 +240,7 @@ def search(
     matches = 0
     scanned = 0
     has_more = True
-    warnings = set[str]()
+    warnings: set[str] = set()
 
     progress = progress_bar(quiet=invocation.output.as_json)
     task = progress.add_task("searching", total=None)
@@ -254,8 +254,8 @@ def search(
 
             cursor = page["cursor"]
             has_more = page["hasMore"]
-            matches = matches + len(page["messages"])
-            scanned = scanned + page["scanned"]
+            matches += len(page["messages"])
+            scanned += page["scanned"]
             warnings.update(_find_warnings(page))
             progress.update(task, completed=scanned, total=scanned + page["remaining"])
     finally:
@@ -358,7 +358,7 @@ def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     cursor = None
     scanned = 0
     has_more = True
-    warnings = set[str]()
+    warnings: set[str] = set()
 
     with progress_bar(quiet=invocation.output.as_json) as progress:
         task = progress.add_task("counting", total=None)
@@ -371,7 +371,7 @@ def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
 
             cursor = page["cursor"]
             has_more = page["hasMore"]
-            scanned = scanned + page["scanned"]
+            scanned += page["scanned"]
             warnings.update(_find_warnings(page))
             progress.update(task, completed=scanned, total=scanned + page["remaining"])
             if has_more and len(totals) > MAX_REASONS:
@@ -526,7 +526,7 @@ def _write_json_lines(
     topic's schema history, and so does a message whose version is newer than that history.
     """
     count = 0
-    known_versions = set[int]()
+    known_versions: set[int] = set()
     for message in browsed:
         count += 1
         fields = {name: value for name, value in message.items() if name in EXPORTED_FIELDS}

@@ -147,8 +147,8 @@ def produce(
     if input_format == "json":
         line_count = None  # The lines of a document do not tell how many items it has.
 
-    is_typed_in = bool(source and source.isatty())
-    with progress_bar(quiet=invocation.output.as_json or is_typed_in) as progress:
+    is_interactive = bool(source and source.isatty())
+    with progress_bar(quiet=invocation.output.as_json or is_interactive) as progress:
         task = progress.add_task("sending", total=None if line_count is None else line_count * repeat)
         producer = AsyncProducer(
             url=invocation.url,

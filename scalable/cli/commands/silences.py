@@ -65,10 +65,8 @@ def create(
 @with_admin
 def list_silences(invocation: Invocation, admin: Admin, resource: str | None, limit: int | None) -> None:
     """List the silences in effect, or those in and around a tenant, namespace or topic."""
-    in_effect = fetch_all(
-        lambda size, offset: admin.list_silences(resource, limit=size, offset=offset), limit
-    )
-    _show(invocation, in_effect)
+    records = fetch_all(lambda size, offset: admin.list_silences(resource, limit=size, offset=offset), limit)
+    _show(invocation, records)
 
 
 @silences.command()
