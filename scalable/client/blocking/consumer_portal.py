@@ -125,9 +125,6 @@ class ConsumerPortal(Portal):
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         self._snapshot_messages = 0
-        self._is_requested = False
-        """Whether a thread has asked for the snapshot."""
-        self._offer_until = -inf
         self._is_failing = watch_exceptions()
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = self._is_answering = self._is_settled = False
@@ -295,10 +292,7 @@ class ConsumerPortal(Portal):
         if snapshot is not None and (taken := snapshot.withdraw()):
             self.control.poll_timer.reset()
             self._apply(partial(self.control.take, batch_size=snapshot.batch_size), taken)
-            if self._is_requested:
-                self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
-            if snapshot.batch_size == 1:
-                self._offer_until = monotonic() + SNAPSHOT_SECONDS
+            self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
         elif self._requests:
             self.control.poll_timer.reset()  # Waiting counts as progress.
         for _ in range(len(self._deferred)):
@@ -312,24 +306,16 @@ class ConsumerPortal(Portal):
             self.control.fail(error)
 
     def after_step(self) -> None:
-        if not self._requests:
-            self._offer_next_message()
-        elif not self._is_answering:
+        if self._requests and not self._is_answering:
             self._is_answering = self._is_settled = True
             self._loop.call_soon(self._answer_when_settled, MAX_POSTPONEMENTS)
-
-    def _offer_next_message(self) -> None:
-        """Otherwise a handler that outlasts its snapshot would wait for the loop before each message."""
-        last_abort = aborts.last
-        if monotonic() < self._offer_until and (messages := self.control.peek_ahead()):
-            self._publish(messages, 1, last_abort, is_requested=False)
 
     def _attend(self) -> None:
         """Do what the threads have asked for. They call this, or a timer does while they are busy."""
         self.before_step()
         self.after_step()
         is_busy, self._is_busy = self._is_busy, False
-        self._needs_wakeup = not is_busy and self._snapshot is None
+        self._needs_wakeup = not is_busy
         if is_busy or self._deferred:
             self._attend_within(BUSY_INTERVAL_SECONDS)
 
@@ -382,16 +368,14 @@ class ConsumerPortal(Portal):
         with acting_for(request.caller):
             messages = control.peek(batches * request.batch_size)
         if messages:
-            self._publish(messages, request.batch_size, last_abort, is_requested=True)
+            lease_end = control.find_lease_end(messages)
+            self._snapshot = _Snapshot(messages, request.batch_size, last_abort, lease_end)
+            self._needs_wakeup = False
+            self._attend_within(BUSY_INTERVAL_SECONDS)
         elif control.has_due_callbacks():
             raise _CallbacksDue
         else:
             control.raise_before_waiting()
-
-    def _publish(self, messages: list[Any], batch_size: int, last_abort: int, *, is_requested: bool) -> None:
-        self._snapshot = _Snapshot(messages, batch_size, last_abort, self.control.find_lease_end(messages))
-        self._is_requested, self._needs_wakeup = is_requested, False
-        self._attend_within(BUSY_INTERVAL_SECONDS)
 
 
 _dropped: dict[ConsumerPortal, Callable[[], Awaitable[None]]] = {}

@@ -609,7 +609,7 @@ class StreamReceiveQueue:
             callback()
 
     @property
-    def is_screening(self) -> bool:
+    def _is_screening(self) -> bool:
         """Whether pending messages affect what comes next. If so, `peek` can set messages aside."""
         pending = self.pending
         return bool(self.held.buffer or pending.blocked or pending.bound or pending.owed_messages)
@@ -618,7 +618,7 @@ class StreamReceiveQueue:
         """Return the messages that `next_messages` would, and leave them in the buffer."""
         if self.held.buffer:
             return list(islice(self.held.buffer.values(), limit))
-        if self.is_screening:
+        if self._is_screening:
             return list(islice(chain.from_iterable(map(self._screen, list(self._rotation))), limit))
         return list(islice(chain.from_iterable(owned.buffer for owned in self._rotation), limit))
 
@@ -658,7 +658,7 @@ class StreamReceiveQueue:
             self.held.take(len(messages))
             if not self.held.buffer:
                 self.on_sync_due()
-        elif self.is_screening:
+        elif self._is_screening:
             for message in messages:
                 owned = self._find_owned(message)
                 assert owned is not None
@@ -673,7 +673,7 @@ class StreamReceiveQueue:
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the ranges."""
-        pending = self.pending  # Repeating `is_screening` saves a call per message.
+        pending = self.pending  # Repeating `_is_screening` saves a call per message.
         if self.held.buffer or pending.blocked or pending.bound or pending.owed_messages:
             return next(iter(self.next_messages(1)), None)
         if not self._rotation:
@@ -690,7 +690,7 @@ class StreamReceiveQueue:
     def next_messages(self, limit: int) -> list[Message]:
         """Return up to `limit` prefetched messages. Each range in turn gives as many as it has."""
         messages: list[Message] = []
-        if self.is_screening:
+        if self._is_screening:
             self.take(messages := self.peek(limit))
             return messages
         while self._rotation and len(messages) < limit:
