@@ -34,6 +34,7 @@ class Announcer(RangeObserver):
     ) -> None:
         self._topic, self._queue, self._callbacks = topic, queue, callbacks
         self._is_member, self._on_change = is_member, on_change
+
         self._announced: dict[OwnedRange, KeyArea] = {}
         self._unannounced: set[OwnedRange] = set()
         self._ended: list[KeyArea] = []
@@ -42,6 +43,7 @@ class Announcer(RangeObserver):
         """Likewise, but some of their messages will be delivered again."""
         self._assignment: Notice | None = None
         """The call of `on_assigned` that has not returned yet."""
+
         queue.observer = self
         callbacks.sources.add(self)
 
@@ -60,8 +62,10 @@ class Announcer(RangeObserver):
             self._unannounced -= {old}
             self._unannounced.update(new)
             return
+
         whole = self._announced.pop(old)
         self._announced |= {each: _area_of(each) for each in new}
+
         for first, end in subtract_ranges([_span_of(old)], merge_ranges(map(_span_of, new))):
             area = whole._replace(key=KeyRange(old.segment_id, (first, end - 1)))
             key_ids = (key_id for _, key_id in old.ledger.unfinished(old.consumed))
@@ -109,6 +113,8 @@ class Announcer(RangeObserver):
             or (self._queue.waits and any(self._find_leaving()))
             or (self._unannounced and any(self._find_arriving()))
         )
+
+        # Without a lease, `next_notice` reports only lost keys.
         if is_due and (self._lost or self._is_member()):
             self._callbacks.due[self] = None
         return not (is_due or self._callbacks.is_closing)
@@ -117,6 +123,7 @@ class Announcer(RangeObserver):
         """Return whether a message's key is announced. A pending message can outlast its key's range."""
         if message.key is None or self._queue.find(message) in self._announced:
             return True
+
         hash32 = key_hash(message.key)
         return any(each.has(hash32) for each in self._announced.values())
 
@@ -124,6 +131,7 @@ class Announcer(RangeObserver):
         """Return nothing while a callback is due, and give back the claimed messages of revoked keys."""
         if not self.check():
             return []
+
         messages, held = self._queue.peek(limit), self._queue.held
         if held.buffer and not all(map(self.is_assigned, messages)):
             held.give_back(location for location, each in held.buffer.items() if not self.is_assigned(each))
@@ -144,13 +152,16 @@ class Announcer(RangeObserver):
         """Return the next callback to run: an unfinished one, then lost, leaving and arriving keys."""
         if self._assignment:
             return self._assignment
+
         if self._lost:
             self._give_back_lost()
             return self._revoke(list(self._lost), is_lost=True)
+
         if not self._is_member():  # Only the leader can tell whether a flush is still safe.
             return None
         if areas := [*self._ended, *self._find_leaving()]:
             return self._revoke(areas, is_lost=False)
+
         if arriving := {each: _area_of(each) for each in self._find_arriving()}:
             self._unannounced.difference_update(arriving)
             self._announced |= arriving
@@ -190,6 +201,7 @@ class Announcer(RangeObserver):
             del self._announced[owned]
             self._unannounced.add(owned)
             self._queue.review(owned)
+
         self._on_change()
 
 

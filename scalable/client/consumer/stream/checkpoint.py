@@ -152,11 +152,13 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         if auto_commit_interval_seconds is not None and not auto_commit_interval_seconds > 0:
             raise ValueError("auto_commit_interval_seconds must be positive.")
         self._auto_commit_seconds = auto_commit_interval_seconds
+
         self.skipped: list[Skipped] = []
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         self._pruned: dict[int, None] = {}
         """The ids in `_finished` that commits have shown to be pruned, in that order."""
+
         self._requests: dict[int, asyncio.Future[Committed]] = {}
         self._unanswered: dict[int, Commit | Restore] = {}
         self._outgoing: list[Commit | Restore] = []
@@ -164,10 +166,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._restores: set[int] = set()
         """The ids of the unfinished restore requests. Meanwhile, the application gets no messages."""
         self._restored = 0
+
         self._processing: dict[int, int] = {}
         """The first offset, by segment id, of the messages that the application received last."""
         self._receiver: object = None
         """The task or thread that last asked for messages."""
+
         self._ended: set[CheckpointSegment] = set()
         """The segments whose end has arrived since the application last asked for messages."""
         self._reportable: dict[OwnedRange, None] = {}
@@ -216,17 +220,20 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """
         self._require_home()
         frame = Restore(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
+
         self._restores.add(frame.request_id)
         try:
             with self._poll_timer:
                 async with time_limit(timeout_seconds):
                     committed = await self._request(frame)
+                    # Until the new assignment arrives, the buffers still have messages from the old positions.
                     while self._receive_queue.generation < committed.generation:
                         self._raise_failure()
                         await self._changed.wait()
         finally:
             self._restores.remove(frame.request_id)
             self._notify()
+
         return parse_checkpoint_body(committed.checkpoint)
 
     async def _request(self, frame: Commit | Restore) -> Committed:
@@ -235,6 +242,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._unanswered[frame.request_id] = frame
         self._outgoing.append(frame)
         self._notify()
+
         try:
             while not response.done():
                 self._raise_failure()
@@ -246,6 +254,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._requests.pop(frame.request_id, None)
             self._unanswered.pop(frame.request_id, None)
             self._outgoing = [queued for queued in self._outgoing if queued is not frame]
+
         return response.result()
 
     async def _auto_commit(self, interval_seconds: float) -> None:
@@ -263,6 +272,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """Return the checkpoint before the messages that the application is processing, if it has any."""
         if not self._finished:
             return None
+
         checkpoint = self.checkpoint()
         positions = dict(checkpoint.positions)
         for segment_id in self._processing.keys() & self._finished.keys():
@@ -280,9 +290,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     def _registration(self) -> Register:
         # These requests are idempotent, so resend any that the previous session may have lost.
         self._outgoing = list(self._unanswered.values())
+
         for segment in self._receive_queue.owned.values():
             if isinstance(segment, CheckpointSegment):
                 segment.end_reported = False
+
         if self._membership.incarnation is None:
             return self._initial_registration
         return Register(kind="CHECKPOINT")  # On reconnect, resume from the group's positions.
@@ -305,6 +317,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         if frame.request_id is None:
             super()._on_error(frame)
             return
+
         self._unanswered.pop(frame.request_id, None)
         response = self._requests.pop(frame.request_id, None)
         if response is not None and not response.done():
@@ -317,12 +330,15 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._restored = assignment.restored
             self._finished.clear()
             owned.clear()
+
         super()._on_assignment(assignment)
+
         self._reportable = {
             segment: None
             for segment in self._receive_queue.owned.values()
             if segment.is_releasing or segment in self._reportable
         }
+
         self._check_pruned(
             [segment for key, segment in owned.items() if key not in self._receive_queue.owned]
         )
@@ -334,6 +350,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             for segment in revoked
             if not (isinstance(segment, CheckpointSegment) and segment.end_reported)
         }
+
         incarnation = self._membership.incarnation
         if positions and incarnation is not None:
             body = checkpoint_body(Checkpoint(incarnation, positions, self._restored))
@@ -358,8 +375,10 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """Return the next message. The call implies that the previous message has been processed."""
         if self._restores:
             return None
+
         self._receiver = current_caller()
         self._finish_processed()
+
         message = super()._next_message()
         if message is not None:
             self._record_received(message)
@@ -368,6 +387,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     def _peek(self, limit: int) -> list[Message]:
         if self._restores:
             return []
+
         self._receiver = current_caller()
         self._finish_processed()
         return super()._peek(limit)
@@ -391,9 +411,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         segments = [*self._ended, *map(self._receive_queue.owned.get, map(KeyRange, self._processing))]
         self._ended.clear()
         self._processing.clear()
+
         for segment in segments:
             if segment is None or segment.segment_id in keep:
                 continue
+
             if isinstance(segment, CheckpointSegment) and segment.finish():
                 segment.end_due = True
                 self._reportable[segment] = None
@@ -404,9 +426,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         outgoing, self._outgoing = self._outgoing, []
         for frame in outgoing:
             await connection.send(frame)
+
         for segment in list(self._reportable):
             if not self._receive_queue.has(segment):
                 continue
+
             if isinstance(segment, CheckpointSegment) and segment.end_due and not segment.end_reported:
                 segment.end_reported = True
                 self._finished[segment.segment_id] = segment.consumed

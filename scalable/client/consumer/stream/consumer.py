@@ -116,6 +116,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         )
         self._overdue: list[AnyRange] = []
         self._acknowledges_individually = False
+
         self._stream_control = StreamControl(
             self._receive_queue,
             self._flush_pending,
@@ -131,6 +132,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """
         if self._worker is not None:
             return self._worker.call(self._acknowledge_only, (message,), transaction)
+
         self._record_activity()
         if transaction is not None:
             return self._reservations.acknowledge((message,), work_of(transaction))
@@ -148,10 +150,12 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """Acknowledge these messages and no earlier ones. Return False if any has been reassigned."""
         self._record_activity()
         self._acknowledges_individually = True
+
         if transaction is not None:
             if self._worker is not None:
                 return self._reservations.defer(list(messages), work_of(transaction), self._worker)
             return self._reservations.acknowledge(messages, work_of(transaction), cumulative=False)
+
         accepted = True
         for message in messages:
             accepted &= self._receive_queue.acknowledge_individually(message)
@@ -163,6 +167,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """Acknowledge several messages. See `StreamConsumer.acknowledge_batch`."""
         if self._worker is not None:
             return self._worker.call(self._acknowledge_only, list(messages), transaction)
+
         self._record_activity()
         if transaction is not None:
             return self._reservations.acknowledge(messages, work_of(transaction))
@@ -187,6 +192,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
                 f"Pass a result of positions(). After a seek, a {type(positions).__name__} of offsets "
                 "could acknowledge messages that are still being processed."
             )
+
         if self._worker is None:  # A worker has already acknowledged the messages that are finished.
             self._record_activity()
             self._receive_queue.acknowledge_positions(positions.ranges)
@@ -250,7 +256,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         while self._reservation_sender.is_busy:
             await self._changed.wait()
         self._reservations.apply_outcomes()
+
         await self._require_pending_stored(self._receive_queue.pending.flush())
+
         self._wake_fetchers()
         queue = self._receive_queue
         unconfirmed = queue.unconfirmed

@@ -206,6 +206,7 @@ class StreamFetcher:
         connection = await self._route.connect(open_at)
         self._backoff.reset()
         self.wake()
+
         try:
             await race(self._send(connection), self._receive(connection), self._route.end_detour(open_at))
         finally:
@@ -220,9 +221,11 @@ class StreamFetcher:
     async def _send(self, connection: Connection) -> None:
         welcome = connection.welcome
         group_size = min(MAX_GROUPED_FRAMES, welcome.max_frame_bytes // MAX_REQUEST_BYTES)
+
         while True:
             await self._wake.wait()
             self._wake.clear()
+
             # Decide on all requests before the first send, during which the assignment can change.
             requests = list(self._take_requests(self._prefetch.within(welcome.permits)))
             for group in _group(requests, group_size):
@@ -231,6 +234,7 @@ class StreamFetcher:
     def _take_requests(self, prefetch: int) -> Iterator[Request]:
         """Yield the requests of the ranges that have asked, or of all ranges after a `wake`."""
         due, self._due = self._due | self._take_due_acks(), {}
+
         if self._all_due:
             self._all_due = False
             self._check_window()
@@ -239,9 +243,11 @@ class StreamFetcher:
                 if self._is_stale_attachment(owned):
                     self._detaching.add(owned.key)
                     yield Detach(segment_id=owned.segment_id, hashes=owned.key.hashes)
+
         if self._window_due:
             self._window_due = False
             yield Window(limit_bytes=self._window.limit_bytes)
+
         for owned in filter(self._serves, due):
             yield from self._take_range_requests(owned, self._receive_queue.share_prefetch(owned, prefetch))
 
@@ -249,12 +255,14 @@ class StreamFetcher:
         """Return the ranges with acknowledgements if the interval has passed. Otherwise, set a timer."""
         if not self._acks_due:
             return {}
+
         # After a pause, send at once: a blocking handler would delay a timer by a whole message.
         wait_seconds = self._next_ack_at - monotonic()
         if wait_seconds > 0:
             if self._ack_timer is None:
                 self._ack_timer = asyncio.get_running_loop().call_later(wait_seconds, self._on_ack_timer)
             return {}
+
         self._next_ack_at = monotonic() + ACK_INTERVAL_SECONDS
         due, self._acks_due = self._acks_due, {}
         return due
@@ -286,6 +294,7 @@ class StreamFetcher:
         """
         owned.sender = self
         yield from self._receive_queue.take_acks(owned)
+
         segment_id, hashes = owned.key
         if owned.state is RangeState.IGNORING:
             owned.begin_detachment()
@@ -301,12 +310,15 @@ class StreamFetcher:
         owned.begin_attachment()
         self._attachments[owned.key] = owned
         self._detaching.discard(owned.key)  # An unanswered detach belongs to an earlier generation.
+
         permits = owned.initial_permits(prefetch)
         segment_id, hashes = owned.key
+
         if self._membership.history.timeline_changed and owned.acknowledges:
             # A rollback may have lost confirmed acknowledgements, although it kept their messages.
             owned.ledger.resend_all()
             yield from self._receive_queue.take_acks(owned)
+
         yield Attach(
             segment_id=segment_id,
             generation=owned.generation,
@@ -345,11 +357,14 @@ class StreamFetcher:
         """
         key = KeyRange(frame.segment_id, frame.hashes)
         owned = self._receive_queue.owned.get(key)
+        # Ask this first, because a `detached` frame ends the attachment below.
         accepted = owned is not None and self._accepts_deliveries(owned)
+
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
             if owned is not None:
                 self.send_now(owned)
+
         if owned is None or frame.generation != owned.generation:
             return  # A newer assignment overtook this frame.
         match frame:
@@ -376,8 +391,10 @@ class StreamFetcher:
         if isinstance(error, SessionSuperseded):
             self._receive_queue.discard_all()
             raise error
+
         key = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.hashes)
         owned = None if key is None else self._receive_queue.owned.get(key)
+
         if owned is None or frame.generation not in (None, owned.generation):
             # Errors about an earlier generation are normal during a handover.
             level = logging.INFO if key is None else logging.DEBUG
@@ -400,6 +417,7 @@ def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
     """Divide requests into frames of at most `size`, counting each offset range as a request."""
     group: list[Request] = []
     total = 0
+
     for request in requests:
         weight = 1 + len(request.ranges) if isinstance(request, Ack) else 1
         if group and total + weight > size:
@@ -407,5 +425,6 @@ def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
             group, total = [], 0
         group.append(request)
         total += weight
+
     if group:
         yield group

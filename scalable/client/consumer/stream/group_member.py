@@ -163,6 +163,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             RuntimeError: The consumer was already started.
         """
         self._mark_started()
+
         if self._callbacks:
             self._announcer = Announcer(
                 self.topic,
@@ -171,8 +172,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 is_member=self._is_member,
                 on_change=self._notify,
             )
+
         self._reservation_sender.start()
         self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
+
         try:
             async with self._backoff.within(timeout_seconds):
                 with self._poll_timer:
@@ -198,6 +201,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         if self._process != current_process():
             return  # The session belongs to the parent process.
         self._home_loop.require()
+
         try:
             await self._revoke_keys()
         finally:
@@ -207,6 +211,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._advance(State.FLUSHING)
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
+
         try:
             if self._task is not None and not self._task.done():
                 with self._poll_timer:
@@ -230,6 +235,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._advance(State.LEAVING)
         self._backoff.cap_delay(MAX_LEAVE_RETRY_SECONDS)
         self._notify()
+
         _, unfinished = await asyncio.wait([session], timeout=seconds)
         if unfinished:
             logger.warning(
@@ -240,6 +246,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         if self._announcer:
             self._announcer.close()
         self._mark_closed()
+
         tasks = [task for _, task in self._fetchers.values()] + ([self._task] if self._task else [])
         for task in tasks:
             task.cancel()
@@ -329,6 +336,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """Serve one connection to the topic's leader. Return only when the consumer has left."""
         hello = self._membership.hello()
         address, self._leader_url = self._address.at(self._leader_url), None
+
         try:
             connection = await open_connection(
                 address,
@@ -341,12 +349,15 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
+
         self._controller_address, self._session_state = address, SessionState.OPEN
         self._is_registered.clear()
+
         # A closing consumer registers only if it must still store changes to pending messages.
         skips_registration_from = (
             State.FLUSHING if self._receive_queue.pending.is_confirmed else State.LEAVING
         )
+
         try:
             if self._state >= skips_registration_from and self._membership.subscription_id:
                 # Do not register again: that would evict a newer consumer with the same name.
@@ -398,6 +409,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     def _on_error(self, frame: ErrorFrame) -> None:
         error = error_from_frame(frame)
+
         # Act before the socket closes, so that the application receives no more buffered messages.
         if isinstance(error, SessionSuperseded):
             self._fail(error)
@@ -407,6 +419,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._receive_queue.discard_all()
             self._notify()
             raise error
+
         # A release can race with a reassignment, and every node but one redirects to the leader.
         expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
         logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
@@ -434,9 +447,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     async def _report(self, connection: Connection) -> None:
         """Report released segments until the consumer closes, then leave."""
         while self._state < State.LEAVING:
+            # Take the event first, so that a change during a send is not missed.
             changed = self._changed
             await self._release_segments(connection)
             await changed.wait()
+
         if self._state is State.LEAVING and self._failure is None:
             await self._before_leave(connection)
         await self._send_leave(connection)
@@ -450,10 +465,12 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._report_overdue(now)
             if queue.has_releasable:  # No confirmation follows if the cursor was already ahead.
                 self._notify()
+
             if now >= repeat_at and self._state < State.LEAVING:
                 for frame in overdue.intersection(queue.released):
                     await connection.send(frame)
                 overdue, repeat_at = set(queue.released), now + REPEAT_RELEASE_SECONDS
+
             if queue.has_waits or queue.released:
                 await asyncio.sleep(CHECK_SECONDS)
             else:
@@ -463,6 +480,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     async def _send_syncs(self, connection: Connection) -> None:
         """Send the requests that store and claim pending messages, one at a time, whenever one is due."""
         await self._is_registered.wait()
+
         queue = self._receive_queue
         request = queue.pending.request  # The previous session has lost it or its response.
         while True:
@@ -494,6 +512,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
         pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_HEARTBEAT_SECONDS)
         self._poll_timer.saturation_events.add(self._is_heartbeat_due)
+
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
@@ -501,6 +520,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             timeout_ms, clock_ms = round(timeout_seconds * 1_000), int(monotonic() * 1_000)
             self._is_heartbeat_due.clear()
             await connection.send(Heartbeat(timeout_ms=timeout_ms, saturated=saturated, clock_ms=clock_ms))
+
             with suppress(TimeoutError):
                 async with time_limit(min(pause_seconds, self._grace_seconds / 4)):
                     await self._is_heartbeat_due.wait()
@@ -514,6 +534,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     async def _send_leave(self, connection: Connection) -> None:
         if self._state is State.CLOSED:  # This task can run once more before its cancellation arrives.
             return
+
         await connection.send(Leave())
         self._session_state = SessionState.LEAVE_SENT
         # Wait for the server to close the socket. Closing it first could abort the leave.
@@ -522,6 +543,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     def _ensure_fetcher(self, url: str) -> None:
         if url in self._fetchers:
             return
+
         fetcher = StreamFetcher(
             NodeRoute(url, lambda: self._controller_address),
             self._membership,
@@ -532,6 +554,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             on_urgent=self._yielder.make_due,
             spare=self._spare,
         )
+
         task = asyncio.create_task(self._serve(fetcher.run), name=f"{self.name} at {url}")
         self._fetchers[url] = fetcher, task
 

@@ -136,6 +136,7 @@ class Holdings:
         held.consumed, held.consumed_at_abort = owned.consumed, owned.consumed_at_abort
         if owned.is_releasing:
             held.recall(owned)
+
         for offset, key_id in key_ids.items():
             self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
             owned.acknowledge_one(offset)  # The range passes it. The record keeps it unacknowledged.
@@ -195,6 +196,7 @@ class Holdings:
     def _acknowledge(self, held: HeldRange, offset: int) -> None:
         location = held.key.segment_id, offset
         self._pending.acknowledge(self._remove(held, location), location)
+
         # The message stays in the index for a while, so that a repeated acknowledgement still finds it.
         self._finished.append((location, held))
         if len(self._finished) > MAX_FINISHED:
@@ -206,6 +208,7 @@ class Holdings:
         """Remove a message, and its range if it was the last. Return its key id."""
         self.buffer.pop(location, None)
         self.claims.pop(location, None)
+
         if len(held.key_ids) == 1:
             del self.ranges[held.generation][held]
             if not self.ranges[held.generation]:

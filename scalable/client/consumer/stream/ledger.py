@@ -48,10 +48,12 @@ class Ledger:
         self.overtaken: OrderedDict[int, int | None] = OrderedDict()
         self.durable = position
         """The position that the server has confirmed."""
+
         self._batches: deque[_Batch] = deque()
         self._weight = 0
         self._forgotten = array("q")
         """The first and end offset of each run of messages whose batches were dropped to save memory."""
+
         self._sent_position = self._sent_frontier = position
         """The `position` and the `frontier` at the last `take_unsent`."""
         self._unsent: list[Range] = []
@@ -96,6 +98,7 @@ class Ledger:
             passed = bisect_right(self._forgotten, self.frontier) // 2 * 2
             if 2 * passed >= len(self._forgotten):
                 del self._forgotten[:passed]
+
         while self._batches and self._batches[0].offsets[-1] < self.frontier:
             self._pop_batch()
 
@@ -110,6 +113,7 @@ class Ledger:
         start = max(start, self.frontier)
         if self._forgotten:
             yield from ((offset, None) for offset in takewhile(end.__gt__, self._forgotten_from(start)))
+
         for batch in self._batches:
             if batch.offsets[0] >= end:
                 return
@@ -122,6 +126,7 @@ class Ledger:
                 return
             if entry[0] >= start:
                 yield entry
+
         yield from self.ahead(end, start)
 
     # Acknowledgements
@@ -134,6 +139,7 @@ class Ledger:
     def pass_gap(self, fetched: int) -> None:
         """Move the frontier to the next message, or to `fetched` if there is none."""
         self._drop_passed()
+
         if self._forgotten:
             self.frontier = next(self._forgotten_from(self.frontier))
         elif self._batches:
@@ -184,10 +190,12 @@ class Ledger:
         """Return the ranges to send along with `position`, or None if there is no news."""
         ranges = self._find_unsent()
         self._unsent, self._sent_frontier = [], self.frontier
+
         if ranges:
             self._in_flight = merge_ranges(self._in_flight + ranges)
         elif self.position <= self._sent_position:
             return None
+
         self._sent_position = self.position
         return ranges
 

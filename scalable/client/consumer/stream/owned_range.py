@@ -95,6 +95,7 @@ class OwnedRange:
         self.fetched = self.consumed = assigned.position
         self.ledger = Ledger(assigned.position)
         self._is_ack_requested = False
+
         self.buffer: deque[Message] = deque()
         self.buffered_bytes = 0
         self._batches: deque[tuple[int, int]] = deque()
@@ -102,17 +103,20 @@ class OwnedRange:
         self.turns = Turns()
         self.has_turn = False
         """Whether the application's last message from this segment came from this range. See `Turns`."""
+
         self.state = RangeState.DETACHED
         self.suspended = False
         """Set for a moment after a server error. The fetcher then sends nothing, in any state."""
         self.is_releasing = False
         """Whether the leader waits to hand this range, or one of its `parts`, to another consumer."""
         self.is_segment_paused = False
+
         self.keys_sync_id = self.records_sync_id = 0
         """The unconfirmed `sync` requests that load its blocked keys and store its pending messages, or 0."""
         self.skipped = merge_ranges(assigned.skipped)
         """The offsets that an operator has acknowledged."""
         self.suspects_taken = 0
+
         self.reserved_from = maxsize
         """The first offset that a transaction has reserved. Cumulative acknowledgements wait there."""
         self._deferred_position = 0
@@ -121,6 +125,7 @@ class OwnedRange:
         """The messages before this position may be the input of a transaction that aborted."""
         self.rewound = False
         """Set after an abort. The range then only waits to be replaced by a new generation."""
+
         self.owed_permits = self._granted = 0
         """A permit lets the node send one message. Of those granted, the used-up ones are owed again."""
         self._refill_at = maxsize
@@ -191,21 +196,25 @@ class OwnedRange:
         header, base = decode_header(delivery.batch), delivery.base_offset
         end = base + (delivery.stored_count or header.count)
         offsets = [base + each for each in delivery.positions] or range(base, end)
+
         # A batch can begin before the requested offset. The node has charged permits for the messages from
         # index `first` on, and those from `start` on are new to this range.
         first = bisect_left(offsets, delivery.first_offset) if delivery.first_offset > base else 0
         start = bisect_left(offsets, self.fetched, first) if self.fetched > base else first
         if self.ignores_deliveries:
             start = len(offsets)
+
         if start > first:  # Discarded messages must free their permits too, or delivery would stall.
             self._free_permits(start - first)
         if start == len(offsets):
             return
+
         blocks = decode_blocks(header, delivery.batch)
         messages = _build_messages(delivery, topic, header, blocks)
         if start:
             messages, offsets = messages[start:], offsets[start:]
         self._add_messages(messages, header.uncompressed_bytes)
+
         if self.acknowledges:
             self.ledger.add(offsets, _defer_hashing(blocks, messages, offsets))
             if offsets[0] > self.fetched:
@@ -310,11 +319,14 @@ class OwnedRange:
         position = position if position < self.consumed else self.consumed  # Faster than `min`.
         if position > self.reserved_from:
             self._deferred_position, position = max(self._deferred_position, position), self.reserved_from
+
         ledger = self.ledger
         if position > ledger.frontier:
             ledger.frontier = position
         if ledger.overtaken:
             ledger.acknowledge_overtaken(position)
+
+        # A request that is already planned will include this progress, unless the range has just run empty.
         if not (self._is_ack_requested and self.buffer):
             self._request_ack()
 
@@ -327,6 +339,7 @@ class OwnedRange:
         """Have the progress sent: at once if others wait for it, and otherwise with the next group."""
         if self.sender is None:
             return
+
         if (self.is_releasing or self.is_exhausted) and not self.has_unfinished:
             self.sender.send_now(self)  # The next owner or the child segments wait for it.
         elif not self._is_ack_requested:
@@ -346,6 +359,8 @@ class OwnedRange:
         position = self.acknowledged
         if (ranges := self.ledger.take_unsent()) is None:
             return []
+
+        # Without any ranges, one frame must still carry the position.
         return [
             Ack(
                 segment_id=self.segment_id,
@@ -378,11 +393,13 @@ class OwnedRange:
     def divide(self) -> list[OwnedRange]:
         """Return the `parts`, each with its share of the messages. They continue where this range stops."""
         parts = sorted(map(self._make_part, self.parts), key=_key)
+
         # These are unfinished although a later message is acknowledged. If the key of one is unknown, it
         # could belong to any part, so none may pass it.
         for offset, key_id in self.ledger.overtaken.items():
             for part in parts if key_id is None else filter(None, [find_part(parts, bucket_hash(key_id))]):
                 part.ledger.overtaken[offset] = key_id
+
         if not self.rewound:
             self._divide_unfinished(parts)
             self._divide_buffer(parts)
@@ -393,6 +410,7 @@ class OwnedRange:
         part.fetched, part.consumed, part.end_offset = self.fetched, self.consumed, self.end_offset
         part.consumed_at_abort, part.rewound = self.consumed_at_abort, self.rewound
         part.keys_sync_id, part.records_sync_id = self.keys_sync_id, self.records_sync_id
+
         # The part repeats the acknowledgements in flight, because their confirmations name the old range.
         part.ledger = Ledger(min(self.ledger.durable, self.ledger.position))
         part.ledger.frontier = self.ledger.frontier
@@ -404,6 +422,7 @@ class OwnedRange:
         for offset, key_id in self.ledger.ahead(self.consumed):
             assert key_id is not None
             shares[find_part(parts, bucket_hash(key_id))].append((offset, key_id))
+
         for part in parts:
             if entries := shares.get(part):
                 part.ledger.add(*zip(*entries, strict=True))
@@ -418,6 +437,7 @@ class OwnedRange:
             for message in buffered[start:end]:
                 if part := find_part(parts, hash_of(message)):
                     shares[part].append(message)
+
             for part, messages in shares.items():
                 part._add_messages(messages, size_bytes * len(messages) // (end - start))
                 part.ledger.add(list(map(_offset, messages)), _hash_messages(messages))
@@ -489,6 +509,7 @@ def _defer_hashing(
     for block in blocks:
         if any(block.properties) and any(map(contains, block.properties, repeat(reserved.ENCRYPTION))):
             return _hash_messages(messages)
+
     keys = [(block.positions, block.keys) for block in blocks]
     return partial(_hash_keys, keys, messages[0].message_id.segment_id, offsets)
 
@@ -518,6 +539,7 @@ def _build_messages(
         if delivery.positions:
             indexes = list(map(delivery.positions.__getitem__, indexes))
         offsets = map(add, repeat(delivery.base_offset), indexes)
+
         return map(
             Message,
             repeat(topic),

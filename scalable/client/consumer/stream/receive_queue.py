@@ -159,12 +159,15 @@ class StreamReceiveQueue:
         version = (assignment.term, assignment.generation, assignment.epoch)
         if version < self._version:
             return False
+
         self._version, self.standby = version, assignment.standby
         self.restored, self._is_exclusive = assignment.restored, assignment.exclusive
         self._has_suspects = any(each.suspect_end for each in assignment.segments)
+
         if assignment.member_epoch != self.pending.member_epoch:
             self.discard_all()
             self.pending.reset(assignment.member_epoch)
+
         kept: defaultdict[OwnedRange, list[AssignedSegment]] = defaultdict(list)
         added = []
         for assigned in self._without_released(assignment.segments):
@@ -173,6 +176,7 @@ class StreamReceiveQueue:
                 kept[owned].append(assigned)
             else:
                 added.append(assigned)
+
         for owned in list(self.owned.values()):
             if owned in kept:
                 self._update(owned, kept[owned])
@@ -180,6 +184,7 @@ class StreamReceiveQueue:
                 self.discard(owned)
             else:
                 self._replace(owned.segment_id, owned, ())
+
         for assigned in added:
             owned = self._make_range(assigned)
             if assignment.has_pending:
@@ -192,6 +197,7 @@ class StreamReceiveQueue:
         releases = defaultdict(list)
         for frame in self.released:
             releases[frame.segment_id, frame.generation].append(frame)
+
         remaining, still_listed = [], []
         for assigned in listed:
             first, last = assigned.hashes
@@ -200,6 +206,7 @@ class StreamReceiveQueue:
                 still_listed += frames
             else:
                 remaining.append(assigned)
+
         self.released = list(dict.fromkeys(still_listed))
         return remaining
 
@@ -209,7 +216,9 @@ class StreamReceiveQueue:
             owned.on_connection_lost()
         owned.assigned, owned.suspended = parts[0], False
         owned.parts = () if parts[0].hashes == owned.key.hashes else parts
+
         self._drop_skipped(owned, merge_ranges(run for each in parts for run in each.skipped))
+
         has_lost_part = sum(_key_of(each).size for each in parts) < owned.key.size
         # If a part is gone and its messages cannot be separated from the rest, all must be read again.
         if has_lost_part and not owned.is_divisible:
@@ -225,22 +234,28 @@ class StreamReceiveQueue:
             else:
                 for offset in list(owned.unfinished_offsets(first, end)):
                     owned.acknowledge_one(offset)
+
             for held in [each for each in self.held if each.segment_id == owned.segment_id]:
                 for offset in list(held.unfinished_offsets(first, end)):
                     held.acknowledge_one(offset)
+            # The skip may also cover claimed messages that the application has not received.
             self.held.give_back(self.held.buffer)
+
             if end > owned.consumed:  # The server leaves them out when the range is attached again.
                 self._clear_buffer(owned)
+
         owned.skipped = skipped
 
     def _replace(self, segment_id: int, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
         """Add a range (no `old`), remove one (no `new`), or exchange one for its parts."""
         self.observer.on_replaced(old, new)
+
         others = [each for each in self.segments.get(segment_id, ()) if each is not old]
         if ranges := sorted([*others, *new], key=attrgetter("key")):
             self.segments[segment_id] = ranges
         else:
             del self.segments[segment_id]
+
         self.buffered_bytes += sum(each.buffered_bytes for each in new)
         if old is not None:
             del self.owned[old.key]
@@ -248,6 +263,7 @@ class StreamReceiveQueue:
             self._releasable.pop(old, None)
             self.waits.pop(old, None)
             self.on_sync_due()
+
         for owned in new:
             self.owned[owned.key] = owned
             owned.is_segment_paused = segment_id in self._paused_segments
@@ -268,6 +284,7 @@ class StreamReceiveQueue:
         self.observer.on_all_lost()
         for owned in list(self.owned.values()):
             self.discard(owned)
+
         self.held.forget_all()
         self.pending.reset(self.pending.member_epoch)
 
@@ -290,6 +307,7 @@ class StreamReceiveQueue:
         ranges = self.segments.get(message.message_id.segment_id)
         if ranges is None:
             return None
+
         owned = ranges[0] if ranges[0].is_whole else find_part(ranges, hash_of(message))
         return None if owned is None or owned.generation != message.generation or owned.rewound else owned
 
@@ -328,22 +346,27 @@ class StreamReceiveQueue:
         """
         if isinstance(owned, HeldRange) or not self.has(owned):
             return
+
         # Each unfinished message must go to its part, unless the range is rewound and reads them all again.
         if owned.parts and (owned.rewound or owned.is_divisible):
             self._divide(owned)
             return
+
         self._set_releasing(owned, owned.assigned.releasing or any(each.releasing for each in owned.parts))
+
         if not (owned.is_releasing or owned.end_offset is not None):
             self.waits.pop(owned, None)
         elif owned.acknowledges and owned not in self.waits:
             self.waits[owned] = Wait()
             self.on_wait()
+
         if owned.acknowledges and owned.may_be_released:
             self._releasable[owned] = None
 
     def _divide(self, owned: OwnedRange) -> None:
         if any(message.encrypted for message in owned.buffer):  # No part may pass its hidden keys.
             self._clear_buffer(owned)
+
         self._replace(owned.segment_id, owned, owned.divide())
         self.on_ranges_changed()
 
@@ -368,8 +391,10 @@ class StreamReceiveQueue:
             is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
             is_free = owned.reserved_from == maxsize  # No transaction has reserved any of its messages.
             wait.observe(next(owned.unfinished_offsets(), None) if is_awaited and is_free else None, now)
+
             if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
                 self._hold_unfinished(owned)
+
         # Another consumer may wait for a key that this one holds. Time that too, for `list_overdue`.
         progress = self.pending.held_count, sum(each.consumed for each in self.owned.values())
         self._held_wait.observe(progress if self.pending.is_awaited and self.held.ranges else None, now)
@@ -378,6 +403,7 @@ class StreamReceiveQueue:
         """Hold all of a range's unfinished messages, or none if they are too many or a key is unknown."""
         limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)  # Those already have rows in the cursor.
         limit = max(0, min(limit, MAX_HELD_MESSAGES - self.pending.held_count))
+
         entries = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
         key_ids = {offset: key_id for offset, key_id in entries if key_id is not None}
         if len(key_ids) == len(entries) <= limit:
@@ -401,6 +427,7 @@ class StreamReceiveQueue:
         """Give up a range for the rest of its generation. Return the frame that says so."""
         if self.has(owned):
             self._replace(owned.segment_id, owned, ())
+
         frame = Released(
             segment_id=owned.segment_id,
             generation=owned.generation,
@@ -413,10 +440,12 @@ class StreamReceiveQueue:
 
     def set_segment_paused(self, segment_id: int, paused: bool) -> None:
         (self._paused_segments.add if paused else self._paused_segments.discard)(segment_id)
+
         for owned in self.segments.get(segment_id, ()):
             owned.is_segment_paused = paused
             if paused:
                 self._clear_buffer(owned)
+
         self.on_ranges_changed()
         self.on_sync_due()
 
@@ -428,6 +457,7 @@ class StreamReceiveQueue:
             for each in [each for each in self.owned.values() if each.has_unfinished and not each.rewound]:
                 self.rewind(each)
             return
+
         self._clear_buffer(owned)
         self.observer.on_lost(owned)
         owned.rewound = True
@@ -543,18 +573,21 @@ class StreamReceiveQueue:
         if response.is_fenced:
             self.discard_all()
             return
+
         self._add_claims(self.pending.on_response(response, now), deliveries, -response.request_id)
         for record in response.lost:
             self.held.forget([record.location])
             owned = find_part(self.segments.get(record.location[0], ()), bucket_hash(record.key_id))
             if owned and owned.generation == record.generation:
                 self.discard(owned)
+
         for each in request.ranges:
             owned = self.owned.get(KeyRange(each.segment_id, each.hashes))
             if owned and response.lost:
                 owned.ledger.resend()
             elif owned and owned.generation == each.generation:
                 owned.ledger.confirm(each.position, each.ranges)
+
         for owned in list(self.owned.values()):
             owned.on_synced(self.pending.confirmed_id)
             self.review(owned)
@@ -567,6 +600,7 @@ class StreamReceiveQueue:
         for delivery in deliveries:
             with locate_batch_errors(delivery.segment_id, delivery.base_offset):
                 messages += decode_messages(replace(delivery, generation=generation), self._topic)
+
         if claims:
             self._end_turns()
             self.held.add_claims(claims, messages, self._turn_numbers)
@@ -678,9 +712,11 @@ class StreamReceiveQueue:
             return next(iter(self.next_messages(1)), None)
         if not self._rotation:
             return None
+
         owned = self._rotation[0]
         if not owned.has_turn:
             self._begin_turn(owned)
+
         before_bytes = owned.buffered_bytes
         try:
             return owned.pop_message()
@@ -697,6 +733,7 @@ class StreamReceiveQueue:
             owned = self._rotation[0]
             if not owned.has_turn:
                 self._begin_turn(owned)
+
             before_bytes = owned.buffered_bytes
             try:
                 messages += owned.pop_messages(limit - len(messages))
@@ -710,6 +747,7 @@ class StreamReceiveQueue:
             self._rotation.rotate(-1)
         else:
             self._rotation.popleft()
+
         if owned.buffered_bytes != before_bytes:
             self._free_bytes(before_bytes - owned.buffered_bytes)
 
@@ -807,6 +845,7 @@ class StreamReceiveQueue:
     def acknowledge_individually(self, message: Message) -> bool:
         if (owned := self.find(message)) is None:
             return False
+
         owned.acknowledge_one(message.message_id.offset)
         if isinstance(owned, OwnedRange) and owned.is_releasing:
             self.review(owned)

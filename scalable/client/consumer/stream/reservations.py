@@ -69,13 +69,16 @@ class StreamReservations:
         self, queue: StreamReceiveQueue, sender: ReservationSender, on_change: Callable[[], None]
     ) -> None:
         self._queue, self._sender, self._on_change = queue, sender, on_change
+
         self._inputs: dict[str, _Input] = {}
         self._outcomes: deque[tuple[_Input, bool]] = deque()
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamReservations] = WeakSet([self])
+
         self._deferred: WeakKeyDictionary[TransactionWork, list[Message]] = WeakKeyDictionary()
         self._running: dict[MessageId, TransactionWork] = {}
         """The last transaction in which each running handler has acknowledged its message."""
+
         self._last_abort = aborts.last
         self.is_transactional = self._should_redeliver = False
 
@@ -98,9 +101,11 @@ class StreamReservations:
         """Reserve a handler's messages only when the transaction is flushed or about to commit."""
         unfinished = list(filter(self._queue.is_unfinished, messages))
         self._running |= {each.message_id: work for each in unfinished}
+
         # A joined transaction can be committed elsewhere at any time.
         if work.is_joined or len(unfinished) < len(messages):
             return self._reserve_for_handler(messages, work)
+
         work.defer(self, partial(worker.call_async, partial(self._reserve_deferred, work)))
         self.is_transactional = work.has_acknowledgements = True
         self._deferred.setdefault(work, []).extend(messages)
@@ -113,10 +118,12 @@ class StreamReservations:
         """
         if not self._running or (work := self._running.pop(message.message_id, None)) is None:
             return None
+
         if work.state == "OPEN":
             with suppress(TransactionAborted, TransactionCommitted, TransactionConflict):  # It is ending.
                 self._reserve_deferred(work)
             await work.settle()
+
         self.apply_outcomes()
         return work if self._queue.is_unfinished(message) else None
 
@@ -128,6 +135,7 @@ class StreamReservations:
         """Make the messages pending first, or an abort would rewind the other keys of their ranges."""
         for message in messages:
             self._queue.hold([message])
+
         accepted = self._reserve(messages, work, cumulative=False)
         self._enlist(work).is_of_handler = True
         return accepted
@@ -138,15 +146,18 @@ class StreamReservations:
         Each range reserves single offsets and, if `cumulative`, all before a position. Position 0 means none.
         """
         self.apply_outcomes()
+
         request = self._sender.next_request(work)
         request.sync_id = self._queue.pending.flush()
         entry = self._enlist(work)
         entry.requests.add(request.stored)
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
+
         groups, lost = self._queue.group(messages)
         for segment_id in lost:
             report_conflict(work, segment_id, "superseded")
         accepted = not lost
+
         # A cumulative acknowledgement also covers what the application received earlier from other ranges.
         positions = self._queue.find_covered(groups) if cumulative else dict.fromkeys(groups, 0)
         for owned, position in positions.items():
@@ -165,6 +176,7 @@ class StreamReservations:
                     entry.rewind_on_abort.add(owned)
             else:
                 self._add_reservation(entry, request, owned, offsets, end)
+
         if cumulative and entry.reserved and not entry.is_cumulative:
             self._enlist_all_ranges(work)
         return accepted
@@ -181,6 +193,7 @@ class StreamReservations:
         else:
             unsent = request.sources.setdefault(Source(*owned.key, owned.generation), ReservedOffsets())
             unsent.position, unsent.acknowledged = max(unsent.position, position), owned.acknowledged
+
         unsent.offsets.update(offsets)
         reserved.offsets.update(offsets)
         reserved.position = max(reserved.position, position)
@@ -216,11 +229,13 @@ class StreamReservations:
         """
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
+
         others = [
             reserved for reserved in self._list_reserved(owned) if reserved is not entry.reserved.get(owned)
         ]
         if any(min(reserved.offsets) < position or any(map(reserved.covers, offsets)) for reserved in others):
             return "held"
+
         if position and self._has_aborted_input(owned, before=first_named):
             return "skipped"
         return None
@@ -235,6 +250,7 @@ class StreamReservations:
             self.apply_outcomes()
         if self._last_abort != aborts.last:
             self._notice_aborts()
+
         # A consumer that has never used a transaction may be unrelated, and must not get duplicates.
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
@@ -295,6 +311,7 @@ class StreamReservations:
                 continue
             del self._inputs[entry.transaction_id]
             self._sender.unwatch(entry.transaction_id)
+
             # Another client's commit can overtake a request. Reading from the cursor again is always safe.
             if committed and all(each.done() and not each.exception() for each in entry.requests):
                 self._commit(entry)
