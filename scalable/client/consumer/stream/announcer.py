@@ -17,10 +17,11 @@ from scalable.domain.subscriptions.pending import MAX_KEY_HASH
 
 
 class Announcer(RangeObserver):
-    """A range is *announced* from `on_assigned` until `on_revoked` has returned.
+    """Follows the receive queue's ranges, and works out which calls of the key callbacks are due.
 
-    The parts of a division inherit that. Any other range is new, even if it has the same keys, because
-    another consumer may have had them in between.
+    A range is *announced* from `on_assigned` until `on_revoked` has returned. The parts of a divided range
+    inherit the announcement. Any other range is new, even if it has the same keys, because another consumer
+    may have had the keys in between.
     """
 
     def __init__(
@@ -32,15 +33,18 @@ class Announcer(RangeObserver):
         is_member: Callable[[], bool],
         on_change: Callable[[], None],
     ) -> None:
-        self._topic, self._queue, self._callbacks = topic, queue, callbacks
-        self._is_member, self._on_change = is_member, on_change
+        self._topic = topic
+        self._queue = queue
+        self._callbacks = callbacks
+        self._is_member = is_member
+        self._on_change = on_change
 
         self._announced: dict[OwnedRange, KeyArea] = {}
         self._unannounced: set[OwnedRange] = set()
         self._ended: list[KeyArea] = []
         """Keys that have left with all their messages finished. `on_revoked` is due for them."""
         self._lost: list[KeyArea] = []
-        """Likewise, but some of their messages will be delivered again."""
+        """Keys that have left with unfinished messages, which will be delivered again."""
         self._assignment: Notice | None = None
         """The call of `on_assigned` that has not returned yet."""
 
@@ -56,21 +60,24 @@ class Announcer(RangeObserver):
     def on_replaced(self, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
         """Pass an announcement on to a range's parts, and revoke the keys that no part has.
 
-        Those keys count as lost if one of them may have an unfinished message.
+        Those keys count as lost if any of them may have an unfinished message.
         """
         if old is None or old not in self._announced:
             self._unannounced -= {old}
             self._unannounced.update(new)
             return
 
-        whole = self._announced.pop(old)
-        self._announced |= {each: _area_of(each) for each in new}
+        old_area = self._announced.pop(old)
+        self._announced |= {part: _area_of(part) for part in new}
 
-        for first, end in subtract_ranges([_span_of(old)], merge_ranges(map(_span_of, new))):
-            area = whole._replace(key=KeyRange(old.segment_id, (first, end - 1)))
+        kept_spans = merge_ranges(map(_span_of, new))
+        for first, end in subtract_ranges([_span_of(old)], kept_spans):
+            area = old_area._replace(key=KeyRange(old.segment_id, (first, end - 1)))
             key_ids = (key_id for _, key_id in old.ledger.unfinished(old.consumed))
-            is_lost = any(each is None or first <= bucket_hash(each) < end for each in key_ids)
-            (self._lost if is_lost else self._ended).append(area)
+            if any(key_id is None or first <= bucket_hash(key_id) < end for key_id in key_ids):
+                self._lost.append(area)
+            else:
+                self._ended.append(area)
 
     def on_lost(self, owned: OwnedRange) -> None:
         if owned in self._announced:
@@ -78,7 +85,8 @@ class Announcer(RangeObserver):
             self._unannounced.add(owned)
 
     def on_all_lost(self) -> None:
-        self._lost, self._ended = self._lost + self._ended, []
+        self._lost = self._lost + self._ended
+        self._ended = []
         for owned in list(self._announced):
             self.on_lost(owned)
 
@@ -86,10 +94,15 @@ class Announcer(RangeObserver):
         return self._callbacks.on_revoked is None or owned not in self._announced
 
     def may_claim(self) -> bool:
-        return not any(map(self._has_ended, self._unannounced))  # `peek` would give the messages back.
+        # `peek` would give back the claimed messages of a range that has ended and is no longer announced.
+        return not any(map(self._has_ended, self._unannounced))
 
     def _has_ended(self, owned: OwnedRange) -> bool:
-        # A worker takes messages long before it starts them, and needs no reminder to acknowledge them.
+        """Return whether a range's keys leave because the application has received its last message.
+
+        That does not apply under a worker, which takes messages long before it starts them, and needs no
+        reminder to acknowledge them.
+        """
         return owned.is_exhausted and self._callbacks.call_in_worker is None
 
     def _is_leaving(self, owned: OwnedRange) -> bool:
@@ -97,10 +110,10 @@ class Announcer(RangeObserver):
 
     def _find_leaving(self) -> Iterator[KeyArea]:
         ranges = self._announced if self._callbacks.is_closing else self._queue.waits
-        return (_area_of(each) for each in ranges if each in self._announced and self._is_leaving(each))
+        return (_area_of(owned) for owned in ranges if owned in self._announced and self._is_leaving(owned))
 
     def _find_arriving(self) -> Iterator[OwnedRange]:
-        return (each for each in self._unannounced if not self._is_leaving(each))
+        return (owned for owned in self._unannounced if not self._is_leaving(owned))
 
     # Messages
 
@@ -125,18 +138,21 @@ class Announcer(RangeObserver):
             return True
 
         hash32 = key_hash(message.key)
-        return any(each.has(hash32) for each in self._announced.values())
+        return any(area.has(hash32) for area in self._announced.values())
 
     def peek(self, limit: int) -> list[Message]:
         """Return nothing while a callback is due, and give back the claimed messages of revoked keys."""
         if not self.check():
             return []
 
-        messages, held = self._queue.peek(limit), self._queue.held
-        if held.buffer and not all(map(self.is_assigned, messages)):
-            held.give_back(location for location, each in held.buffer.items() if not self.is_assigned(each))
-            return self._queue.peek(limit)
-        return messages
+        held = self._queue.held
+        messages = self._queue.peek(limit)
+        if not held.buffer or all(map(self.is_assigned, messages)):
+            return messages
+
+        revoked = [location for location, message in held.buffer.items() if not self.is_assigned(message)]
+        held.give_back(revoked)
+        return self._queue.peek(limit)
 
     # Notices
 
@@ -159,10 +175,13 @@ class Announcer(RangeObserver):
 
         if not self._is_member():  # Only the leader can tell whether a flush is still safe.
             return None
-        if areas := [*self._ended, *self._find_leaving()]:
-            return self._revoke(areas, is_lost=False)
 
-        if arriving := {each: _area_of(each) for each in self._find_arriving()}:
+        leaving_areas = [*self._ended, *self._find_leaving()]
+        if leaving_areas:
+            return self._revoke(leaving_areas, is_lost=False)
+
+        arriving = {owned: _area_of(owned) for owned in self._find_arriving()}
+        if arriving:
             self._unannounced.difference_update(arriving)
             self._announced |= arriving
             keys = KeySet(self._topic, arriving.values())
@@ -170,14 +189,20 @@ class Announcer(RangeObserver):
         return self._assignment
 
     def _give_back_lost(self) -> None:
-        """The application discards its work on these keys, so it must not acknowledge their held messages."""
-        if self._callbacks.call_in_worker is None:
-            self._queue.held.give_back(
-                (held.segment_id, offset)
-                for held in self._queue.held
-                for offset, key_id in held.key_ids.items()
-                if key_id <= MAX_KEY_HASH and any(each.has(key_id) for each in self._lost)
-            )
+        """Give back the held messages of the lost keys.
+
+        The application discards its work on those keys, so it must not acknowledge their messages.
+        """
+        if self._callbacks.call_in_worker is not None:
+            return
+
+        locations = []
+        for held in self._queue.held:
+            for offset, key_id in held.key_ids.items():
+                has_key = key_id <= MAX_KEY_HASH
+                if has_key and any(area.has(key_id) for area in self._lost):
+                    locations.append((held.segment_id, offset))
+        self._queue.held.give_back(locations)
 
     def _revoke(self, areas: Sequence[KeyArea], *, is_lost: bool) -> Notice:
         keys = KeySet(self._topic, areas, is_lost=is_lost)
@@ -190,14 +215,17 @@ class Announcer(RangeObserver):
     def _confirm_revoked(self, areas: Sequence[KeyArea]) -> None:
         """Forget the keys for which `on_revoked` has returned, which lets their handovers finish.
 
-        They are found by area, because the ranges can be divided, end or be lost while the callback runs.
+        The keys are found by area, because their ranges can be divided, end or be lost during the callback.
         """
 
-        def remains(area: KeyArea) -> bool:
-            return not any(each.key.contains(area.key) for each in areas)
+        def is_revoked(area: KeyArea) -> bool:
+            return any(revoked_area.key.contains(area.key) for revoked_area in areas)
 
-        self._ended, self._lost = list(filter(remains, self._ended)), list(filter(remains, self._lost))
-        for owned in [each for each, area in self._announced.items() if not remains(area)]:
+        self._ended = [area for area in self._ended if not is_revoked(area)]
+        self._lost = [area for area in self._lost if not is_revoked(area)]
+
+        revoked_ranges = [owned for owned, area in self._announced.items() if is_revoked(area)]
+        for owned in revoked_ranges:
             del self._announced[owned]
             self._unannounced.add(owned)
             self._queue.review(owned)
@@ -210,4 +238,5 @@ def _area_of(owned: OwnedRange) -> KeyArea:
 
 
 def _span_of(owned: OwnedRange) -> tuple[int, int]:
-    return owned.key.hashes[0], owned.key.hashes[1] + 1
+    first_hash, last_hash = owned.key.hashes
+    return first_hash, last_hash + 1

@@ -54,14 +54,19 @@ from scalable.wire.frames import (
 )
 
 MAX_PRUNED_ENTRIES = 1_000
-"""Checkpoints keep this many pruned segments. Until a descendant has an entry, only theirs shows no loss."""
+"""Checkpoints keep the positions of this many pruned segments.
+
+Until a descendant has a position of its own, only the pruned segment's position shows that nothing was lost.
+"""
 
 
 class CheckpointSegment(OwnedRange):
     """A segment read without acknowledgements. Its end is reported once the application has passed it."""
 
     acknowledges = False
-    end_due = end_reported = False
+    end_due = False
+    """Whether the application has processed the whole segment, so that its end must be reported."""
+    end_reported = False
 
     def __init__(
         self,
@@ -70,7 +75,8 @@ class CheckpointSegment(OwnedRange):
         on_ended: Callable[[CheckpointSegment], None] = lambda _: None,
     ) -> None:
         super().__init__(assigned)
-        self._record_skipped, self._on_ended = on_skipped, on_ended
+        self._record_skipped = on_skipped
+        self._on_ended = on_ended
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer new messages and record any gap left by trimming."""
@@ -156,16 +162,21 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self.skipped: list[Skipped] = []
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
+        """The position that the application has reached in each segment, even if that is no longer owned."""
         self._pruned: dict[int, None] = {}
         """The ids in `_finished` that commits have shown to be pruned, in that order."""
 
         self._requests: dict[int, asyncio.Future[Committed]] = {}
+        """The responses that callers of `commit` and `restore` wait for, by request id."""
         self._unanswered: dict[int, Commit | Restore] = {}
+        """The requests to send again after a reconnect, by request id."""
         self._outgoing: list[Commit | Restore] = []
+        """The requests that the current session has yet to send."""
         self._request_ids = count(1)
         self._restores: set[int] = set()
         """The ids of the unfinished restore requests. Meanwhile, the application gets no messages."""
         self._restored = 0
+        """The generation of the group's latest restore, or 0. Checkpoints from before it are superseded."""
 
         self._processing: dict[int, int] = {}
         """The first offset, by segment id, of the messages that the application received last."""
@@ -184,9 +195,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """
         if self._membership.incarnation is None:
             raise ConnectionLost(1000, "the consumer was not started")
+
+        owned_positions = {key.segment_id: position for key, _, position in self._receive_queue.positions()}
         return Checkpoint(
             self._membership.incarnation,
-            self._finished | {each.key.segment_id: each.position for each in self._receive_queue.positions()},
+            self._finished | owned_positions,
             self._restored,
             self._membership.history.timeline,
         )
@@ -201,12 +214,18 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._require_home()
         frame = Commit(checkpoint=checkpoint_body(checkpoint), request_id=next(self._request_ids))
         async with time_limit(timeout_seconds):
-            committed = parse_checkpoint_body((await self._request(frame)).checkpoint)
+            response = await self._request(frame)
+            committed = parse_checkpoint_body(response.checkpoint)
+
+        # The server leaves pruned segments out of the committed checkpoint.
         self._forget_pruned(checkpoint.positions.keys() - committed.positions.keys())
         return committed
 
     def _forget_pruned(self, segment_ids: set[int]) -> None:
-        self._pruned |= dict.fromkeys(sorted(segment_ids & self._finished.keys()))
+        """Note that segments are pruned, and drop the positions of all but the latest such segments."""
+        newly_pruned = sorted(segment_ids & self._finished.keys())
+        self._pruned |= dict.fromkeys(newly_pruned)
+
         for segment_id in list(self._pruned)[:-MAX_PRUNED_ENTRIES]:
             del self._pruned[segment_id]
             self._finished.pop(segment_id, None)
@@ -258,15 +277,15 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         return response.result()
 
     async def _auto_commit(self, interval_seconds: float) -> None:
-        committed = None
+        last_committed = None
         while True:
             await asyncio.sleep(interval_seconds)
             checkpoint = self._processed_checkpoint()
-            if checkpoint is not None and checkpoint != committed and not self._restores:
+            if checkpoint is not None and checkpoint != last_committed and not self._restores:
                 # The next commit covers this one.
                 with suppress(TimeoutError, CheckpointSuperseded, ConsumerStalled):
                     await self.commit(checkpoint)
-                    committed = checkpoint
+                    last_committed = checkpoint
 
     def _processed_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint before the messages that the application is processing, if it has any."""
@@ -309,9 +328,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _record_skipped(self, response: Committed, request: Commit | Restore | None) -> None:
         """Record pruned segments. Commits report each one only once; restores report it every time."""
-        reported = [Skipped(segment_id, tuple(ids)) for segment_id, ids in response.skipped]
-        known = self.skipped if isinstance(request, Commit) else ()
-        self.skipped += [skipped for skipped in reported if skipped not in known]
+        reported = [Skipped(segment_id, tuple(resumed_at)) for segment_id, resumed_at in response.skipped]
+        already_recorded = self.skipped if isinstance(request, Commit) else ()
+        self.skipped += [skipped for skipped in reported if skipped not in already_recorded]
 
     def _on_error(self, frame: ErrorFrame) -> None:
         if frame.request_id is None:
@@ -325,11 +344,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._notify()
 
     def _on_assignment(self, assignment: Assignment) -> None:
-        owned = dict(self._receive_queue.owned)
+        previously_owned = dict(self._receive_queue.owned)
         if assignment.restored > self._restored:  # A restore invalidates all earlier progress.
             self._restored = assignment.restored
             self._finished.clear()
-            owned.clear()
+            previously_owned.clear()
 
         super()._on_assignment(assignment)
 
@@ -339,9 +358,10 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             if segment.is_releasing or segment in self._reportable
         }
 
-        self._check_pruned(
-            [segment for key, segment in owned.items() if key not in self._receive_queue.owned]
-        )
+        revoked = [
+            segment for key, segment in previously_owned.items() if key not in self._receive_queue.owned
+        ]
+        self._check_pruned(revoked)
 
     def _check_pruned(self, revoked: Iterable[OwnedRange]) -> None:
         """Preview a commit to find out whether unfinished segments were reassigned or pruned."""
@@ -368,7 +388,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         resumes from its own position, because the application has already processed those messages.
         """
         segment = CheckpointSegment(assigned, self.skipped.append, self._ended.add)
-        segment.fetched = segment.consumed = max(segment.fetched, self._finished.get(assigned.segment_id, 0))
+        own_position = self._finished.get(assigned.segment_id, 0)
+        segment.fetched = segment.consumed = max(segment.fetched, own_position)
         return segment
 
     def _next_message(self) -> Message | None:
@@ -394,10 +415,14 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _take(self, messages: list[Message], batch_size: int) -> None:
         super()._take(messages, batch_size)
-        last_call = (len(messages) - 1) // batch_size * batch_size
+
+        # A blocking consumer reports several receive calls at once. Each call has finished the messages of
+        # the call before it, so the application is still processing only those of the last call.
+        last_call_start = (len(messages) - 1) // batch_size * batch_size
         for index, message in enumerate(messages):
-            if index == last_call > 0:
-                self._finish_processed(keep={each.message_id.segment_id for each in messages[index:]})
+            if index == last_call_start and index > 0:
+                busy_segment_ids = {later.message_id.segment_id for later in messages[index:]}
+                self._finish_processed(keep=busy_segment_ids)
             self._record_received(message)
 
     def _record_received(self, message: Message) -> None:
@@ -408,7 +433,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _finish_processed(self, keep: Collection[int] = ()) -> None:
         """Finish the segments that the application has passed. It is still processing those in `keep`."""
-        segments = [*self._ended, *map(self._receive_queue.owned.get, map(KeyRange, self._processing))]
+        processed_keys = map(KeyRange, self._processing)
+        segments = [*self._ended, *map(self._receive_queue.owned.get, processed_keys)]
         self._ended.clear()
         self._processing.clear()
 

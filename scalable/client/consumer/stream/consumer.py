@@ -47,8 +47,8 @@ class Positions(Mapping[int, int]):
     def __init__(self, ranges: Iterable[RangePosition] = ()) -> None:
         self.ranges = tuple(ranges)
         self._offsets: dict[int, int] = {}
-        for (segment_id, _), _, position in self.ranges:
-            self._offsets[segment_id] = max(position, self._offsets.get(segment_id, 0))
+        for key, _, position in self.ranges:
+            self._offsets[key.segment_id] = max(position, self._offsets.get(key.segment_id, 0))
 
     def __getitem__(self, segment_id: int) -> int:
         return self._offsets[segment_id]
@@ -115,6 +115,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             exclusive=options.get("exclusive", False),
         )
         self._overdue: list[AnyRange] = []
+        """The ranges whose missing acknowledgements the next wait for messages reports."""
         self._acknowledges_individually = False
 
         self._stream_control = StreamControl(
@@ -211,6 +212,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._stream_control
 
     def _may_start(self) -> bool:
+        """Return False while the consumer has no lease, or a key callback is due."""
         return self._is_member() and (self._announcer is None or self._announcer.check())
 
     def _is_revoked(self, message: Message) -> bool:
@@ -218,11 +220,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
 
     def _report_overdue(self, now: float) -> None:
         overdue = self._receive_queue.list_overdue(now, self._poll_timer.interval_seconds)
-        if overdue and not self._acknowledges_individually:
+        if not overdue:
+            return
+
+        if not self._acknowledges_individually:
             logger.warning("%s", self._describe_overdue(overdue[0]))
-        if overdue:
-            self._overdue = overdue
-            self._notify()
+        self._overdue = overdue
+        self._notify()
 
     def _describe_overdue(self, owned: AnyRange) -> str:
         return (
@@ -239,20 +243,22 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         """Tell an application that is about to wait for messages that they wait for its acknowledgements."""
         overdue, self._overdue = self._overdue, []
         for owned in overdue:
-            if self._receive_queue.is_current(owned) and next(owned.unfinished_offsets(), None) is not None:
-                if not self._acknowledges_individually:
-                    raise AcknowledgementOverdue(self._describe_overdue(owned))
-                logger.warning("%s", self._describe_overdue(owned))  # The key may be unfinished on purpose.
-                return
+            if not self._receive_queue.is_current(owned):
+                continue
+            oldest_unfinished = next(owned.unfinished_offsets(), None)
+            if oldest_unfinished is None:  # The application has acknowledged meanwhile.
+                continue
+
+            if not self._acknowledges_individually:
+                raise AcknowledgementOverdue(self._describe_overdue(owned))
+            logger.warning("%s", self._describe_overdue(owned))  # The key may be unfinished on purpose.
+            return
 
     def _registration(self) -> Register:
         return self._register
 
     async def _finish(self) -> None:
-        """Wait until the reservations, the pending messages and then the ranges' progress are stored.
-
-        It waits for one range at a time, so that each wakeup does not scan all ranges.
-        """
+        """Wait until the reservations, the pending messages and then the ranges' progress are stored."""
         while self._reservation_sender.is_busy:
             await self._changed.wait()
         self._reservations.apply_outcomes()
@@ -260,6 +266,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         await self._require_pending_stored(self._receive_queue.pending.flush())
 
         self._wake_fetchers()
+        await self._wait_for_ranges()
+
+    async def _wait_for_ranges(self) -> None:
+        """Wait until the server has confirmed the acknowledgements of all ranges.
+
+        This waits for one range at a time, so that each wakeup does not scan all ranges.
+        """
         queue = self._receive_queue
         unconfirmed = queue.unconfirmed
         while unconfirmed:
@@ -267,10 +280,14 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
             while queue.has(owned) and owned.unconfirmed:
                 self._raise_failure()
                 await self._changed.wait()
-            if not queue.has(owned):  # If it was divided, its parts repeat the acknowledgements.
-                unconfirmed += (each for each in queue.segments.get(owned.segment_id, ()) if each.unconfirmed)
+
+            if not queue.has(owned):  # If the range was divided, its parts repeat the acknowledgements.
+                possible_parts = queue.segments.get(owned.segment_id, ())
+                unconfirmed += (part for part in possible_parts if part.unconfirmed)
 
     async def _release_segments(self, connection: Connection) -> None:
         queue = self._receive_queue
-        for frame in [queue.release(owned) for owned in queue.take_releasable()]:
+        # Release all ranges before the first send, during which their state can change.
+        frames = [queue.release(owned) for owned in queue.take_releasable()]
+        for frame in frames:
             await connection.send(frame)

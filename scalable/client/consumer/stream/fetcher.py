@@ -64,13 +64,17 @@ class NodeRoute:
         self.url = url
         self._fallback = fallback
         self._is_detour = False
+        """Whether the socket is connected to the fallback instead of the preferred node."""
         self._probes = Backoff(first_seconds=1.0, limit_seconds=MAX_PROBE_INTERVAL_SECONDS)
 
     async def connect(self, open_at: Open) -> Connection:
-        if self._fallback().url != self.url and (connection := await self._try_preferred(open_at)):
-            self._is_detour = False
-            self._probes.reset()
-            return connection
+        if self._fallback().url != self.url:
+            connection = await self._try_preferred(open_at)
+            if connection is not None:
+                self._is_detour = False
+                self._probes.reset()
+                return connection
+
         self._is_detour = self._fallback().url != self.url
         return await open_at(self._fallback())
 
@@ -84,12 +88,12 @@ class NodeRoute:
         await asyncio.Event().wait()
 
     async def _try_preferred(self, open_at: Open) -> Connection | None:
-        known = self._fallback()
+        fallback = self._fallback()
         try:
             async with time_limit(CONNECT_SECONDS):
-                return await open_at(known.advertised(self.url))
+                return await open_at(fallback.advertised(self.url))
         except Exception as error:  # If the error is not specific to this node, the fallback reports it too.
-            logger.info("Cannot read from %s, using %s instead: %r", self.url, known.url, error)
+            logger.info("Cannot read from %s, using %s instead: %r", self.url, fallback.url, error)
         return None
 
 
@@ -121,20 +125,32 @@ class StreamFetcher:
         count_sockets: Callable[[], int] = lambda: 1,
         spare: SpareSocket | None = None,
     ) -> None:
-        self._spare = spare or SpareSocket()
-        self._route, self._membership = route, membership
-        self._count_sockets = count_sockets
+        self._route = route
         self._url = route.url
-        self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
-        self._on_change, self._on_urgent = on_change, on_urgent
-        self._due: dict[OwnedRange, None] = {}
-        self._acks_due: dict[OwnedRange, None] = {}
-        self._ack_timer: asyncio.TimerHandle | None = None
-        self._next_ack_at = 0.0
-        self._all_due = self._window_due = False
-        self._wake = asyncio.Event()
+        self._spare = spare or SpareSocket()
         self._backoff = Backoff()
+
+        self._membership = membership
+        self._consumer = membership.consumer
+        self._receive_queue = receive_queue
+        self._on_change = on_change
+        self._on_urgent = on_urgent
+
+        self._prefetch = prefetch
+        self._count_sockets = count_sockets
         self._window = ReceiveWindow(prefetch, 0)
+
+        self._wake = asyncio.Event()
+        self._due: dict[OwnedRange, None] = {}
+        """The ranges whose requests the send loop takes when it next wakes."""
+        self._all_due = False
+        self._window_due = False
+
+        self._acks_due: dict[OwnedRange, None] = {}
+        """The ranges whose acknowledgements wait until `_next_ack_at`."""
+        self._next_ack_at = 0.0
+        self._ack_timer: asyncio.TimerHandle | None = None
+
         self._attachments: dict[KeyRange, OwnedRange] = {}
         """Ranges for which `attach` was sent and `detached` has not arrived."""
         self._detaching: set[KeyRange] = set()
@@ -233,12 +249,13 @@ class StreamFetcher:
 
     def _take_requests(self, prefetch: int) -> Iterator[Request]:
         """Yield the requests of the ranges that have asked, or of all ranges after a `wake`."""
-        due, self._due = self._due | self._take_due_acks(), {}
+        due_ranges = self._due | self._take_due_acks()
+        self._due = {}
 
         if self._all_due:
             self._all_due = False
             self._check_window()
-            due = dict.fromkeys(self._local_ranges())
+            due_ranges = dict.fromkeys(self._local_ranges())
             for owned in self._attachments.values():
                 if self._is_stale_attachment(owned):
                     self._detaching.add(owned.key)
@@ -248,8 +265,9 @@ class StreamFetcher:
             self._window_due = False
             yield Window(limit_bytes=self._window.limit_bytes)
 
-        for owned in filter(self._serves, due):
-            yield from self._take_range_requests(owned, self._receive_queue.share_prefetch(owned, prefetch))
+        for owned in filter(self._serves, due_ranges):
+            range_prefetch = self._receive_queue.share_prefetch(owned, prefetch)
+            yield from self._take_range_requests(owned, range_prefetch)
 
     def _take_due_acks(self) -> dict[OwnedRange, None]:
         """Return the ranges with acknowledgements if the interval has passed. Otherwise, set a timer."""
@@ -268,7 +286,8 @@ class StreamFetcher:
         return due
 
     def _on_ack_timer(self) -> None:
-        self._ack_timer, self._next_ack_at = None, 0.0
+        self._ack_timer = None
+        self._next_ack_at = 0.0
         self._wake.set()
 
     def _is_stale_attachment(self, owned: OwnedRange) -> bool:
@@ -290,7 +309,7 @@ class StreamFetcher:
         """Yield a range's acknowledgements, and then the request that its `RangeState` calls for.
 
         A range that has moved away and back is detached, but this socket may still have its old attachment.
-        It attaches again only after the node has ended that one.
+        The range attaches again only after the node has ended the old attachment.
         """
         owned.sender = self
         yield from self._receive_queue.take_acks(owned)
@@ -299,12 +318,17 @@ class StreamFetcher:
         if owned.state is RangeState.IGNORING:
             owned.begin_detachment()
             yield Detach(segment_id=segment_id, hashes=hashes)
-        elif not owned.wants_messages:
             return
-        elif not (owned.is_attached or self._attachments.get(owned.key) is owned):
+        if not owned.wants_messages:
+            return
+
+        has_attachment = owned.is_attached or self._attachments.get(owned.key) is owned
+        if not has_attachment:
             yield from self._attach(owned, prefetch)
-        elif owned.state is RangeState.READING and (permits := owned.take_permits(prefetch)):
-            yield Flow(segment_id=segment_id, permits=permits, hashes=hashes)
+        elif owned.state is RangeState.READING:
+            permits = owned.take_permits(prefetch)
+            if permits:
+                yield Flow(segment_id=segment_id, permits=permits, hashes=hashes)
 
     def _attach(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
         owned.begin_attachment()
@@ -358,7 +382,7 @@ class StreamFetcher:
         key = KeyRange(frame.segment_id, frame.hashes)
         owned = self._receive_queue.owned.get(key)
         # Ask this first, because a `detached` frame ends the attachment below.
-        accepted = owned is not None and self._accepts_deliveries(owned)
+        reads_from_here = owned is not None and self._accepts_deliveries(owned)
 
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
@@ -370,11 +394,11 @@ class StreamFetcher:
         match frame:
             case Acked():
                 owned.on_acked(frame)
-            case Detached() if accepted:
+            case Detached() if reads_from_here:
                 owned.end_attachment()
-            case Skipped() if accepted:
+            case Skipped() if reads_from_here:
                 owned.skip_to(frame.position, aborted=frame.aborted)
-            case EndOfSegment() if accepted:
+            case EndOfSegment() if reads_from_here:
                 owned.end_at(frame.end_offset)
         self._receive_queue.review(owned)
 
@@ -416,15 +440,16 @@ class StreamFetcher:
 def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
     """Divide requests into frames of at most `size`, counting each offset range as a request."""
     group: list[Request] = []
-    total = 0
+    group_weight = 0
 
     for request in requests:
         weight = 1 + len(request.ranges) if isinstance(request, Ack) else 1
-        if group and total + weight > size:
+        if group and group_weight + weight > size:
             yield group
-            group, total = [], 0
+            group = []
+            group_weight = 0
         group.append(request)
-        total += weight
+        group_weight += weight
 
     if group:
         yield group

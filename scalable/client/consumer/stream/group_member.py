@@ -93,12 +93,22 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         super().__init__(address, topic, subscription, serializer, options)
         self._controller_address = address
         self._leader_url: str | None = None
-        self._receive_queue = self._make_receive_queue()
+        """The node to which the last attempt to connect was redirected."""
+        self._task: asyncio.Task[None] | None = None
+        self._session_state = SessionState.OPEN
+        self._is_registered = asyncio.Event()
+
+        self._lease_end, self._grace_seconds = -inf, inf
+        self._is_heartbeat_due = asyncio.Event()
+
         self._has_waits = asyncio.Event()
+        self._is_sync_due = asyncio.Event()
+        self._receive_queue = self._make_receive_queue()
         self._receive_queue.on_wait = self._has_waits.set
-        self._is_sync_due, self._is_registered = asyncio.Event(), asyncio.Event()
         self._receive_queue.on_sync_due = self._is_sync_due.set
         self._receive_queue.on_ranges_changed = self._wake_fetchers
+        self._announcer: Announcer | None = None
+
         self._reservation_sender = ReservationSender(
             self._address,
             self._membership,
@@ -107,13 +117,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             wait_for_sync=self._require_pending_stored,
         )
         self._reservations = StreamReservations(self._receive_queue, self._reservation_sender, self._notify)
+
         self._fetchers: dict[str, tuple[StreamFetcher, asyncio.Task[None]]] = {}
+        """The fetcher of each node and its task, by the node's URL."""
         self._spare = SpareSocket()
-        self._task: asyncio.Task[None] | None = None
-        self._session_state = SessionState.OPEN
-        self._lease_end, self._grace_seconds = -inf, inf
-        self._is_heartbeat_due = asyncio.Event()
-        self._announcer: Announcer | None = None
 
     # Subclass hooks
 
@@ -247,7 +254,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._announcer.close()
         self._mark_closed()
 
-        tasks = [task for _, task in self._fetchers.values()] + ([self._task] if self._task else [])
+        tasks = [task for _, task in self._fetchers.values()]
+        if self._task is not None:
+            tasks.append(self._task)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -268,7 +277,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        """Take a message in one step. After None, the caller tries `_peek`, which also serves callbacks."""
+        """Take a message in one step. After None, the caller tries `_peek`, which also handles callbacks."""
         if aborts.last or self._reservations.is_transactional:  # Checking here saves a call per message.
             self._reservations.before_receive()
         if self._announcer or monotonic() >= self._lease_end:
@@ -277,7 +286,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     def _peek(self, limit: int) -> list[Message]:
         self._reservations.before_receive()
-        return (self._announcer or self._receive_queue).peek(limit) if monotonic() < self._lease_end else []
+        if monotonic() >= self._lease_end:
+            return []
+        if self._announcer is not None:
+            return self._announcer.peek(limit)
+        return self._receive_queue.peek(limit)
 
     def _find_lease_end(self, messages: list[Message]) -> float:
         return self._lease_end
@@ -293,7 +306,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         return self._receive_queue.find(message) is not None
 
     def _owns_all(self, messages: list[Message]) -> bool:
-        return not self._receive_queue.group(messages)[1]
+        _, lost_segment_ids = self._receive_queue.group(messages)
+        return not lost_segment_ids
 
     @property
     def owned_segments(self) -> tuple[int, ...]:
@@ -322,7 +336,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._fail(error)
 
     async def _run_sessions(self) -> None:
-        """Keep a session. If the leader evicts a stalled application, join again once it receives again."""
+        """Keep a session. If the leader evicts a stalled application, rejoin once the application resumes."""
         while True:
             try:
                 await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
@@ -335,7 +349,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     async def _session(self) -> None:
         """Serve one connection to the topic's leader. Return only when the consumer has left."""
         hello = self._membership.hello()
-        address, self._leader_url = self._address.at(self._leader_url), None
+        address = self._address.at(self._leader_url)
+        self._leader_url = None  # A redirect counts for one attempt, because that leader may fail.
 
         try:
             connection = await open_connection(
@@ -350,44 +365,55 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._leader_url = redirect.url
             raise
 
-        self._controller_address, self._session_state = address, SessionState.OPEN
+        self._controller_address = address
+        self._session_state = SessionState.OPEN
         self._is_registered.clear()
 
-        # A closing consumer registers only if it must still store changes to pending messages.
-        skips_registration_from = (
-            State.FLUSHING if self._receive_queue.pending.is_confirmed else State.LEAVING
-        )
-
         try:
-            if self._state >= skips_registration_from and self._membership.subscription_id:
-                # Do not register again: that would evict a newer consumer with the same name.
-                await race(self._receive_frames(connection), self._leave_after_flush(connection))
+            if self._must_register():
+                await self._register_and_serve(connection, address)
             else:
-                await connection.send(self._registration())
-                work = [
-                    self._receive_frames(connection),
-                    self._report(connection),
-                    self._send_heartbeats(connection),
-                    self._close_unused_fetchers(),
-                    self._check_waits(connection),
-                    self._send_syncs(connection),
-                ]
-                if self._membership.incarnation is None:  # Connect for reading while the leader registers.
-                    work.append(self._spare.offer(address, "consume", self.topic, self.subscription))
-                await race(*work)
+                await race(self._receive_frames(connection), self._leave_after_flush(connection))
         except NotLeader as redirect:
             self._leader_url = redirect.url
             raise
         except ConnectionLost as lost:
             # Without the server's confirmation, the leave must be repeated at the next leader.
-            if self._session_state is not SessionState.LEAVE_SENT or lost.close_code != CLOSE_LEFT:
+            has_left = self._session_state is SessionState.LEAVE_SENT and lost.close_code == CLOSE_LEFT
+            if not has_left:
                 raise
         finally:
             await connection.close()
 
+    def _must_register(self) -> bool:
+        """Return whether a new connection must register, or only has to leave.
+
+        A closing consumer avoids registering again, which would evict a newer consumer with the same name.
+        It does register while it can still store changes to pending messages.
+        """
+        has_joined = bool(self._membership.subscription_id)
+        if not has_joined or self._state < State.FLUSHING:
+            return True
+        return self._state is State.FLUSHING and not self._receive_queue.pending.is_confirmed
+
+    async def _register_and_serve(self, connection: Connection, address: ServiceAddress) -> None:
+        await connection.send(self._registration())
+
+        loops = [
+            self._receive_frames(connection),
+            self._report(connection),
+            self._send_heartbeats(connection),
+            self._close_unused_fetchers(),
+            self._check_waits(connection),
+            self._send_syncs(connection),
+        ]
+        if self._membership.incarnation is None:  # Connect for reading while the leader registers.
+            loops.append(self._spare.offer(address, "consume", self.topic, self.subscription))
+        await race(*loops)
+
     async def _receive_frames(self, connection: Connection) -> None:
         """Apply the leader's frames. Claimed messages arrive just before the `synced` that names them."""
-        claimed: list[Delivery] = []
+        claimed_batches: list[Delivery] = []
         while True:
             frame = await connection.receive()
             if isinstance(frame, Assignment):
@@ -397,10 +423,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             elif isinstance(frame, Lease):
                 self._on_lease(frame)
             elif isinstance(frame, Deliveries):
-                claimed += frame.batches
+                claimed_batches += frame.batches
             elif isinstance(frame, Synced):
-                self._receive_queue.on_synced(frame.response, claimed, monotonic())
-                claimed.clear()
+                self._receive_queue.on_synced(frame.response, claimed_batches, monotonic())
+                claimed_batches.clear()
                 self._notify()
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
@@ -421,8 +447,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             raise error
 
         # A release can race with a reassignment, and every node but one redirects to the leader.
-        expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
-        logger.log(logging.DEBUG if expected else logging.WARNING, "consumer %s: %s", self.name, error)
+        is_expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
+        logger.log(logging.DEBUG if is_expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
     def _on_lease(self, lease: Lease) -> None:
         """Extend the time for which messages may start. The leader states it on this process's clock.
@@ -458,18 +484,24 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     async def _check_waits(self, connection: Connection) -> None:
         """Run the timers of waiting ranges, and repeat the releases that have had no effect."""
-        queue, repeat_at = self._receive_queue, 0.0
-        overdue = set(queue.released)  # The previous session may have lost them.
+        queue = self._receive_queue
+        # A release is repeated if it is outstanding at two checks in a row. The first check is at once,
+        # because the previous session may have lost its releases.
+        earlier_releases = set(queue.released)
+        repeat_at = 0.0
+
         while True:
-            queue.check_waits(now := monotonic())
+            now = monotonic()
+            queue.check_waits(now)
             self._report_overdue(now)
             if queue.has_releasable:  # No confirmation follows if the cursor was already ahead.
                 self._notify()
 
             if now >= repeat_at and self._state < State.LEAVING:
-                for frame in overdue.intersection(queue.released):
+                for frame in earlier_releases.intersection(queue.released):
                     await connection.send(frame)
-                overdue, repeat_at = set(queue.released), now + REPEAT_RELEASE_SECONDS
+                earlier_releases = set(queue.released)
+                repeat_at = now + REPEAT_RELEASE_SECONDS
 
             if queue.has_waits or queue.released:
                 await asyncio.sleep(CHECK_SECONDS)
@@ -516,10 +548,13 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         while True:
             # The added pause covers progress that the application makes before the next report.
             timeout_seconds = max(0.0, self._poll_timer.remaining_seconds + pause_seconds)
-            saturated = self._poll_timer.is_saturated
-            timeout_ms, clock_ms = round(timeout_seconds * 1_000), int(monotonic() * 1_000)
+            heartbeat = Heartbeat(
+                timeout_ms=round(timeout_seconds * 1_000),
+                saturated=self._poll_timer.is_saturated,
+                clock_ms=int(monotonic() * 1_000),
+            )
             self._is_heartbeat_due.clear()
-            await connection.send(Heartbeat(timeout_ms=timeout_ms, saturated=saturated, clock_ms=clock_ms))
+            await connection.send(heartbeat)
 
             with suppress(TimeoutError):
                 async with time_limit(min(pause_seconds, self._grace_seconds / 4)):
@@ -562,9 +597,12 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """Disconnect from nodes that serve no segment. Not at once, since a child segment may follow."""
         while True:
             await asyncio.sleep(UNUSED_FETCHER_SECONDS)
-            used = {segment.assigned.url.rstrip("/") for segment in self._receive_queue.owned.values()}
-            tasks = [self._fetchers.pop(url)[1] for url in self._fetchers.keys() - used]
-            for task in tasks:
+            used_urls = {owned.assigned.url.rstrip("/") for owned in self._receive_queue.owned.values()}
+
+            tasks = []
+            for url in self._fetchers.keys() - used_urls:
+                _, task = self._fetchers.pop(url)
+                tasks.append(task)
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 

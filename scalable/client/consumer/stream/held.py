@@ -45,10 +45,11 @@ class HeldRange:
     """Messages of one segment that were held or claimed together. They are acknowledged like an `OwnedRange`.
 
     Attributes:
-        key_ids: Those of the unacknowledged messages, by ascending offset.
+        key_ids: The key id of each unacknowledged message, by ascending offset.
         last_turn: The application receives all the messages before any turn with a higher number.
+        consumed: The application has received the messages before this offset.
         reserved_from: The first offset reserved by a transaction. Cumulative acknowledgements wait there.
-        recalled: The ranges whose handover has begun since.
+        recalled: The owned ranges whose handover began while these messages were held.
     """
 
     key: KeyRange
@@ -82,18 +83,24 @@ class HeldRange:
         """Return whether the message's key is being handed over, in this segment or in a descendant."""
         key_id = self.key_ids[offset]
         return any(
-            each.start <= segment_hash(key_id) <= each.end
-            and each.hashes[0] <= bucket_hash(key_id) <= each.hashes[1]
-            for each in self.recalled
+            assigned.start <= segment_hash(key_id) <= assigned.end
+            and assigned.hashes[0] <= bucket_hash(key_id) <= assigned.hashes[1]
+            for assigned in self.recalled
         )
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
-        return filter(start.__le__, takewhile(min(end, self.consumed).__gt__, self.key_ids))
+        end = min(end, self.consumed)
+        offsets_before_end = takewhile(end.__gt__, self.key_ids)
+        return filter(start.__le__, offsets_before_end)
 
     def acknowledge(self, position: int) -> None:
-        """Acknowledge the messages before `position`. Those from a reserved one on wait for its commit."""
+        """Acknowledge the messages before `position`.
+
+        The acknowledgement stops at the first reserved message. The rest waits for the commit.
+        """
         self._deferred_position = max(self._deferred_position, min(position, self.consumed))
-        for offset in list(self.unfinished_offsets(0, min(self._deferred_position, self.reserved_from))):
+        end = min(self._deferred_position, self.reserved_from)
+        for offset in list(self.unfinished_offsets(0, end)):
             self.on_acknowledged(self, offset)
 
     def acknowledge_one(self, offset: int) -> None:
@@ -113,19 +120,22 @@ class Holdings:
     def __init__(self, pending: PendingMessages) -> None:
         self._pending = pending
         self.ranges: dict[int, dict[HeldRange, None]] = {}
-        """By generation."""
+        """The held ranges of each generation, as an ordered set."""
         self.buffer: OrderedDict[Location, Message] = OrderedDict()
         """The claimed messages that the application has not received."""
         self.claims: dict[Location, Claim] = {}
-        """Those of the suspects, and of the messages that have had an attempt."""
+        """The claim of each message that is a suspect or has had an attempt."""
+
         self._index: dict[Location, HeldRange] = {}
+        """The range of each held message, and of the `_finished` ones."""
         self._finished: deque[tuple[Location, HeldRange]] = deque()
+        """The latest acknowledged messages, oldest first."""
 
     def __iter__(self) -> Iterator[HeldRange]:
         return chain.from_iterable(self.ranges.values())
 
     def find(self, message: Message) -> HeldRange | None:
-        """Any thread may call this."""
+        """Return the range of a held or recently acknowledged message. Any thread may call this."""
         held = self._index.get(locate(message)) if self._index else None
         return held if held and held.generation == message.generation else None
 
@@ -133,7 +143,8 @@ class Holdings:
         """Take over unfinished messages from their range, given their key ids by ascending offset."""
         turns = owned.turns.between(min(key_ids), max(key_ids))
         held = self._add(owned.key, owned.generation, key_ids, turns, turn)
-        held.consumed, held.consumed_at_abort = owned.consumed, owned.consumed_at_abort
+        held.consumed = owned.consumed
+        held.consumed_at_abort = owned.consumed_at_abort
         if owned.is_releasing:
             held.recall(owned)
 
@@ -145,20 +156,31 @@ class Holdings:
     def add_claims(self, claims: Sequence[Claim], messages: Iterable[Message], turns: Iterator[int]) -> None:
         """Buffer the messages of these claims. `messages` is sorted by location, and can have others too.
 
-        A claimed message that is missing was deleted, or acknowledged on a peer. It is acknowledged here, so
-        that its key can continue.
+        A claimed message that is missing from `messages` was deleted, or acknowledged on a peer. It is
+        acknowledged here, so that its key can continue.
         """
-        wanted = {location: claim for claim in claims for location in claim.locations}
-        for segment_id, group in groupby(messages, lambda each: each.message_id.segment_id):
-            key_ids, turn = {}, next(turns)
-            for message in group:
-                if claim := wanted.pop(location := locate(message), None):
-                    self.buffer[location], key_ids[location[1]] = message, claim.key_id
-                    if claim.is_suspect or claim.attempt:
-                        self.claims[location] = claim
+        unmatched_claims: dict[Location, Claim] = {}
+        for claim in claims:
+            unmatched_claims |= dict.fromkeys(claim.locations, claim)
+
+        for segment_id, segment_messages in groupby(messages, lambda message: message.message_id.segment_id):
+            turn = next(turns)
+            key_ids = {}
+            for message in segment_messages:
+                location = locate(message)
+                if location not in unmatched_claims:
+                    continue
+
+                claim = unmatched_claims.pop(location)
+                self.buffer[location] = message
+                key_ids[message.message_id.offset] = claim.key_id
+                if claim.is_suspect or claim.attempt:
+                    self.claims[location] = claim
+
             if key_ids:
                 self._add(KeyRange(segment_id), message.generation, key_ids, Turns([(turn, 0)]), turn)
-        for location, claim in wanted.items():
+
+        for location, claim in unmatched_claims.items():
             self._pending.acknowledge(claim.key_id, location)
 
     def _add(
@@ -173,13 +195,17 @@ class Holdings:
         """Record that the application has received the first buffered messages."""
         for _ in range(count):
             location, _ = self.buffer.popitem(last=False)
-            self._index[location].consumed = location[1] + 1
+            _, offset = location
+            self._index[location].consumed = offset + 1
 
     def give_back(self, locations: Iterable[Location]) -> None:
         """Return messages to the server, together with the later ones of their keys."""
         for location in sorted(locations):
-            if (held := self._index.get(location)) and location[1] in held.key_ids:
-                self.forget(self._pending.give_back(held.key_ids[location[1]], location))
+            _, offset = location
+            held = self._index.get(location)
+            if held is not None and offset in held.key_ids:
+                given_back = self._pending.give_back(held.key_ids[offset], location)
+                self.forget(given_back)
 
     def give_back_all(self) -> None:
         self.give_back(self._index)
@@ -187,7 +213,9 @@ class Holdings:
     def forget(self, locations: Iterable[Location]) -> None:
         """Drop messages that `PendingMessages` no longer holds."""
         for location in locations:
-            if (held := self._index.pop(location, None)) and location[1] in held.key_ids:
+            _, offset = location
+            held = self._index.pop(location, None)
+            if held is not None and offset in held.key_ids:
                 self._remove(held, location)
 
     def forget_all(self) -> None:
@@ -195,17 +223,18 @@ class Holdings:
 
     def _acknowledge(self, held: HeldRange, offset: int) -> None:
         location = held.key.segment_id, offset
-        self._pending.acknowledge(self._remove(held, location), location)
+        key_id = self._remove(held, location)
+        self._pending.acknowledge(key_id, location)
 
         # The message stays in the index for a while, so that a repeated acknowledgement still finds it.
         self._finished.append((location, held))
         if len(self._finished) > MAX_FINISHED:
-            location, held = self._finished.popleft()
-            if self._index.get(location) is held:
-                del self._index[location]
+            oldest_location, oldest_range = self._finished.popleft()
+            if self._index.get(oldest_location) is oldest_range:
+                del self._index[oldest_location]
 
     def _remove(self, held: HeldRange, location: Location) -> int:
-        """Remove a message, and its range if it was the last. Return its key id."""
+        """Remove a message, and also its range if that has no other message. Return the message's key id."""
         self.buffer.pop(location, None)
         self.claims.pop(location, None)
 
@@ -213,4 +242,6 @@ class Holdings:
             del self.ranges[held.generation][held]
             if not self.ranges[held.generation]:
                 del self.ranges[held.generation]
-        return held.key_ids.pop(location[1])
+
+        _, offset = location
+        return held.key_ids.pop(offset)

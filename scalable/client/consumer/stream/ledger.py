@@ -24,10 +24,13 @@ BATCH_WEIGHT = 16
 
 
 class _Batch:
+    """The offsets of a delivered batch. Its key ids are computed when they are first needed."""
+
     __slots__ = ("_key_ids", "offsets")
 
     def __init__(self, offsets: Sequence[int], key_ids: Hasher | Sequence[int | None]) -> None:
-        self.offsets, self._key_ids = offsets, key_ids
+        self.offsets = offsets
+        self._key_ids = key_ids
 
     def between(self, start: int, end: int) -> Iterator[Entry]:
         for index in range(bisect_left(self.offsets, start), bisect_left(self.offsets, end)):
@@ -46,19 +49,22 @@ class Ledger:
     def __init__(self, position: int) -> None:
         self.frontier = position
         self.overtaken: OrderedDict[int, int | None] = OrderedDict()
+        """The key ids of the unacknowledged messages below the frontier, by ascending offset."""
         self.durable = position
         """The position that the server has confirmed."""
 
         self._batches: deque[_Batch] = deque()
         self._weight = 0
+        """The memory that `_batches` takes, measured in keys."""
         self._forgotten = array("q")
-        """The first and end offset of each run of messages whose batches were dropped to save memory."""
+        """The runs of messages whose batches were dropped to save memory: [first, end, first, end, ...]."""
 
         self._sent_position = self._sent_frontier = position
         """The `position` and the `frontier` at the last `take_unsent`."""
         self._unsent: list[Range] = []
         """Acknowledged runs below the sent frontier that the server must still be told of."""
         self._in_flight: Ranges = ()
+        """The runs beyond the sent position that were sent, and that the server has not confirmed."""
 
     # Messages
 
@@ -68,51 +74,66 @@ class Ledger:
 
     def truncate(self, end: int) -> None:
         """Remove the messages from `end` on."""
-        while self._batches and (batch := self._batches[-1]).offsets[-1] >= end:
-            self._weight -= len(batch.offsets)
-            batch.offsets = batch.offsets[: bisect_left(batch.offsets, end)]
-            self._weight += len(batch.offsets)
+        while self._batches and self._batches[-1].offsets[-1] >= end:
+            batch = self._batches[-1]
+            kept_count = bisect_left(batch.offsets, end)
+            self._weight -= len(batch.offsets) - kept_count
+            batch.offsets = batch.offsets[:kept_count]
+
             if not batch.offsets:
                 self._batches.pop()
                 self._weight -= BATCH_WEIGHT
 
     def forget_keys(self, *, keep: int, before: int) -> None:
-        """Reduce the oldest batches before an offset to their offsets, until about `keep` keys remain."""
+        """Forget the keys of the oldest batches until about `keep` keys remain. Their offsets stay known.
+
+        Only batches that end before the offset `before` are affected.
+        """
         self._drop_passed()
+
         while self._weight > keep and self._batches[0].offsets[-1] < before:
             offsets = self._pop_batch().offsets
-            step = len(offsets) if isinstance(offsets, range) else 1
-            for first in offsets[::step]:
-                if self._forgotten and self._forgotten[-1] == first:
-                    self._forgotten[-1] += step
+            # A `range` of offsets is one run. A filtered batch has gaps, so each offset is a run.
+            run_length = len(offsets) if isinstance(offsets, range) else 1
+            for first in offsets[::run_length]:
+                extends_last_run = self._forgotten and self._forgotten[-1] == first
+                if extends_last_run:
+                    self._forgotten[-1] += run_length
                 else:
-                    self._forgotten.extend((first, first + step))
+                    self._forgotten.extend((first, first + run_length))
 
     def _pop_batch(self) -> _Batch:
         self._weight -= len(self._batches[0].offsets) + BATCH_WEIGHT
         return self._batches.popleft()
 
     def _drop_passed(self) -> None:
-        """Free what lies before the frontier. The array is cut only by half or more, as that copies it."""
+        """Free the forgotten runs and the batches that lie before the frontier."""
         if self._forgotten:
-            passed = bisect_right(self._forgotten, self.frontier) // 2 * 2
-            if 2 * passed >= len(self._forgotten):
-                del self._forgotten[:passed]
+            passed_count = self._find_forgotten_run(self.frontier)
+            # Cutting the array copies the rest, so wait until at least half of it can go.
+            if 2 * passed_count >= len(self._forgotten):
+                del self._forgotten[:passed_count]
 
         while self._batches and self._batches[0].offsets[-1] < self.frontier:
             self._pop_batch()
 
+    def _find_forgotten_run(self, offset: int) -> int:
+        """Return the index in `_forgotten` of the first run that ends after an offset."""
+        return bisect_right(self._forgotten, offset) // 2 * 2  # A run begins at each even index.
+
     def _forgotten_from(self, start: int) -> Iterator[int]:
-        """Yield the offsets of the forgotten runs from `start` on. A run begins at each even index."""
+        """Yield the offsets of the forgotten runs from `start` on."""
         bounds = self._forgotten
-        for index in range(bisect_right(bounds, start) // 2 * 2, len(bounds), 2):
-            yield from range(max(start, bounds[index]), bounds[index + 1])
+        for index in range(self._find_forgotten_run(start), len(bounds), 2):
+            first, end = bounds[index], bounds[index + 1]
+            yield from range(max(start, first), end)
 
     def ahead(self, end: int, start: int = 0) -> Iterator[Entry]:
         """Yield the messages from the frontier up to `end`."""
         start = max(start, self.frontier)
         if self._forgotten:
-            yield from ((offset, None) for offset in takewhile(end.__gt__, self._forgotten_from(start)))
+            for offset in takewhile(end.__gt__, self._forgotten_from(start)):
+                yield offset, None
 
         for batch in self._batches:
             if batch.offsets[0] >= end:
@@ -122,9 +143,10 @@ class Ledger:
     def unfinished(self, end: int, start: int = 0) -> Iterator[Entry]:
         """Yield the messages before `end` that are not acknowledged."""
         for entry in self.overtaken.items():
-            if entry[0] >= end:
+            offset, _ = entry
+            if offset >= end:
                 return
-            if entry[0] >= start:
+            if offset >= start:
                 yield entry
 
         yield from self.ahead(end, start)
@@ -178,18 +200,25 @@ class Ledger:
         return self.durable >= self.position and not (self._in_flight or self._find_unsent())
 
     def _find_unsent(self) -> Ranges:
-        """Return the newly acknowledged runs beyond `position`, which lie between overtaken messages."""
+        """Return the newly acknowledged runs beyond `position`, which lie between overtaken messages.
+
+        All offsets that the frontier has passed since the last `take_unsent` are newly acknowledged, except
+        for the overtaken ones among them.
+        """
         if not self.overtaken:
             return ()
-        recent = takewhile(self._sent_frontier.__le__, reversed(self.overtaken))
-        gaps = merge_ranges((offset, offset + 1) for offset in recent)
-        ranges = subtract_ranges([*self._unsent, (self._sent_frontier, self.frontier)], gaps)
+
+        newly_passed = self._sent_frontier, self.frontier
+        newly_overtaken = takewhile(self._sent_frontier.__le__, reversed(self.overtaken))
+        gaps = merge_ranges((offset, offset + 1) for offset in newly_overtaken)
+        ranges = subtract_ranges([*self._unsent, newly_passed], gaps)
         return clip_ranges(ranges, self.position, self.frontier)
 
     def take_unsent(self) -> Ranges | None:
         """Return the ranges to send along with `position`, or None if there is no news."""
         ranges = self._find_unsent()
-        self._unsent, self._sent_frontier = [], self.frontier
+        self._unsent = []
+        self._sent_frontier = self.frontier
 
         if ranges:
             self._in_flight = merge_ranges(self._in_flight + ranges)
@@ -209,7 +238,8 @@ class Ledger:
     def resend(self) -> None:
         """Send the unconfirmed acknowledgements again."""
         self._unsent += self._in_flight
-        self._sent_position, self._in_flight = self.durable, ()
+        self._sent_position = self.durable
+        self._in_flight = ()
 
     def resend_all(self) -> None:
         """Send even the confirmed acknowledgements again."""

@@ -48,6 +48,10 @@ from scalable.wire.records import reserved
 from scalable.wire.records.batch import BatchHeader, Columns, decode_blocks, decode_header, in_publish_order
 
 
+_BufferedBatch = tuple[int, int]
+"""The end offset and the size in bytes of a batch that has buffered messages."""
+
+
 class Sender(Protocol):
     """Sends a range's requests."""
 
@@ -87,22 +91,27 @@ class OwnedRange:
     def __init__(self, assigned: AssignedSegment) -> None:
         self.assigned = assigned
         self.key = KeyRange(assigned.segment_id, assigned.hashes)
-        self.segment_id, self.generation = assigned.segment_id, assigned.generation
+        self.segment_id = assigned.segment_id
+        self.generation = assigned.generation
         self.is_whole = self.key.is_whole
         self.parts: Sequence[AssignedSegment] = ()
         """What the server has divided this range into."""
         self.sender: Sender | None = None
-        self.fetched = self.consumed = assigned.position
-        self.ledger = Ledger(assigned.position)
-        self._is_ack_requested = False
 
+        self.fetched = self.consumed = assigned.position
         self.buffer: deque[Message] = deque()
         self.buffered_bytes = 0
-        self._batches: deque[tuple[int, int]] = deque()
-        """The end offset and size in bytes of each batch that has buffered messages."""
+        self._batches: deque[_BufferedBatch] = deque()
+        self.end_offset: int | None = None
+        """The end of a sealed segment, set once all its messages have arrived."""
         self.turns = Turns()
         self.has_turn = False
         """Whether the application's last message from this segment came from this range. See `Turns`."""
+
+        self.ledger = Ledger(assigned.position)
+        self._is_ack_requested = False
+        self.skipped = merge_ranges(assigned.skipped)
+        """The offsets that an operator has acknowledged."""
 
         self.state = RangeState.DETACHED
         self.suspended = False
@@ -111,27 +120,28 @@ class OwnedRange:
         """Whether the leader waits to hand this range, or one of its `parts`, to another consumer."""
         self.is_segment_paused = False
 
-        self.keys_sync_id = self.records_sync_id = 0
-        """The unconfirmed `sync` requests that load its blocked keys and store its pending messages, or 0."""
-        self.skipped = merge_ranges(assigned.skipped)
-        """The offsets that an operator has acknowledged."""
+        self.keys_sync_id = 0
+        """The unconfirmed `sync` request that loads this range's blocked keys, or 0."""
+        self.records_sync_id = 0
+        """The unconfirmed `sync` request that stores the messages that this range has made pending, or 0."""
         self.suspects_taken = 0
+        """How many messages a worker has checked for being suspects. Only the first few can be."""
 
         self.reserved_from = maxsize
         """The first offset that a transaction has reserved. Cumulative acknowledgements wait there."""
         self._deferred_position = 0
-        """The position that they would have reached. It takes effect after the commit."""
+        """The position that those acknowledgements would have reached. It takes effect after the commit."""
         self.consumed_at_abort = 0
         """The messages before this position may be the input of a transaction that aborted."""
         self.rewound = False
         """Set after an abort. The range then only waits to be replaced by a new generation."""
 
-        self.owed_permits = self._granted = 0
-        """A permit lets the node send one message. Of those granted, the used-up ones are owed again."""
+        self._granted = 0
+        """The permits that this range has had since its last refill. Each lets the node send one message."""
+        self.owed_permits = 0
+        """How many of those permits are used up, because their messages have left the buffer."""
         self._refill_at = maxsize
         """The number of owed permits at which to call the sender."""
-        self.end_offset: int | None = None
-        """The end of a sealed segment, set once all its messages have arrived."""
 
     @property
     def is_attached(self) -> bool:
@@ -170,8 +180,9 @@ class OwnedRange:
     @property
     def may_be_released(self) -> bool:
         """Whether the handover can finish: nothing arrives any more, and the server knows all progress."""
-        is_detached = self.is_releasing and not self.is_attached
-        return is_detached and not (self.parts or self.has_unfinished or self.unconfirmed)
+        if not self.is_releasing or self.is_attached:
+            return False
+        return not (self.parts or self.has_unfinished or self.unconfirmed)
 
     def is_unacknowledged(self, offset: int) -> bool:
         """Return whether the message at this offset is consumed but not acknowledged."""
@@ -182,7 +193,8 @@ class OwnedRange:
         return self.is_releasing
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
-        return map(itemgetter(0), self.ledger.unfinished(min(end, self.consumed), start))
+        entries = self.ledger.unfinished(min(end, self.consumed), start)
+        return map(itemgetter(0), entries)
 
     def _pass_gap(self) -> None:
         """Acknowledge the offsets before the next message, such as those of other ranges."""
@@ -193,38 +205,47 @@ class OwnedRange:
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
         """Buffer the messages that have not been fetched before."""
-        header, base = decode_header(delivery.batch), delivery.base_offset
-        end = base + (delivery.stored_count or header.count)
-        offsets = [base + each for each in delivery.positions] or range(base, end)
+        header = decode_header(delivery.batch)
+        base_offset = delivery.base_offset
+        end_offset = base_offset + (delivery.stored_count or header.count)
+        # A node that has filtered the batch for this range lists the positions of the remaining messages.
+        offsets = [base_offset + index for index in delivery.positions] or range(base_offset, end_offset)
 
         # A batch can begin before the requested offset. The node has charged permits for the messages from
-        # index `first` on, and those from `start` on are new to this range.
-        first = bisect_left(offsets, delivery.first_offset) if delivery.first_offset > base else 0
-        start = bisect_left(offsets, self.fetched, first) if self.fetched > base else first
+        # index `first_charged` on, and those from index `first_new` on are new to this range.
+        first_charged = 0
+        if delivery.first_offset > base_offset:
+            first_charged = bisect_left(offsets, delivery.first_offset)
         if self.ignores_deliveries:
-            start = len(offsets)
+            first_new = len(offsets)
+        elif self.fetched > base_offset:
+            first_new = bisect_left(offsets, self.fetched, first_charged)
+        else:
+            first_new = first_charged
 
-        if start > first:  # Discarded messages must free their permits too, or delivery would stall.
-            self._free_permits(start - first)
-        if start == len(offsets):
+        # Discarded messages must free their permits too, or delivery would stall.
+        if first_new > first_charged:
+            self._free_permits(first_new - first_charged)
+        if first_new == len(offsets):
             return
 
         blocks = decode_blocks(header, delivery.batch)
         messages = _build_messages(delivery, topic, header, blocks)
-        if start:
-            messages, offsets = messages[start:], offsets[start:]
+        if first_new:
+            messages = messages[first_new:]
+            offsets = offsets[first_new:]
         self._add_messages(messages, header.uncompressed_bytes)
 
         if self.acknowledges:
             self.ledger.add(offsets, _defer_hashing(blocks, messages, offsets))
-            if offsets[0] > self.fetched:
+            if offsets[0] > self.fetched:  # The cursor can now pass the offsets before this message.
                 self._request_ack()
-        self.fetched = end
+        self.fetched = end_offset
 
     def forget_keys(self, keep: int) -> None:
         """Bound the memory for an application that acknowledges late or never."""
-        buffered = len(self.buffer) + BATCH_WEIGHT * len(self._batches)
-        self.ledger.forget_keys(keep=keep + buffered, before=self.consumed)
+        buffered_weight = len(self.buffer) + BATCH_WEIGHT * len(self._batches)
+        self.ledger.forget_keys(keep=keep + buffered_weight, before=self.consumed)
 
     def _add_messages(self, messages: Sequence[Message], size_bytes: int) -> None:
         self.buffer.extend(messages)
@@ -235,7 +256,9 @@ class OwnedRange:
         """Remove and return the next message. The buffer must not be empty."""
         message = self.buffer.popleft()
         position = message.message_id.offset + 1
-        if position < self._batches[0][0] and self.owed_permits + 1 < self._refill_at:
+
+        batch_end, _ = self._batches[0]
+        if position < batch_end and self.owed_permits + 1 < self._refill_at:
             self.consumed = position  # The usual case: neither a batch nor the permits are used up.
             self.owed_permits += 1
         else:
@@ -244,14 +267,22 @@ class OwnedRange:
 
     def pop_messages(self, limit: int) -> list[Message]:
         """Remove and return up to `limit` messages. The buffer must not be empty."""
-        messages = list(starmap(self.buffer.popleft, repeat((), min(limit, len(self.buffer)))))
-        self._on_consumed(messages[-1], len(messages))
+        count = min(limit, len(self.buffer))
+        # This calls `popleft` `count` times without running Python code for each message.
+        messages = list(starmap(self.buffer.popleft, repeat((), count)))
+        self._on_consumed(messages[-1], count)
         return messages
 
     def _on_consumed(self, last: Message, count: int) -> None:
         self.consumed = last.message_id.offset + 1
-        while self._batches and self._batches[0][0] <= self.consumed:
-            self.buffered_bytes -= self._batches.popleft()[1]
+
+        while self._batches:
+            batch_end, size_bytes = self._batches[0]
+            if batch_end > self.consumed:
+                break
+            self._batches.popleft()
+            self.buffered_bytes -= size_bytes
+
         self._free_permits(count)
 
     def _free_permits(self, count: int) -> None:
@@ -268,7 +299,8 @@ class OwnedRange:
     def initial_permits(self, prefetch: int) -> int:
         """Reset flow control and return the permits for the `attach` frame."""
         permits = max(1, prefetch - len(self.buffer))
-        self._granted, self.owed_permits = permits + len(self.buffer), 0
+        self._granted = permits + len(self.buffer)
+        self.owed_permits = 0
         self._plan_refill(prefetch)
         return permits
 
@@ -276,7 +308,8 @@ class OwnedRange:
         """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
         permits = permits_due(prefetch, self._granted - self.owed_permits)
         if permits:
-            self._granted, self.owed_permits = prefetch, 0
+            self._granted = prefetch
+            self.owed_permits = 0
         self._plan_refill(prefetch)
         return permits
 
@@ -289,7 +322,8 @@ class OwnedRange:
     def end_at(self, end_offset: int) -> None:
         """Record that the segment is sealed, and that the node has sent all of this range's messages."""
         if not self.ignores_deliveries:
-            self.fetched, self.end_offset = max(self.fetched, end_offset), end_offset
+            self.fetched = max(self.fetched, end_offset)
+            self.end_offset = end_offset
             self._on_end()
 
     def _on_end(self) -> None:
@@ -299,7 +333,8 @@ class OwnedRange:
         """Drop the buffered messages, and ignore deliveries until the range is attached again."""
         self._stop_reading()
         if self.buffer:
-            self.fetched, self.end_offset = max(self.consumed, self.ledger.frontier), None
+            self.fetched = max(self.consumed, self.ledger.frontier)
+            self.end_offset = None
             self.ledger.truncate(self.consumed)
             self.buffer.clear()
             self._batches.clear()
@@ -309,16 +344,20 @@ class OwnedRange:
         """Note that the application's next messages come from here. Remember about `keep` such turns."""
         self.has_turn = True
         self.turns.append((number, self.consumed))
-        if not len(self.turns) % TRIM_TURNS:
+        if len(self.turns) % TRIM_TURNS == 0:
             self.turns.trim(self.acknowledged, keep=keep)
 
     # Acknowledgements
 
     def acknowledge(self, position: int) -> None:
-        """Acknowledge the consumed messages before `position`. Those from a reserved one on wait for it."""
+        """Acknowledge the consumed messages before `position`.
+
+        The acknowledgement stops at the first reserved message. The rest waits for the commit.
+        """
         position = position if position < self.consumed else self.consumed  # Faster than `min`.
         if position > self.reserved_from:
-            self._deferred_position, position = max(self._deferred_position, position), self.reserved_from
+            self._deferred_position = max(self._deferred_position, position)
+            position = self.reserved_from
 
         ledger = self.ledger
         if position > ledger.frontier:
@@ -340,7 +379,8 @@ class OwnedRange:
         if self.sender is None:
             return
 
-        if (self.is_releasing or self.is_exhausted) and not self.has_unfinished:
+        is_awaited = self.is_releasing or self.is_exhausted
+        if is_awaited and not self.has_unfinished:
             self.sender.send_now(self)  # The next owner or the child segments wait for it.
         elif not self._is_ack_requested:
             self._is_ack_requested = True
@@ -350,7 +390,7 @@ class OwnedRange:
         """Record that a transaction has acknowledged the offsets and everything before `position`."""
         self.ledger.confirm(position)
         self.acknowledge(max(position, self._deferred_position))
-        for offset in sorted(filter(position.__le__, offsets)):
+        for offset in sorted(offset for offset in offsets if offset >= position):
             self.acknowledge_one(offset)
 
     def take_acks(self) -> list[Ack]:
@@ -387,18 +427,21 @@ class OwnedRange:
     @property
     def is_divisible(self) -> bool:
         """Whether each unfinished message belongs to one known part, and none is reserved."""
-        hashes = map(itemgetter(1), self.ledger.unfinished(self.consumed))
-        return self.reserved_from == maxsize and None not in hashes
+        key_ids = map(itemgetter(1), self.ledger.unfinished(self.consumed))
+        return self.reserved_from == maxsize and None not in key_ids
 
     def divide(self) -> list[OwnedRange]:
         """Return the `parts`, each with its share of the messages. They continue where this range stops."""
         parts = sorted(map(self._make_part, self.parts), key=_key)
 
-        # These are unfinished although a later message is acknowledged. If the key of one is unknown, it
-        # could belong to any part, so none may pass it.
+        # Overtaken messages are unfinished although a later message is acknowledged. If the key of such a
+        # message is unknown, it could belong to any part, so no part may pass it.
         for offset, key_id in self.ledger.overtaken.items():
-            for part in parts if key_id is None else filter(None, [find_part(parts, bucket_hash(key_id))]):
-                part.ledger.overtaken[offset] = key_id
+            if key_id is None:
+                for part in parts:
+                    part.ledger.overtaken[offset] = None
+            elif part_with_key := find_part(parts, bucket_hash(key_id)):
+                part_with_key.ledger.overtaken[offset] = key_id
 
         if not self.rewound:
             self._divide_unfinished(parts)
@@ -407,9 +450,13 @@ class OwnedRange:
 
     def _make_part(self, assigned: AssignedSegment) -> OwnedRange:
         part = OwnedRange(assigned)
-        part.fetched, part.consumed, part.end_offset = self.fetched, self.consumed, self.end_offset
-        part.consumed_at_abort, part.rewound = self.consumed_at_abort, self.rewound
-        part.keys_sync_id, part.records_sync_id = self.keys_sync_id, self.records_sync_id
+        part.fetched = self.fetched
+        part.consumed = self.consumed
+        part.end_offset = self.end_offset
+        part.consumed_at_abort = self.consumed_at_abort
+        part.rewound = self.rewound
+        part.keys_sync_id = self.keys_sync_id
+        part.records_sync_id = self.records_sync_id
 
         # The part repeats the acknowledgements in flight, because their confirmations name the old range.
         part.ledger = Ledger(min(self.ledger.durable, self.ledger.position))
@@ -424,13 +471,18 @@ class OwnedRange:
             shares[find_part(parts, bucket_hash(key_id))].append((offset, key_id))
 
         for part in parts:
-            if entries := shares.get(part):
-                part.ledger.add(*zip(*entries, strict=True))
-            part.turns = Turns(self.turns if entries or part.ledger.overtaken else self.turns[-1:])
+            entries = shares.get(part)
+            if entries:
+                offsets, key_ids = zip(*entries, strict=True)
+                part.ledger.add(offsets, key_ids)
+
+            has_unfinished = entries or part.ledger.overtaken
+            part.turns = Turns(self.turns if has_unfinished else self.turns[-1:])
 
     def _divide_buffer(self, parts: Sequence[OwnedRange]) -> None:
         """Give each part its buffered messages, with their share of each batch's bytes."""
-        buffered, start = list(self.buffer), 0
+        buffered = list(self.buffer)
+        start = 0
         for end_offset, size_bytes in self._batches:
             end = bisect_left(buffered, end_offset, start, key=_offset)
             shares: defaultdict[OwnedRange, list[Message]] = defaultdict(list)
@@ -439,7 +491,8 @@ class OwnedRange:
                     shares[part].append(message)
 
             for part, messages in shares.items():
-                part._add_messages(messages, size_bytes * len(messages) // (end - start))
+                share_bytes = size_bytes * len(messages) // (end - start)
+                part._add_messages(messages, share_bytes)
                 part.ledger.add(list(map(_offset, messages)), _hash_messages(messages))
             start = end
 
@@ -491,12 +544,18 @@ def key_id_of(message: Message) -> int:
 def find_part(ranges: Sequence[OwnedRange], hash16: int) -> OwnedRange | None:
     """Return the range that has a hash, among sorted ranges of one segment."""
     index = bisect_right(ranges, (hash16, maxsize), key=_hashes)
-    return ranges[index - 1] if index and hash16 <= ranges[index - 1].key.hashes[1] else None
+    if index == 0:
+        return None
+
+    # This is the last range that begins at or before the hash. The hash may still lie in a gap after it.
+    candidate = ranges[index - 1]
+    _, last_hash = candidate.key.hashes
+    return candidate if hash16 <= last_hash else None
 
 
 def _hash_messages(messages: Iterable[Message]) -> list[int | None]:
     """An encrypted message can be a batch with several keys, so it has no key id."""
-    return [None if each.encrypted else key_id_of(each) for each in messages]
+    return [None if message.encrypted else key_id_of(message) for message in messages]
 
 
 def _defer_hashing(
@@ -504,7 +563,8 @@ def _defer_hashing(
 ) -> Hasher | list[int | None]:
     """Return a function that computes the messages' key ids, which most batches never need.
 
-    It keeps the batch's keys without its values. If a message is encrypted, return the ids themselves.
+    The function keeps the batch's keys alive, but not its values. If a message is encrypted, the result is
+    the list of key ids instead.
     """
     for block in blocks:
         if any(block.properties) and any(map(contains, block.properties, repeat(reserved.ENCRYPTION))):
@@ -517,11 +577,18 @@ def _defer_hashing(
 def _hash_keys(
     blocks: Iterable[tuple[Sequence[int], Sequence[str | None]]], segment_id: int, offsets: Sequence[int]
 ) -> list[int]:
-    """Hash the last keys of a batch, which have these offsets."""
-    pairs = sorted(pair for block in blocks for pair in zip(*block, strict=True))
-    return list(
-        map(identify_key, map(itemgetter(1), pairs[-len(offsets) :]), zip(repeat(segment_id), offsets))
-    )
+    """Return the key ids of a batch's last messages, which have these offsets.
+
+    Each block has some of the batch's keys, with their positions in the batch.
+    """
+    keys_by_position: list[tuple[int, str | None]] = []
+    for positions, block_keys in blocks:
+        keys_by_position += zip(positions, block_keys, strict=True)
+    keys_by_position.sort()
+
+    keys = map(itemgetter(1), keys_by_position[-len(offsets) :])
+    locations = zip(repeat(segment_id), offsets)
+    return list(map(identify_key, keys, locations))
 
 
 def decode_messages(delivery: Delivery, topic: TopicName) -> list[Message]:
@@ -536,7 +603,7 @@ def _build_messages(
 
     def build(columns: Columns) -> Iterator[Message]:
         indexes = columns.positions
-        if delivery.positions:
+        if delivery.positions:  # The batch is filtered, but message ids refer to the stored batch.
             indexes = list(map(delivery.positions.__getitem__, indexes))
         offsets = map(add, repeat(delivery.base_offset), indexes)
 

@@ -47,6 +47,7 @@ from scalable.client.consumer.stream.owned_range import (
     key_id_of,
     locate,
 )
+from scalable.client.consumer.stream.turns import Moment
 from scalable.client.consumer.stream.waits import Wait
 from scalable.domain.keyspace import KEYSPACE_SIZE, bucket_hash
 from scalable.domain.names import TopicName
@@ -86,17 +87,25 @@ class RangePosition(NamedTuple):
     position: int
 
 
+class _AssignmentVersion(NamedTuple):
+    """Orders assignments. A newer one compares greater."""
+
+    term: int
+    generation: int
+    epoch: int
+
+
 class RangeObserver:
-    """Follows the ranges for the application's callbacks. This one is for a consumer that has none."""
+    """Is told when ranges come and go. This default does nothing; `Announcer` runs the key callbacks."""
 
     def on_replaced(self, old: OwnedRange | None, new: Sequence[OwnedRange]) -> None:
-        """A range was added, divided or removed."""
+        """A range was added (no `old`), removed (no `new`), or divided into the `new` parts."""
 
     def on_lost(self, owned: OwnedRange) -> None:
         """A range's unfinished messages will be delivered again."""
 
     def on_all_lost(self) -> None:
-        """So will all others, including the held ones."""
+        """All of the consumer's unfinished messages will be delivered again, including the held ones."""
 
     def may_release(self, owned: OwnedRange) -> bool:
         return True
@@ -111,18 +120,26 @@ class StreamReceiveQueue:
     def __init__(
         self, topic: TopicName, make_range: Callable[[AssignedSegment], OwnedRange] = OwnedRange
     ) -> None:
-        self._topic, self._make_range = topic, make_range
-        self._version: tuple[int, int, int] = (-1, -1, -1)
+        self._topic = topic
+        self._make_range = make_range
+
+        self._version = _AssignmentVersion(term=-1, generation=-1, epoch=-1)
         self.restored = 0
-        self.standby = self._has_suspects = self._is_exclusive = False
+        self.standby = False
+        self._is_exclusive = False
+        self._has_suspects = False
+
         self.owned: dict[KeyRange, OwnedRange] = {}
         self.segments: dict[int, Sequence[OwnedRange]] = {}
         """The sorted ranges of each segment. Other threads read them, so they are replaced in one step."""
+
         self._rotation: deque[OwnedRange] = deque()
         """The ranges that have buffered messages, in round-robin order."""
+        self._turn_numbers = count()
+        self.buffered_bytes = 0
         self._paused_segments: set[int] = set()
         self._are_claims_paused = False
-        self._turn_numbers = count()
+
         self._releasable: dict[OwnedRange, None] = {}
         self.released: list[Released] = []
         """The releases that the assignment does not reflect yet."""
@@ -131,95 +148,117 @@ class StreamReceiveQueue:
         self.waits: dict[OwnedRange, Wait] = {}
         """The ranges whose unfinished messages can delay a handover or the children of a segment."""
         self._held_wait = Wait()
-        self.on_sync_due: Callable[[], None] = lambda: None
-        """Called when `next_sync_at` may have changed."""
-        self.pending = PendingMessages(lambda: self.on_sync_due())  # noqa: PLW0108 - the callback is replaced
-        self.held = Holdings(self.pending)
+        """How long another consumer has waited for a key that this consumer holds."""
+
         self.observer = RangeObserver()
-        self.buffered_bytes = 0
         self.on_bytes_freed: list[Callable[[], None]] = []
         self.on_ranges_changed: Callable[[], None] = lambda: None
         """Called when ranges must be attached or detached."""
         self.on_wait: Callable[[], None] = lambda: None
         """Called when `check_waits` has become necessary."""
+        self.on_sync_due: Callable[[], None] = lambda: None
+        """Called when `next_sync_at` may have changed."""
+
+        self.pending = PendingMessages(lambda: self.on_sync_due())  # noqa: PLW0108 - the callback is replaced
+        self.held = Holdings(self.pending)
 
     # Assignments
 
     @property
     def generation(self) -> int:
         """The generation of the current assignment."""
-        return self._version[1]
+        return self._version.generation
 
     def apply(self, assignment: Assignment) -> bool:
         """Apply an assignment. Return False if it is older than the current one.
 
-        An assignment lists all of the consumer's ranges. One that lies within a known range and has its
-        generation continues that range, perhaps as a part of a division. Any other starts afresh.
+        An assignment lists all of the consumer's ranges. A listed range continues an owned range if it lies
+        within that range and has the same generation, perhaps as a part of a division. Any other listed range
+        starts afresh.
         """
-        version = (assignment.term, assignment.generation, assignment.epoch)
+        version = _AssignmentVersion(assignment.term, assignment.generation, assignment.epoch)
         if version < self._version:
             return False
 
-        self._version, self.standby = version, assignment.standby
-        self.restored, self._is_exclusive = assignment.restored, assignment.exclusive
-        self._has_suspects = any(each.suspect_end for each in assignment.segments)
+        self._version = version
+        self.standby = assignment.standby
+        self.restored = assignment.restored
+        self._is_exclusive = assignment.exclusive
+        self._has_suspects = any(assigned.suspect_end for assigned in assignment.segments)
 
         if assignment.member_epoch != self.pending.member_epoch:
             self.discard_all()
             self.pending.reset(assignment.member_epoch)
 
-        kept: defaultdict[OwnedRange, list[AssignedSegment]] = defaultdict(list)
-        added = []
+        continued_parts: defaultdict[OwnedRange, list[AssignedSegment]] = defaultdict(list)
+        new_ranges = []
         for assigned in self._without_released(assignment.segments):
-            owned = find_part(self.segments.get(assigned.segment_id, ()), assigned.hashes[0])
-            if owned and owned.generation == assigned.generation and owned.key.contains(_key_of(assigned)):
-                kept[owned].append(assigned)
+            if continued := self._find_continued(assigned):
+                continued_parts[continued].append(assigned)
             else:
-                added.append(assigned)
+                new_ranges.append(assigned)
 
         for owned in list(self.owned.values()):
-            if owned in kept:
-                self._update(owned, kept[owned])
-            elif any(map(owned.key.overlaps, map(_key_of, added))):  # It starts again, as after a seek.
-                self.discard(owned)
+            if owned in continued_parts:
+                self._update(owned, continued_parts[owned])
+            elif any(owned.key.overlaps(_key_of(assigned)) for assigned in new_ranges):
+                self.discard(owned)  # The range starts again, as after a seek.
             else:
                 self._replace(owned.segment_id, owned, ())
 
-        for assigned in added:
+        for assigned in new_ranges:
             owned = self._make_range(assigned)
             if assignment.has_pending:
                 owned.keys_sync_id = self.pending.load_keys()
             self._replace(assigned.segment_id, None, [owned])
         return True
 
+    def _find_continued(self, assigned: AssignedSegment) -> OwnedRange | None:
+        """Return the owned range that contains a listed range and has the same generation."""
+        first_hash, _ = assigned.hashes
+        owned = find_part(self.segments.get(assigned.segment_id, ()), first_hash)
+        if owned and owned.generation == assigned.generation and owned.key.contains(_key_of(assigned)):
+            return owned
+        return None
+
     def _without_released(self, listed: Iterable[AssignedSegment]) -> list[AssignedSegment]:
-        """Leave out what was released, and forget the releases that have taken effect."""
+        """Leave out the ranges that this consumer has released, and forget the releases that took effect.
+
+        The leader keeps listing a range until it has stored the release. The consumer must not start that
+        range again meanwhile, because a release is final.
+        """
         releases = defaultdict(list)
         for frame in self.released:
             releases[frame.segment_id, frame.generation].append(frame)
 
-        remaining, still_listed = [], []
+        unreleased = []
+        outstanding_releases = []
         for assigned in listed:
-            first, last = assigned.hashes
             candidates = releases.get((assigned.segment_id, assigned.generation), ())
-            if frames := [each for each in candidates if each.hashes[0] <= first and last <= each.hashes[1]]:
-                still_listed += frames
+            covering = [frame for frame in candidates if _key_of(frame).contains(_key_of(assigned))]
+            if covering:
+                outstanding_releases += covering
             else:
-                remaining.append(assigned)
+                unreleased.append(assigned)
 
-        self.released = list(dict.fromkeys(still_listed))
-        return remaining
+        self.released = list(dict.fromkeys(outstanding_releases))
+        return unreleased
 
     def _update(self, owned: OwnedRange, parts: Sequence[AssignedSegment]) -> None:
         """Continue a range. `parts` is what the assignment lists of it: the range itself, or its parts."""
-        if owned.assigned.url != parts[0].url:
+        first_part = parts[0]
+        if owned.assigned.url != first_part.url:
             owned.on_connection_lost()
-        owned.assigned, owned.suspended = parts[0], False
-        owned.parts = () if parts[0].hashes == owned.key.hashes else parts
 
-        self._drop_skipped(owned, merge_ranges(run for each in parts for run in each.skipped))
+        is_divided = first_part.hashes != owned.key.hashes
+        owned.assigned = first_part
+        owned.suspended = False
+        owned.parts = parts if is_divided else ()
 
-        has_lost_part = sum(_key_of(each).size for each in parts) < owned.key.size
+        skipped_runs = chain.from_iterable(part.skipped for part in parts)
+        self._drop_skipped(owned, merge_ranges(skipped_runs))
+
+        has_lost_part = sum(_key_of(part).size for part in parts) < owned.key.size
         # If a part is gone and its messages cannot be separated from the rest, all must be read again.
         if has_lost_part and not owned.is_divisible:
             self.rewind(owned)
@@ -235,7 +274,8 @@ class StreamReceiveQueue:
                 for offset in list(owned.unfinished_offsets(first, end)):
                     owned.acknowledge_one(offset)
 
-            for held in [each for each in self.held if each.segment_id == owned.segment_id]:
+            held_ranges = [held for held in self.held if held.segment_id == owned.segment_id]
+            for held in held_ranges:
                 for offset in list(held.unfinished_offsets(first, end)):
                     held.acknowledge_one(offset)
             # The skip may also cover claimed messages that the application has not received.
@@ -250,13 +290,14 @@ class StreamReceiveQueue:
         """Add a range (no `old`), remove one (no `new`), or exchange one for its parts."""
         self.observer.on_replaced(old, new)
 
-        others = [each for each in self.segments.get(segment_id, ()) if each is not old]
-        if ranges := sorted([*others, *new], key=attrgetter("key")):
+        neighbours = [owned for owned in self.segments.get(segment_id, ()) if owned is not old]
+        ranges = sorted([*neighbours, *new], key=attrgetter("key"))
+        if ranges:
             self.segments[segment_id] = ranges
         else:
             del self.segments[segment_id]
 
-        self.buffered_bytes += sum(each.buffered_bytes for each in new)
+        self.buffered_bytes += sum(owned.buffered_bytes for owned in new)
         if old is not None:
             del self.owned[old.key]
             self._clear_buffer(old)
@@ -291,9 +332,11 @@ class StreamReceiveQueue:
     def has(self, owned: OwnedRange) -> bool:
         return self.owned.get(owned.key) is owned
 
-    def is_current(self, found: AnyRange) -> bool:
+    def is_current(self, key_range: AnyRange) -> bool:
         """Return whether a range's messages can still be acknowledged."""
-        return bool(found.key_ids) if isinstance(found, HeldRange) else self.has(found) and not found.rewound
+        if isinstance(key_range, HeldRange):
+            return bool(key_range.key_ids)
+        return self.has(key_range) and not key_range.rewound
 
     def list_ranges(self) -> list[AnyRange]:
         return [*self.owned.values(), *self.held]
@@ -309,31 +352,39 @@ class StreamReceiveQueue:
             return None
 
         owned = ranges[0] if ranges[0].is_whole else find_part(ranges, hash_of(message))
-        return None if owned is None or owned.generation != message.generation or owned.rewound else owned
+        if owned is None or owned.generation != message.generation or owned.rewound:
+            return None
+        return owned
 
     def find_parts(self, key: KeyRange, generation: int) -> list[AnyRange]:
         """Return what is left of a range that may have been divided or released."""
-        owned = [self.owned[key]] if key in self.owned else self.segments.get(key.segment_id, ())
-        parts: list[AnyRange] = [each for each in owned if each.generation == generation and not each.rewound]
+        candidates = [self.owned[key]] if key in self.owned else self.segments.get(key.segment_id, ())
+        parts: list[AnyRange] = [
+            owned for owned in candidates if owned.generation == generation and not owned.rewound
+        ]
         parts += self.held.ranges.get(generation, ())
-        return [each for each in parts if key.contains(each.key)]
+        return [part for part in parts if key.contains(part.key)]
 
     def group(self, messages: Iterable[Message]) -> tuple[dict[AnyRange, list[int]], set[int]]:
         """Return the offsets by range, and the segments of messages that can no longer be acknowledged."""
-        groups: dict[AnyRange, list[int]] = {}
-        lost: set[int] = set()
-        whole: dict[int, tuple[int, list[int]]] = {}  # Saves a call per message.
+        offsets_by_range: dict[AnyRange, list[int]] = {}
+        lost_segment_ids: set[int] = set()
+        # If one range has a whole segment, the segment's further messages need no call of `find`.
+        whole_ranges: dict[int, OwnedRange] = {}
+
         for message in messages:
             message_id = message.message_id
-            if (known := whole.get(message_id.segment_id)) and known[0] == message.generation:
-                known[1].append(message_id.offset)
-            elif owned := self.find(message):
-                groups.setdefault(owned, []).append(message_id.offset)
-                if isinstance(owned, OwnedRange) and owned.is_whole and not self.held.ranges:
-                    whole[owned.segment_id] = owned.generation, groups[owned]
+            whole_range = whole_ranges.get(message_id.segment_id)
+            if whole_range is not None and whole_range.generation == message.generation:
+                offsets_by_range[whole_range].append(message_id.offset)
+            elif key_range := self.find(message):
+                offsets_by_range.setdefault(key_range, []).append(message_id.offset)
+                if isinstance(key_range, OwnedRange) and key_range.is_whole and not self.held.ranges:
+                    whole_ranges[key_range.segment_id] = key_range
             else:
-                lost.add(message_id.segment_id)
-        return groups, lost
+                lost_segment_ids.add(message_id.segment_id)
+
+        return offsets_by_range, lost_segment_ids
 
     # Divisions and handovers
 
@@ -341,8 +392,9 @@ class StreamReceiveQueue:
         """Take the next step of a range's division or handover, if its state now allows one.
 
         A division comes first, because only some parts may have to move. A range that is releasing or has
-        ended gets a timer for `check_waits`. Once nothing is unfinished, `take_releasable` returns a
-        releasing one. A checkpoint consumer never `acknowledges`, and releases its segments itself.
+        ended gets a timer for `check_waits`. Once a releasing range has no unfinished messages,
+        `take_releasable` returns it. The segments of a checkpoint consumer have no acknowledgements, so that
+        consumer releases them itself.
         """
         if isinstance(owned, HeldRange) or not self.has(owned):
             return
@@ -352,9 +404,11 @@ class StreamReceiveQueue:
             self._divide(owned)
             return
 
-        self._set_releasing(owned, owned.assigned.releasing or any(each.releasing for each in owned.parts))
+        is_releasing = owned.assigned.releasing or any(part.releasing for part in owned.parts)
+        self._set_releasing(owned, is_releasing)
 
-        if not (owned.is_releasing or owned.end_offset is not None):
+        may_delay_others = owned.is_releasing or owned.end_offset is not None
+        if not may_delay_others:
             self.waits.pop(owned, None)
         elif owned.acknowledges and owned not in self.waits:
             self.waits[owned] = Wait()
@@ -364,7 +418,8 @@ class StreamReceiveQueue:
             self._releasable[owned] = None
 
     def _divide(self, owned: OwnedRange) -> None:
-        if any(message.encrypted for message in owned.buffer):  # No part may pass its hidden keys.
+        # An encrypted message can be a batch with the keys of several parts, and no part may pass it.
+        if any(message.encrypted for message in owned.buffer):
             self._clear_buffer(owned)
 
         self._replace(owned.segment_id, owned, owned.divide())
@@ -372,14 +427,16 @@ class StreamReceiveQueue:
 
     def _set_releasing(self, owned: OwnedRange, is_releasing: bool) -> None:
         """Begin or cancel a handover. What the application has not received is left to the next owner."""
-        if is_releasing != owned.is_releasing:
-            owned.is_releasing = is_releasing
-            if is_releasing:
-                self._clear_buffer(owned)
-                self.held.give_back(self.held.buffer)
-                for held in self.held:
-                    held.recall(owned)
-            self.on_ranges_changed()
+        if is_releasing == owned.is_releasing:
+            return
+
+        owned.is_releasing = is_releasing
+        if is_releasing:
+            self._clear_buffer(owned)
+            self.held.give_back(self.held.buffer)
+            for held in self.held:
+                held.recall(owned)
+        self.on_ranges_changed()
 
     @property
     def has_waits(self) -> bool:
@@ -389,30 +446,42 @@ class StreamReceiveQueue:
         """Hold the unfinished messages that delay a handover or the children of a segment."""
         for owned, wait in self.waits.items():
             is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
-            is_free = owned.reserved_from == maxsize  # No transaction has reserved any of its messages.
-            wait.observe(next(owned.unfinished_offsets(), None) if is_awaited and is_free else None, now)
+            has_reservations = owned.reserved_from != maxsize
+            blocking_offset = None
+            if is_awaited and not has_reservations:
+                blocking_offset = next(owned.unfinished_offsets(), None)
+            wait.observe(blocking_offset, now)
 
             if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
                 self._hold_unfinished(owned)
 
-        # Another consumer may wait for a key that this one holds. Time that too, for `list_overdue`.
-        progress = self.pending.held_count, sum(each.consumed for each in self.owned.values())
-        self._held_wait.observe(progress if self.pending.is_awaited and self.held.ranges else None, now)
+        # Another consumer may wait for a key that this consumer holds. `list_overdue` reports that wait too.
+        progress = None
+        if self.pending.is_awaited and self.held.ranges:
+            progress = self.pending.held_count, sum(owned.consumed for owned in self.owned.values())
+        self._held_wait.observe(progress, now)
 
     def _hold_unfinished(self, owned: OwnedRange) -> None:
         """Hold all of a range's unfinished messages, or none if they are too many or a key is unknown."""
-        limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)  # Those already have rows in the cursor.
-        limit = max(0, min(limit, MAX_HELD_MESSAGES - self.pending.held_count))
+        # Overtaken messages do not count towards the range's limit: the cursor already has rows for them.
+        range_limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)
+        consumer_room = MAX_HELD_MESSAGES - self.pending.held_count
+        limit = max(0, min(range_limit, consumer_room))
 
-        entries = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
-        key_ids = {offset: key_id for offset, key_id in entries if key_id is not None}
-        if len(key_ids) == len(entries) <= limit:
+        unfinished = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
+        key_ids = {offset: key_id for offset, key_id in unfinished if key_id is not None}
+        knows_all_keys = len(key_ids) == len(unfinished)
+        if knows_all_keys and len(unfinished) <= limit:
             self.held.hold(owned, key_ids, self._end_turns())
 
     def list_overdue(self, now: float, limit_seconds: float) -> list[AnyRange]:
         """Return the ranges whose messages have delayed others for too long, once in each such period."""
-        overdue = [owned for owned, wait in self.waits.items() if wait.is_overdue(now, limit_seconds)]
-        return [*overdue, *(self.held if self._held_wait.is_overdue(now, limit_seconds) else ())]
+        overdue: list[AnyRange] = [
+            owned for owned, wait in self.waits.items() if wait.is_overdue(now, limit_seconds)
+        ]
+        if self._held_wait.is_overdue(now, limit_seconds):
+            overdue += self.held
+        return overdue
 
     @property
     def has_releasable(self) -> bool:
@@ -439,7 +508,10 @@ class StreamReceiveQueue:
         return frame
 
     def set_segment_paused(self, segment_id: int, paused: bool) -> None:
-        (self._paused_segments.add if paused else self._paused_segments.discard)(segment_id)
+        if paused:
+            self._paused_segments.add(segment_id)
+        else:
+            self._paused_segments.discard(segment_id)
 
         for owned in self.segments.get(segment_id, ()):
             owned.is_segment_paused = paused
@@ -451,11 +523,8 @@ class StreamReceiveQueue:
 
     def rewind(self, owned: AnyRange) -> None:
         """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""
-        if isinstance(owned, HeldRange):  # Any range can have later messages of its keys.
-            self.observer.on_all_lost()
-            self.held.give_back_all()
-            for each in [each for each in self.owned.values() if each.has_unfinished and not each.rewound]:
-                self.rewind(each)
+        if isinstance(owned, HeldRange):
+            self._rewind_all()
             return
 
         self._clear_buffer(owned)
@@ -464,37 +533,56 @@ class StreamReceiveQueue:
         self.rewound.append(owned)
         self.review(owned)
 
+    def _rewind_all(self) -> None:
+        """Give back all held messages, and rewind the ranges that may have later messages of their keys."""
+        self.observer.on_all_lost()
+        self.held.give_back_all()
+
+        affected = [owned for owned in self.owned.values() if owned.has_unfinished and not owned.rewound]
+        for owned in affected:
+            self.rewind(owned)
+
     # A worker's messages
     #
-    # `messages` are the oldest unfinished ones of a key, in order.
+    # In these methods, `messages` are the oldest unfinished messages of one key, in order.
 
     def hold(self, messages: Sequence[Message]) -> None:
         """Make messages pending, with this consumer as their holder."""
-        for owned, offsets in self.group(messages)[0].items():
-            if isinstance(owned, OwnedRange) and (
-                unfinished := list(filter(owned.is_unacknowledged, offsets))
-            ):
-                self.held.hold(owned, dict.fromkeys(unfinished, key_id_of(messages[0])), self._end_turns())
+        offsets_by_range, _ = self.group(messages)
+        for owned, offsets in offsets_by_range.items():
+            if isinstance(owned, HeldRange):
+                continue
+
+            unfinished_offsets = list(filter(owned.is_unacknowledged, offsets))
+            if unfinished_offsets:
+                key_ids = dict.fromkeys(unfinished_offsets, key_id_of(messages[0]))
+                self.held.hold(owned, key_ids, self._end_turns())
 
     def is_unfinished(self, message: Message) -> bool:
-        found = self.find(message)
-        return found is not None and found.is_unacknowledged(message.message_id.offset)
+        key_range = self.find(message)
+        return key_range is not None and key_range.is_unacknowledged(message.message_id.offset)
 
     def is_recalled(self, message: Message) -> bool:
         """Return whether a worker must not start a message: it is lost, finished or being handed over."""
-        found, offset = self.find(message), message.message_id.offset
-        return found is None or not found.is_unacknowledged(offset) or found.is_recalled(offset)
+        key_range = self.find(message)
+        offset = message.message_id.offset
+        return key_range is None or not key_range.is_unacknowledged(offset) or key_range.is_recalled(offset)
 
     def give_back(self, messages: Sequence[Message], *, keep: int = 0) -> None:
-        """Leave all but the first `keep` messages, and all later ones, to whoever claims the key next."""
+        """Keep the first `keep` messages. Leave the rest of the key's messages to whoever claims the key."""
         self.hold(messages)
-        self.held.give_back(map(locate, filter(self.is_unfinished, messages[keep:])))
+        unwanted = filter(self.is_unfinished, messages[keep:])
+        self.held.give_back(map(locate, unwanted))
 
     def pause(self, messages: Sequence[Message]) -> None:
-        """Keep these messages of a slow key, and leave its later ones on the server until `resume`."""
+        """Keep these messages of a slow key, and leave its later messages on the server until `resume`."""
         self.hold(messages)
-        if held := list(filter(self.is_unfinished, messages)):
-            self.held.forget(self.pending.pause(key_id_of(held[-1]), locate(held[-1])))
+
+        unfinished = list(filter(self.is_unfinished, messages))
+        if unfinished:
+            last_kept = unfinished[-1]
+            given_back = self.pending.pause(key_id_of(last_kept), locate(last_kept))
+            self.held.forget(given_back)
 
     def resume(self, message: Message) -> None:
         self.pending.resume(key_id_of(message))
@@ -513,16 +601,24 @@ class StreamReceiveQueue:
     def take_history(self, message: Message) -> tuple[bool, Attempt | None]:
         """Return whether a message may have crashed a consumer, and its last attempt.
 
-        A claimed message brings both from the server. Of a range whose last owner vanished, the first few
-        messages before `suspect_end` are suspects. Each call counts towards those few, so ask only once.
+        A claimed message brings both facts from the server. A message of a range has had no recorded attempt.
+        It is a suspect if the range's last owner vanished, and it is among the first few before
+        `suspect_end`. Each call counts towards those few, so ask only once per message.
         """
-        if self.held.claims and self.held.find(message) and (claim := self.held.claims.get(locate(message))):
-            return claim.is_suspect or bool(claim.attempt and claim.attempt.state != "waiting"), claim.attempt
-        if not self._has_suspects or (owned := self._find_owned(message)) is None:
+        if self.held.claims and self.held.find(message):
+            claim = self.held.claims.get(locate(message))
+            if claim is not None:
+                was_interrupted = claim.attempt is not None and claim.attempt.state != "waiting"
+                return claim.is_suspect or was_interrupted, claim.attempt
+
+        owned = self._find_owned(message) if self._has_suspects else None
+        if owned is None:
             return False, None
+
         owned.suspects_taken += 1
         limit = max(MIN_SUSPECTS_PER_RANGE, MAX_SUSPECTS // len(self.owned))
-        return message.message_id.offset < owned.assigned.suspect_end and owned.suspects_taken <= limit, None
+        is_suspect = message.message_id.offset < owned.assigned.suspect_end and owned.suspects_taken <= limit
+        return is_suspect, None
 
     # Requests about pending messages
 
@@ -533,14 +629,19 @@ class StreamReceiveQueue:
     @property
     def _has_room(self) -> bool:
         """Whether the consumer should claim more pending messages now."""
-        is_busy = self.held.buffer or self._paused_segments or self._are_claims_paused
-        return not (is_busy or self._is_turn_of_ranges) and self.observer.may_claim()
+        is_paused = self._paused_segments or self._are_claims_paused
+        if self.held.buffer or is_paused or self._is_turn_of_ranges:
+            return False
+        return self.observer.may_claim()
 
     @property
     def _is_turn_of_ranges(self) -> bool:
         """Whether the ranges have not had their share since the last claim, and one of them can go on."""
-        verdicts = (self.pending.decide(key_id_of(each.buffer[0])) for each in self._rotation)
-        return self.pending.owed_messages > 0 and any(each is not Verdict.WAIT for each in verdicts)
+        if self.pending.owed_messages <= 0:
+            return False
+
+        next_messages = (owned.buffer[0] for owned in self._rotation)
+        return any(self.pending.decide(key_id_of(message)) is not Verdict.WAIT for message in next_messages)
 
     @property
     def next_sync_at(self) -> float:
@@ -554,18 +655,28 @@ class StreamReceiveQueue:
         """
         ranges = []
         for owned in self.owned.values():
-            acks = []
-            if not self.pending.is_confirmed:
-                owned.ledger.resend()
-                acks = [(each.position, each.ranges) for each in owned.take_acks()]
-            ranges += [RangeProgress(*owned.key, owned.generation, *each) for each in acks or [(0, [])]]
-        return self.pending.start_request(ranges, max_messages=max_messages * self._has_room, now=now)
+            ranges += self._take_progress(owned)
+
+        max_claimed = max_messages if self._has_room else 0
+        return self.pending.start_request(ranges, max_messages=max_claimed, now=now)
+
+    def _take_progress(self, owned: OwnedRange) -> list[RangeProgress]:
+        """Describe a range for a request, with its unconfirmed acknowledgements if there are changes."""
+        acks = []
+        if not self.pending.is_confirmed:
+            owned.ledger.resend()
+            acks = owned.take_acks()
+
+        segment_id, hashes = owned.key
+        if not acks:
+            return [RangeProgress(segment_id, hashes, owned.generation, position=0, ranges=[])]
+        return [RangeProgress(segment_id, hashes, owned.generation, ack.position, ack.ranges) for ack in acks]
 
     def on_synced(self, response: SyncResponse, deliveries: Iterable[Delivery], now: float) -> None:
-        """Apply a response: buffer its claimed messages, and let the ranges go on that waited for it.
+        """Apply a response: buffer its claimed messages, and resume the ranges that waited for it.
 
-        If it has `lost` records, the server stored nothing. Their ranges are dropped, and the other ranges
-        send their acknowledgements again.
+        If the response has `lost` records, the server stored nothing. The ranges of those records are
+        dropped, and the other ranges send their acknowledgements again.
         """
         request = self.pending.request
         if request is None or request.request_id != response.request_id:
@@ -574,19 +685,17 @@ class StreamReceiveQueue:
             self.discard_all()
             return
 
-        self._add_claims(self.pending.on_response(response, now), deliveries, -response.request_id)
+        claims = self.pending.on_response(response, now)
+        self._add_claims(claims, deliveries, generation=-response.request_id)
         for record in response.lost:
-            self.held.forget([record.location])
-            owned = find_part(self.segments.get(record.location[0], ()), bucket_hash(record.key_id))
-            if owned and owned.generation == record.generation:
-                self.discard(owned)
+            self._drop_lost(record)
 
-        for each in request.ranges:
-            owned = self.owned.get(KeyRange(each.segment_id, each.hashes))
+        for progress in request.ranges:
+            owned = self.owned.get(KeyRange(progress.segment_id, progress.hashes))
             if owned and response.lost:
                 owned.ledger.resend()
-            elif owned and owned.generation == each.generation:
-                owned.ledger.confirm(each.position, each.ranges)
+            elif owned and owned.generation == progress.generation:
+                owned.ledger.confirm(progress.position, progress.ranges)
 
         for owned in list(self.owned.values()):
             owned.on_synced(self.pending.confirmed_id)
@@ -594,8 +703,21 @@ class StreamReceiveQueue:
         self.on_ranges_changed()
         self.on_wait()
 
+    def _drop_lost(self, record: Record) -> None:
+        """Forget a message whose range has a new generation on the server, and drop that range."""
+        self.held.forget([record.location])
+
+        segment_id, _ = record.location
+        owned = find_part(self.segments.get(segment_id, ()), bucket_hash(record.key_id))
+        if owned and owned.generation == record.generation:
+            self.discard(owned)
+
     def _add_claims(self, claims: Sequence[Claim], deliveries: Iterable[Delivery], generation: int) -> None:
-        """Buffer claimed messages under a generation that no range has, so older copies are void."""
+        """Buffer claimed messages.
+
+        No range has their negative `generation`, so the application cannot acknowledge them with a copy from
+        an earlier delivery.
+        """
         messages = []
         for delivery in deliveries:
             with locate_batch_errors(delivery.segment_id, delivery.base_offset):
@@ -609,9 +731,9 @@ class StreamReceiveQueue:
 
     def share_prefetch(self, owned: OwnedRange, prefetch: int) -> int:
         """Return a range's part of its segment's limit. Half is divided evenly, and half by size."""
-        ranges = self.segments[owned.segment_id]
-        by_size = prefetch * owned.key.size // KEYSPACE_SIZE
-        return max(1, (prefetch // len(ranges) + by_size) // 2)
+        even_share = prefetch // len(self.segments[owned.segment_id])
+        share_by_size = prefetch * owned.key.size // KEYSPACE_SIZE
+        return max(1, (even_share + share_by_size) // 2)
 
     @property
     def _remembered_per_range(self) -> int:
@@ -620,15 +742,19 @@ class StreamReceiveQueue:
     def deliver(self, delivery: Delivery) -> None:
         """Buffer a delivery, unless it belongs to an earlier generation."""
         owned = self.owned.get(KeyRange(delivery.segment_id, delivery.hashes))
-        if owned is not None and owned.generation == delivery.generation and not owned.rewound:
-            was_empty, before_bytes = not owned.buffer, owned.buffered_bytes
-            with locate_batch_errors(delivery.segment_id, delivery.base_offset):
-                owned.deliver(delivery, self._topic)
-            if owned.ledger.frontier < owned.consumed:
-                owned.forget_keys(self._remembered_per_range)
-            self.buffered_bytes += owned.buffered_bytes - before_bytes
-            if was_empty and owned.buffer:
-                self._rotation.append(owned)
+        if owned is None or owned.generation != delivery.generation or owned.rewound:
+            return
+
+        was_empty = not owned.buffer
+        before_bytes = owned.buffered_bytes
+        with locate_batch_errors(delivery.segment_id, delivery.base_offset):
+            owned.deliver(delivery, self._topic)
+        if owned.ledger.frontier < owned.consumed:  # The application is behind with its acknowledgements.
+            owned.forget_keys(self._remembered_per_range)
+
+        self.buffered_bytes += owned.buffered_bytes - before_bytes
+        if was_empty and owned.buffer:
+            self._rotation.append(owned)
 
     def _clear_buffer(self, owned: OwnedRange) -> None:
         if owned.buffer:
@@ -652,22 +778,28 @@ class StreamReceiveQueue:
         """Return the messages that `next_messages` would, and leave them in the buffer."""
         if self.held.buffer:
             return list(islice(self.held.buffer.values(), limit))
+
+        buffers: Iterable[Iterable[Message]]
         if self._is_screening:
-            return list(islice(chain.from_iterable(map(self._screen, list(self._rotation))), limit))
-        return list(islice(chain.from_iterable(owned.buffer for owned in self._rotation), limit))
+            buffers = map(self._screen, list(self._rotation))  # A copy, because screening rotates the ranges.
+        else:
+            buffers = (owned.buffer for owned in self._rotation)
+        return list(islice(chain.from_iterable(buffers), limit))
 
     def _screen(self, owned: OwnedRange) -> Iterator[Message]:
         """Yield the buffered messages that the rule allows. Set the others aside as late as possible.
 
         Only the head of a buffer can be set aside, and the application may not take all that it has peeked
-        at. A blocked message behind a deliverable one therefore stays, until `take` or a later call gets
-        there.
+        at. Suppose that the buffer has 0, 1 and 2, of which only 1 is deliverable. This call sets 0 aside and
+        yields 1. Message 2 stays in the buffer until `take` or a later call reaches it.
         """
         decide = self.pending.decide
         while owned.buffer and decide(key_id_of(owned.buffer[0])) is Verdict.SET_ASIDE:
             self._set_aside(owned)
+
         for message in owned.buffer:
-            if (verdict := decide(key_id_of(message))) is Verdict.WAIT:
+            verdict = decide(key_id_of(message))
+            if verdict is Verdict.WAIT:
                 return
             if verdict is Verdict.DELIVER:
                 yield message
@@ -682,7 +814,8 @@ class StreamReceiveQueue:
     def _pop(self, owned: OwnedRange) -> Message:
         """Remove the first buffered message of a range, wherever that range is in the rotation."""
         self._rotation.rotate(-self._rotation.index(owned))
-        before_bytes, message = owned.buffered_bytes, owned.pop_message()
+        before_bytes = owned.buffered_bytes
+        message = owned.pop_message()
         self._rotate(owned, before_bytes)
         return message
 
@@ -693,17 +826,22 @@ class StreamReceiveQueue:
             if not self.held.buffer:
                 self.on_sync_due()
         elif self._is_screening:
-            for message in messages:
-                owned = self._find_owned(message)
-                assert owned is not None
-                if not owned.has_turn:
-                    self._begin_turn(owned)
-                while owned.buffer[0].message_id.offset < message.message_id.offset:
-                    self._set_aside(owned)
-                self._pop(owned)
-                self.pending.on_delivered()
+            self._take_screened(messages)
         else:
             self.next_messages(len(messages))
+
+    def _take_screened(self, messages: Sequence[Message]) -> None:
+        """Remove messages from their buffers, and set aside the blocked ones that `_screen` has passed."""
+        for message in messages:
+            owned = self._find_owned(message)
+            assert owned is not None
+            if not owned.has_turn:
+                self._begin_turn(owned)
+
+            while owned.buffer[0].message_id.offset < message.message_id.offset:
+                self._set_aside(owned)
+            self._pop(owned)
+            self.pending.on_delivered()
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the ranges."""
@@ -725,10 +863,12 @@ class StreamReceiveQueue:
 
     def next_messages(self, limit: int) -> list[Message]:
         """Return up to `limit` prefetched messages. Each range in turn gives as many as it has."""
-        messages: list[Message] = []
         if self._is_screening:
-            self.take(messages := self.peek(limit))
-            return messages
+            screened = self.peek(limit)
+            self.take(screened)
+            return screened
+
+        messages: list[Message] = []
         while self._rotation and len(messages) < limit:
             owned = self._rotation[0]
             if not owned.has_turn:
@@ -756,53 +896,63 @@ class StreamReceiveQueue:
         return len(self.held.buffer) + sum(len(owned.buffer) for owned in self.owned.values())
 
     def _begin_turn(self, owned: OwnedRange) -> None:
-        """Note that the segment's next messages come from this range. `find_covered` explains turns."""
-        for each in self.segments[owned.segment_id]:
-            each.has_turn = False
+        """Note that the segment's next messages come from this range. The module `turns` explains why."""
+        for neighbour in self.segments[owned.segment_id]:
+            neighbour.has_turn = False
         owned.begin_turn(next(self._turn_numbers), keep=self._remembered_per_range)
 
     def _end_turns(self) -> int:
-        """Return a number between the turns of the messages so far and those of all later ones."""
-        for each in self.owned.values():
-            each.has_turn = False
+        """End all turns. Return a number above those of the past turns, and below those of later turns."""
+        for owned in self.owned.values():
+            owned.has_turn = False
         return next(self._turn_numbers)
 
     # Acknowledgements
 
     def positions(self) -> list[RangePosition]:
         """Return the position after the last consumed message of each range."""
-        return [RangePosition(each.key, each.generation, each.consumed) for each in self.list_ranges()]
-
-    def find_covered(self, groups: Mapping[AnyRange, Iterable[int]]) -> dict[AnyRange, int]:
-        """Return the positions that a cumulative acknowledgement of these offsets implies.
-
-        It covers what the application received earlier from any range of the same segment. It also covers the
-        earlier held messages of segments that have ended or moved, from which no later message may come.
-
-        Offsets do not tell what was earlier. Suppose that the application received 1 and 4 from one range,
-        and then 0 and 2 from another. Acknowledging 0 covers 1 and 4, but acknowledging 4 covers neither 0
-        nor 2. Each such run from one range is a numbered *turn*, so a turn and a position identify a moment.
-        """
-        positions = {owned: max(offsets) + 1 for owned, offsets in groups.items()}
-        latest: dict[int, tuple[int, int]] = {}
-        for owned, position in positions.items():
-            moment = owned.turns.find(position - 1), position
-            latest[owned.segment_id] = max(moment, latest.get(owned.segment_id, moment))
-        others: list[AnyRange] = [
-            each
-            for segment_id in latest
-            for each in self.segments.get(segment_id, ())
-            if (each.ledger.frontier < each.consumed or each.ledger.overtaken) and not each.rewound
+        return [
+            RangePosition(key_range.key, key_range.generation, key_range.consumed)
+            for key_range in self.list_ranges()
         ]
-        for held in self.held if latest else ():
-            is_live = any(each.assigned.state == "ACTIVE" for each in self.segments.get(held.segment_id, ()))
-            if not is_live and held.last_turn < max(latest.values())[0]:
+
+    def find_covered(self, offsets_by_range: Mapping[AnyRange, Iterable[int]]) -> dict[AnyRange, int]:
+        """Return the position to which a cumulative acknowledgement of these offsets moves each range.
+
+        The acknowledgement covers what the application received earlier from any range of the same segment.
+        Offsets do not tell what was earlier, but the ranges' `turns` do.
+
+        It also covers the earlier held messages of segments that have ended or moved. No later message may
+        come from such a segment, so nothing else would ever cover them.
+        """
+        positions = {key_range: max(offsets) + 1 for key_range, offsets in offsets_by_range.items()}
+        if not positions:
+            return positions
+
+        # For each segment, this is when the application received the last of the acknowledged messages.
+        moments: dict[int, Moment] = {}
+        for key_range, position in positions.items():
+            moment = key_range.turns.find(position - 1), position
+            moments[key_range.segment_id] = max(moment, moments.get(key_range.segment_id, moment))
+
+        neighbours: list[AnyRange] = []
+        for segment_id in moments:
+            for owned in self.segments.get(segment_id, ()):
+                may_have_unfinished = owned.ledger.frontier < owned.consumed or owned.ledger.overtaken
+                if may_have_unfinished and not owned.rewound:
+                    neighbours.append(owned)
+
+        for held in self.held:
+            owned_ranges = self.segments.get(held.segment_id, ())
+            is_segment_live = any(owned.assigned.state == "ACTIVE" for owned in owned_ranges)
+            if not is_segment_live and held.last_turn < max(turn for turn, _ in moments.values()):
                 positions[held] = held.consumed
-            elif held.segment_id in latest:
-                others.append(held)
-        for each in others:
-            covered = each.turns.find_consumed(*latest[each.segment_id], each.consumed)
-            positions[each] = max(covered, positions.get(each, 0))
+            elif held.segment_id in moments:
+                neighbours.append(held)
+
+        for neighbour in neighbours:
+            covered = neighbour.turns.find_consumed(*moments[neighbour.segment_id], neighbour.consumed)
+            positions[neighbour] = max(covered, positions.get(neighbour, 0))
         return positions
 
     def acknowledge(self, message: Message) -> bool:
@@ -812,25 +962,24 @@ class StreamReceiveQueue:
         cases take the general path.
         """
         message_id = message.message_id
-        if (ranges := self.segments.get(message_id.segment_id)) is None or self.held.ranges:
+        ranges = self.segments.get(message_id.segment_id)
+        if ranges is None or self.held.ranges:
             return self.acknowledge_messages((message,))
+
         owned = ranges[0]
-        if (
-            not owned.is_whole
-            or owned.is_releasing
-            or owned.rewound
-            or owned.generation != message.generation
-        ):
+        is_current = owned.generation == message.generation and not owned.rewound
+        if not is_current or not owned.is_whole or owned.is_releasing:
             return self.acknowledge_messages((message,))
+
         owned.acknowledge(message_id.offset + 1)
         return True
 
     def acknowledge_messages(self, messages: Iterable[Message]) -> bool:
         """Acknowledge cumulatively. Return False if the range of any message has been reassigned."""
-        groups, lost = self.group(messages)
-        for owned, position in self.find_covered(groups).items():
+        offsets_by_range, lost_segment_ids = self.group(messages)
+        for owned, position in self.find_covered(offsets_by_range).items():
             self._acknowledge(owned, position)
-        return not lost
+        return not lost_segment_ids
 
     def acknowledge_positions(self, positions: Iterable[RangePosition]) -> None:
         for key, generation, position in positions:
@@ -857,5 +1006,5 @@ class StreamReceiveQueue:
         return [owned for owned in self.owned.values() if owned.unconfirmed]
 
 
-def _key_of(assigned: AssignedSegment) -> KeyRange:
-    return KeyRange(assigned.segment_id, assigned.hashes)
+def _key_of(frame: AssignedSegment | Released) -> KeyRange:
+    return KeyRange(frame.segment_id, frame.hashes)

@@ -55,11 +55,17 @@ class _Input:
     transaction_id: str
     reserved: dict[AnyRange, ReservedOffsets] = field(default_factory=dict)
     requests: set[Future[None]] = field(default_factory=set)
+    """The outcomes of the requests that send the reservations to the server."""
     rewind_on_abort: set[AnyRange] = field(default_factory=set)
     """Further ranges whose unfinished messages the application may drop when the transaction fails."""
     is_cumulative: bool = False
     is_of_handler: bool = False
-    """Whether a worker retries the messages after an abort, before any later ones of their keys."""
+    """Whether a worker retries the messages after an abort, before any later messages of their keys."""
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the server has accepted all the reservations."""
+        return all(request.done() and not request.exception() for request in self.requests)
 
 
 class StreamReservations:
@@ -68,19 +74,26 @@ class StreamReservations:
     def __init__(
         self, queue: StreamReceiveQueue, sender: ReservationSender, on_change: Callable[[], None]
     ) -> None:
-        self._queue, self._sender, self._on_change = queue, sender, on_change
+        self._queue = queue
+        self._sender = sender
+        self._on_change = on_change
 
         self._inputs: dict[str, _Input] = {}
         self._outcomes: deque[tuple[_Input, bool]] = deque()
         """Ended transactions. The consumer must call `before_receive` before it returns another message."""
         self._peers: WeakSet[StreamReservations] = WeakSet([self])
+        """The reservations of all topics of the consumer, including this topic."""
 
         self._deferred: WeakKeyDictionary[TransactionWork, list[Message]] = WeakKeyDictionary()
+        """The messages that handlers have acknowledged in each transaction, and that are not reserved yet."""
         self._running: dict[MessageId, TransactionWork] = {}
         """The last transaction in which each running handler has acknowledged its message."""
 
         self._last_abort = aborts.last
-        self.is_transactional = self._should_redeliver = False
+        self.is_transactional = False
+        """Whether the application has ever acknowledged a message of this consumer in a transaction."""
+        self._should_redeliver = False
+        """Whether the receiving task or thread has aborted a transaction that had no acknowledgements."""
 
     def join(self, peers: WeakSet[StreamReservations]) -> None:
         """Let an abort also rewind the other topics of a multi-topic consumer."""
@@ -100,23 +113,28 @@ class StreamReservations:
     def defer(self, messages: list[Message], work: TransactionWork, worker: WorkerLoop) -> bool:
         """Reserve a handler's messages only when the transaction is flushed or about to commit."""
         unfinished = list(filter(self._queue.is_unfinished, messages))
-        self._running |= {each.message_id: work for each in unfinished}
+        self._running |= {message.message_id: work for message in unfinished}
 
         # A joined transaction can be committed elsewhere at any time.
         if work.is_joined or len(unfinished) < len(messages):
             return self._reserve_for_handler(messages, work)
 
-        work.defer(self, partial(worker.call_async, partial(self._reserve_deferred, work)))
+        reserve_in_loop = partial(worker.call_async, partial(self._reserve_deferred, work))
+        work.defer(self, reserve_in_loop)
         self.is_transactional = work.has_acknowledgements = True
         self._deferred.setdefault(work, []).extend(messages)
         return True
 
     async def end_handler(self, message: Message) -> TransactionWork | None:
-        """Return the transaction that was to acknowledge a handler's message, unless that is finished.
+        """Return the transaction in which a handler acknowledged its message, if that is still unfinished.
 
-        If it is still open, first reserve the message, so that nobody can claim it before the outcome.
+        If the transaction is still open, first reserve the message, so that nobody can claim the message
+        before the outcome.
         """
-        if not self._running or (work := self._running.pop(message.message_id, None)) is None:
+        if not self._running:
+            return None
+        work = self._running.pop(message.message_id, None)
+        if work is None:
             return None
 
         if work.state == "OPEN":
@@ -143,7 +161,7 @@ class StreamReservations:
     def _reserve(self, messages: list[Message], work: TransactionWork, *, cumulative: bool) -> bool:
         """Add messages to the transaction's next request. Return False if any of them has a conflict.
 
-        Each range reserves single offsets and, if `cumulative`, all before a position. Position 0 means none.
+        A range reserves single offsets and, if `cumulative`, all before a position. Position 0 means none.
         """
         self.apply_outcomes()
 
@@ -153,33 +171,48 @@ class StreamReservations:
         entry.requests.add(request.stored)
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
 
-        groups, lost = self._queue.group(messages)
-        for segment_id in lost:
+        offsets_by_range, lost_segment_ids = self._queue.group(messages)
+        for segment_id in lost_segment_ids:
             report_conflict(work, segment_id, "superseded")
-        accepted = not lost
+        accepted = not lost_segment_ids
 
         # A cumulative acknowledgement also covers what the application received earlier from other ranges.
-        positions = self._queue.find_covered(groups) if cumulative else dict.fromkeys(groups, 0)
+        if cumulative:
+            positions = self._queue.find_covered(offsets_by_range)
+        else:
+            positions = dict.fromkeys(offsets_by_range, 0)
+
         for owned, position in positions.items():
-            offsets = groups.get(owned, [])
-            first_named = min(offsets, default=position)
-            if position and position - 1 not in offsets:  # The request must name the last covered message.
-                start = entry.reserved.get(owned, ReservedOffsets()).position
-                offsets += deque(owned.unfinished_offsets(start, position), maxlen=1)
-            if not offsets:
-                continue
-            end = min(position, max(offsets) + 1)
-            if cause := self._find_conflict(entry, owned, offsets, end, first_named):
-                report_conflict(work, owned.segment_id, cause)
+            offsets = offsets_by_range.get(owned, [])
+            if conflict := self._reserve_in_range(entry, request, owned, offsets, position):
+                report_conflict(work, owned.segment_id, conflict)
                 accepted = False
-                if self._has_unreserved(owned, offsets):
-                    entry.rewind_on_abort.add(owned)
-            else:
-                self._add_reservation(entry, request, owned, offsets, end)
 
         if cumulative and entry.reserved and not entry.is_cumulative:
             self._enlist_all_ranges(work)
         return accepted
+
+    def _reserve_in_range(
+        self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
+    ) -> str | None:
+        """Reserve a range's `offsets`, and all before `position`. Return the cause of a conflict, if any."""
+        first_named = min(offsets, default=position)
+
+        # The request must name the last message that the position covers.
+        if position and position - 1 not in offsets:
+            reserved_until = entry.reserved.get(owned, ReservedOffsets()).position
+            last_covered = deque(owned.unfinished_offsets(reserved_until, position), maxlen=1)
+            offsets += last_covered
+        if not offsets:
+            return None
+        position = min(position, max(offsets) + 1)
+
+        conflict = self._find_conflict(entry, owned, offsets, position, first_named)
+        if conflict is None:
+            self._add_reservation(entry, request, owned, offsets, position)
+        elif self._has_unreserved(owned, offsets):
+            entry.rewind_on_abort.add(owned)
+        return conflict
 
     def _add_reservation(
         self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
@@ -191,8 +224,10 @@ class StreamReservations:
             source = Source(owned.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
             unsent = request.sources.setdefault(source, ReservedOffsets(is_pending=True))
         else:
-            unsent = request.sources.setdefault(Source(*owned.key, owned.generation), ReservedOffsets())
-            unsent.position, unsent.acknowledged = max(unsent.position, position), owned.acknowledged
+            source = Source(owned.segment_id, owned.key.hashes, owned.generation)
+            unsent = request.sources.setdefault(source, ReservedOffsets())
+            unsent.position = max(unsent.position, position)
+            unsent.acknowledged = owned.acknowledged
 
         unsent.offsets.update(offsets)
         reserved.offsets.update(offsets)
@@ -224,17 +259,19 @@ class StreamReservations:
     ) -> str | None:
         """Return why the transaction cannot reserve the offsets and all before `position`, if it cannot.
 
-        A message may be acknowledged already, or reserved by another transaction. Or the position may skip
-        the input of an aborted transaction, before the first offset that the application has named.
+        The cause is "acknowledged" if a message is acknowledged already, and "held" if another transaction
+        has reserved one. It is "skipped" if the position would pass the input of an aborted transaction,
+        before the first offset that the application has named.
         """
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
 
-        others = [
-            reserved for reserved in self._list_reserved(owned) if reserved is not entry.reserved.get(owned)
-        ]
-        if any(min(reserved.offsets) < position or any(map(reserved.covers, offsets)) for reserved in others):
-            return "held"
+        own_reservation = entry.reserved.get(owned)
+        for reserved in self._list_reserved(owned):
+            if reserved is own_reservation:
+                continue
+            if min(reserved.offsets) < position or any(map(reserved.covers, offsets)):
+                return "held"
 
         if position and self._has_aborted_input(owned, before=first_named):
             return "skipped"
@@ -255,8 +292,8 @@ class StreamReservations:
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
             for owned in filter(self._queue.is_current, self._queue.list_ranges()):
-                end = owned.consumed
-                if end == owned.consumed_at_abort and self._has_aborted_input(owned, before=end):
+                has_received_since_abort = owned.consumed != owned.consumed_at_abort
+                if not has_received_since_abort and self._has_aborted_input(owned, before=owned.consumed):
                     self._queue.rewind(owned)
             self._sender.call_soon(self._on_change)
 
@@ -266,15 +303,24 @@ class StreamReservations:
         A handler can receive message 5, begin a transaction and fail before it acknowledges 5. A later
         cumulative acknowledgement of 6 would then skip 5. `consumed_at_abort` lets us detect that.
         """
-        seen, self._last_abort, caller = self._last_abort, aborts.last, current_caller()
-        if max(aborts.last_early, aborts.last_by_caller.get(caller, 0)) > seen:
-            self._should_redeliver |= aborts.last_early_by_caller.get(caller, 0) > seen
-            for owned in self._queue.list_ranges():
-                owned.consumed_at_abort = owned.consumed
+        last_noticed = self._last_abort
+        self._last_abort = aborts.last
+        caller = current_caller()
+
+        # Only the caller's own aborts count, and any abort of a transaction without acknowledgements.
+        last_relevant = max(aborts.last_early, aborts.last_by_caller.get(caller, 0))
+        if last_relevant <= last_noticed:
+            return
+
+        if aborts.last_early_by_caller.get(caller, 0) > last_noticed:
+            self._should_redeliver = True
+        for owned in self._queue.list_ranges():
+            owned.consumed_at_abort = owned.consumed
 
     def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
         """Return whether a message from before the last abort is neither acknowledged nor reserved."""
-        start = max([owned.acknowledged, *(reserved.position for reserved in self._list_reserved(owned))])
+        reserved_positions = [reserved.position for reserved in self._list_reserved(owned)]
+        start = max([owned.acknowledged, *reserved_positions])
         end = min(before, owned.consumed_at_abort)
         return start < end and self._has_unreserved(owned, owned.unfinished_offsets(start, end))
 
@@ -282,8 +328,8 @@ class StreamReservations:
         """Return whether any of these messages is unfinished, and reserved by no transaction."""
         reservations = self._list_reserved(owned)
         return any(
-            owned.is_unacknowledged(each) and not any(reserved.covers(each) for reserved in reservations)
-            for each in offsets
+            owned.is_unacknowledged(offset) and not any(reserved.covers(offset) for reserved in reservations)
+            for offset in offsets
         )
 
     def _on_end(self, entry: _Input, committed: bool) -> None:
@@ -313,7 +359,7 @@ class StreamReservations:
             self._sender.unwatch(entry.transaction_id)
 
             # Another client's commit can overtake a request. Reading from the cursor again is always safe.
-            if committed and all(each.done() and not each.exception() for each in entry.requests):
+            if committed and entry.is_stored:
                 self._commit(entry)
             elif not entry.is_of_handler:
                 self._rewind(entry)
@@ -321,21 +367,23 @@ class StreamReservations:
     def _commit(self, entry: _Input) -> None:
         """Mark the input as acknowledged. Cumulative acknowledgements go on to the next reservation."""
         for owned, reserved in entry.reserved.items():
-            if self._queue.is_current(owned):
-                owned.reserved_from = min(
-                    (min(each.offsets) for each in self._list_reserved(owned)), default=maxsize
-                )
-                owned.on_committed(reserved.position, reserved.offsets)
-                self._queue.review(owned)
+            if not self._queue.is_current(owned):
+                continue
+
+            first_offsets = [min(remaining.offsets) for remaining in self._list_reserved(owned)]
+            owned.reserved_from = min(first_offsets, default=maxsize)
+            owned.on_committed(reserved.position, reserved.offsets)
+            self._queue.review(owned)
 
     def _rewind(self, entry: _Input) -> None:
         """Have an aborted transaction's input delivered again.
 
         A range may have been divided meanwhile. Each part is rewound if the transaction has reserved messages
-        in it, or if it has unfinished ones that no other transaction will acknowledge.
+        in it, or if the part has unfinished messages that no other transaction will acknowledge.
         """
         for owned in entry.rewind_on_abort.union(entry.reserved):
-            for part in filter(self._queue.is_current, self._queue.find_parts(owned.key, owned.generation)):
+            parts = self._queue.find_parts(owned.key, owned.generation)
+            for part in filter(self._queue.is_current, parts):
                 if part in entry.reserved or self._has_unreserved(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
 
@@ -345,9 +393,11 @@ class StreamReservations:
         An abort does that by itself only for ranges with a reservation on the server. A new generation
         rejects the acknowledgements in flight, so each range first waits for their confirmations.
         """
-        if self._queue.rewound:
-            owned = list(filter(self._queue.has, self._queue.rewound))
-            self._queue.rewound = [each for each in owned if each.unconfirmed]
-            self._sender.redeliver(
-                [Source(*each.key, each.generation) for each in owned if not each.unconfirmed]
-            )
+        if not self._queue.rewound:
+            return
+
+        rewound = list(filter(self._queue.has, self._queue.rewound))
+        self._queue.rewound = [owned for owned in rewound if owned.unconfirmed]
+
+        confirmed = [owned for owned in rewound if not owned.unconfirmed]
+        self._sender.redeliver([Source(*owned.key, owned.generation) for owned in confirmed])

@@ -8,6 +8,8 @@ from operator import itemgetter
 TRIM_TURNS = 256
 """A range drops its old turns whenever it has had this many more."""
 
+Moment = tuple[int, int]
+
 
 class Turns(list[tuple[int, int]]):
     """The number and first offset of each of a range's turns.
