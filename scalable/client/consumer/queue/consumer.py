@@ -89,6 +89,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         **options: Unpack[QueueOptions],
     ) -> None:
         super().__init__(ServiceAddress(url, token), topic, subscription, serializer, options)
+
         self._max_poll_interval_seconds = options.get("max_poll_interval_seconds")
         self._ack_timeout_seconds = options.get("ack_timeout_seconds")
         self._max_deliveries = max_deliveries = options.get("max_deliveries")
@@ -96,6 +97,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._negative_ack_backoff = _validate_backoff(
             options.get("negative_ack_backoff", NegativeAckBackoff())
         )
+
         self._receive_queue = QueueReceiveQueue(
             self._membership, max_deliveries=max_deliveries, on_buffer_change=self._on_buffer_change
         )
@@ -110,10 +112,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._reservations = QueueReservations(
             self._receive_queue, self._reservation_sender, limits_attempts=max_deliveries is not None
         )
+
         self._dead_letters = self._make_dead_letters(url, token, options.get("dead_letter_topic"))
         self._dead_letter_error: DeadLetterFailed | None = None
         self._lost_batch: StoredBatchLost | None = None
         self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
+
         self._watch = AsyncTopologyWatch(
             self._address,
             self.topic,
@@ -127,6 +131,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             initial_position=self._initial_position,
             replicated=options.get("replicated", False),
         )
+
         self._fetchers: list[QueueFetcher] = []
         """One per socket. A socket can attach only a limited number of segments."""
         self._fetcher_tasks: list[asyncio.Task[None]] = []
@@ -165,6 +170,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             RuntimeError: The consumer was already started.
         """
         self._mark_started()
+
         try:
             async with (
                 self._connector.socket_ready(),
@@ -217,6 +223,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         if self._process != current_process():
             return  # The session belongs to the parent process.
         self._home_loop.require()
+
         self._advance(State.FLUSHING)
         try:
             if self._failure is None and self._fetcher_tasks:
@@ -243,10 +250,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     async def _stop(self) -> None:
         self._mark_closed()
+
         tasks = [*self._fetcher_tasks, *self._tasks, *self._dead_letter_tasks.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
         if self._dead_letters is not None:
             await self._dead_letters.close()
         await self._watch.close()
@@ -321,12 +330,14 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._record_activity()
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()
+
         if transaction is not None:
             reserved, work = list(messages), work_of(transaction)
             if self._worker is not None:
                 self._worker.on_reserving(reserved, work)
             self._reservations.acknowledge(reserved, work)
             return
+
         for message in messages:
             self._receive_queue.acknowledge(message)
 
@@ -336,10 +347,13 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """Request redelivery of a message after a delay. See `QueueConsumer.negative_acknowledge`."""
         validate_rejection(delay_seconds, reason)
         self._record_activity()
+
         if self._max_deliveries is not None and message.deliveries >= self._max_deliveries:
+            # The message becomes a dead letter at its next delivery, which needs no delay.
             delay_seconds = 0.0
         elif delay_seconds is None:
             delay_seconds = self._negative_ack_backoff.delay_seconds(message.deliveries)
+
         self._receive_queue.return_message(
             message, delay_ms=round(delay_seconds * 1_000), reason=reason and shorten_reason(reason)
         )
@@ -353,6 +367,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
                 "A worker's time limit replaces its consumer's deadlines. "
                 "Call scalable.client.extend_deadline(seconds) in the handler instead."
             )
+
         validate_extension(seconds)
         self._record_activity()
         extended = self._receive_queue.extend_deadline(message, monotonic(), seconds)
@@ -410,9 +425,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             await asyncio.sleep(
                 min(tick_seconds, self._poll_interval_seconds / 4, MAX_CHECK_INTERVAL_SECONDS)
             )
+
             if self._receive_queue.expire_attempts(monotonic()):
                 self._wake_fetchers()
             self._notify_if_isolating()
+
             if self._receive_queue.is_extended(monotonic()):
                 self._poll_timer.reset()
             if self._dead_letter_tasks and self._is_stalled(connected_at):
@@ -429,8 +446,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     def _is_stalled(self, connected_at: float) -> bool:
         idle_seconds = min(self._poll_timer.idle_seconds, monotonic() - connected_at)
         prefetched = self._receive_queue.prefetched()
+
         if idle_seconds >= self._poll_interval_seconds:
             return any(prefetched)
+
         # A message that timed out can come back to the consumer that hangs. It must not wait there again.
         return idle_seconds >= self._receive_queue.ack_timeout_seconds and any(
             each.suspect or each.message.deliveries > 1 for each in prefetched
@@ -444,6 +463,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             self.topic,
             self._poll_timer.idle_seconds,
         )
+
         for fetcher in self._fetchers:
             fetcher.set_suspended(True)
         await self._poll_timer.wait_for_activity()
@@ -452,6 +472,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     async def _propagate_watch_failure(self) -> None:
         try:
+            # The condition is never true, so this ends only with the watch's error.
             await self._watch.wait_for(lambda _: False, None)
         except Exception as error:
             self._fail(error)

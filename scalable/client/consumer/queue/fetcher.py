@@ -133,6 +133,7 @@ class QueueFetcher:
         connection = await self._connector.connect(window_bytes=window.limit_bytes)
         if self._receive_queue.demand is not None:
             self._message_window = MessageWindow(self._receive_queue.demand, self.wake)
+
         try:
             self._on_welcome(connection)
             if connection.welcome.drained_segments:
@@ -153,10 +154,12 @@ class QueueFetcher:
         self._membership.pin(welcome.incarnation, welcome.subscription_id)
         self.has_connected = True
         self.backoff.reset()
+
         timeout_seconds = self._ack_timeout_seconds or welcome.ack_timeout_ms / 1_000
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
         self._renew_at = monotonic() + self._renewal_seconds
         self._last_tick = self._arrived_after = monotonic()
+
         self._receive_queue.on_welcome(
             self._socket, expand_ranges(welcome.drained_segments), max_attached=welcome.max_attached
         )
@@ -175,12 +178,14 @@ class QueueFetcher:
             self._wake.clear()
             prefetch = self._prefetch.within(connection.welcome.permits)
             await _send_together(connection, self._take_requests(window, prefetch))
+
             wake_at = min(self._renew_at, self._next_ack_at) if self._delays_acks else self._renew_at
             timer = asyncio.get_running_loop().call_later(wake_at - monotonic(), self.wake)
             try:
                 await self._wake.wait()
             finally:
                 timer.cancel()
+
         queue.fail_attempts(self._socket)
         queue.return_buffered(self._socket)
         outcomes = [
@@ -192,13 +197,16 @@ class QueueFetcher:
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
         queue, now = self._receive_queue, monotonic()
         segments = queue.busy_segments(self._socket)
+
         # The limit goes first, or the server could send returned messages straight back.
         frames = self._take_limit(segments) + self._take_outcomes(segments, now)
+
         buffered_bytes = queue.buffered_bytes
         self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
         self._has_many_buffered = sum(1 for each in segments if each.buffer) >= MAX_BUFFERED_SEGMENTS
         if window.close() if self._has_many_buffered else window.update(buffered_bytes):
             frames.append(Window(limit_bytes=window.limit_bytes))
+
         if renew := now >= self._renew_at:
             self._renew_at = now + self._renewal_seconds
         for segment in segments:
@@ -212,6 +220,7 @@ class QueueFetcher:
                 frames.append(self._attach(segment, prefetch))
             if segment.is_idle:
                 queue.mark_idle(segment)
+
         if any(segment.dead for segment in segments):  # A rejected message gets there without a frame.
             self._on_change()
         return frames
@@ -219,12 +228,14 @@ class QueueFetcher:
     def _take_limit(self, segments: list[QueueSegment]) -> list[QueueRequest]:
         if (window := self._message_window) is None:
             return []
+
         buffered = sum(len(segment.buffer) for segment in segments)
         if window.must_return(buffered):
             for segment in segments:
                 for offset in list(segment.buffer):
                     segment.return_message(offset)
             buffered = 0
+
         limit = window.update(buffered)
         return [] if limit is None else [QueueLimit(messages=limit)]
 
@@ -239,6 +250,7 @@ class QueueFetcher:
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
         self._receive_queue.isolation.release_rejected()
+
         changed = [segment for segment in segments if segment.acknowledged or segment.returned]
         is_due = (
             now >= self._next_ack_at
@@ -248,6 +260,7 @@ class QueueFetcher:
         self._delays_acks = bool(changed) and not is_due
         if not (changed and is_due):
             return []
+
         self._next_ack_at = now + min(ACK_INTERVAL_SECONDS, self._receive_queue.lease_seconds * TICK_FRACTION)
         return [frame for segment in changed for frame in self._receive_queue.take_outcomes(segment)]
 
@@ -290,6 +303,7 @@ class QueueFetcher:
                 self._on_error(frame)
             elif isinstance(frame, SegmentDone | SegmentReopened | Detached):
                 self._on_state(frame)
+
             self._on_change()
             # Any frame can free permits or require an acknowledgement to be resent.
             self.wake()
@@ -309,6 +323,7 @@ class QueueFetcher:
         if isinstance(error, StoredBatchLost):
             self._on_lost_batch(error)
             return
+
         segment = None if frame.segment_id is None else self._receive_queue.segments.get(frame.segment_id)
         if isinstance(error, SegmentNotFound):
             # Expected when a drained segment is pruned. The topology watch may have removed it already.

@@ -61,6 +61,7 @@ class SuspectIsolation:
         """The transactions with reservations. While one has only one, a function marks that as shared."""
         self.demand: Demand | None = None
         """Set by a worker."""
+
         self._attempts: list[Attempt] = []
         self._error: LastAttemptShared | None = None
         self._has_rejected = False
@@ -79,6 +80,7 @@ class SuspectIsolation:
         if (error := self._error) is not None:
             self._error = None
             raise error
+
         self._batch_has_messages = self._batch_is_closed = False
 
     def report_shared(self, work: TransactionWork) -> None:
@@ -112,10 +114,12 @@ class SuspectIsolation:
         """
         if self._batch_is_closed:
             return False
+
         if claimed.alone or self._attempts:
             if self._batch_has_messages or not self._may_start(segment, claimed, now, ack_timeout_seconds):
                 return False
             self._batch_is_closed = claimed.alone or bool(self._attempts)
+
         self._batch_has_messages = True
         return True
 
@@ -147,6 +151,7 @@ class SuspectIsolation:
     def _wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
         if self.demand is not None:  # The worker's time limit ends the wait.
             return self.demand.free_slots < self.demand.slots
+
         # The wait must end: a handler can hang, and an application can acknowledge in batches.
         started = [each.started_at for segment in self.segments for each in segment.running.values()]
         started += [each.claimed.started_at for each in self._attempts if each.claimed.transaction]
@@ -174,10 +179,12 @@ class SuspectIsolation:
         """Release the rejected messages of finished batches. Only a batch's sole failure counts."""
         if not self._has_rejected:
             return
+
         running = self._running()
         unfinished = {each.claimed.batch for each in running if not each.claimed.rejected}
         failures = Counter(each.claimed.batch for each in running if each.claimed.rejected)
         self._has_rejected = not unfinished.isdisjoint(failures)
+
         for each in running:
             if each.claimed.batch not in unfinished:
                 each.segment.fail_attempt(each.claimed.offset, suspect=failures[each.claimed.batch] > 1)
@@ -186,6 +193,7 @@ class SuspectIsolation:
 def mark_batches(claims: list[Claimed], batch_size: int) -> None:
     """Record which of the claims the application received together."""
     if batch_size > 1:
+        # The loop ends early, because a last batch of one message needs no mark.
         for start in range(0, len(claims) - 1, batch_size):
             batch = object()
             for claimed in claims[start : start + batch_size]:

@@ -65,13 +65,16 @@ class QueueReceiveQueue:
         self._on_buffer_change = on_buffer_change
         self._membership = membership
         self._max_deliveries = max_deliveries
+
         self._rotation: OrderedDict[QueueSegment, None] = OrderedDict()
         """The segments that may have prefetched messages, next first."""
         self._request_ids = count(1)
         self.lease_seconds = 0.0
+
         self.isolation = SuspectIsolation()
         self.demand: Demand | None = None
         """Set by a worker. It has its own time limit, so its messages stay claimed until it reports them."""
+
         self._retained: set[int] = set()
         self._drained: set[int] | None = None
         """The segments whose reopening a socket will report. None until the first welcome."""
@@ -89,10 +92,12 @@ class QueueReceiveQueue:
     def set_segments(self, segment_ids: Collection[int]) -> None:
         """Add new segments and drop pruned ones."""
         known, self._retained = self._retained, set(segment_ids)
+
         for segment_id in known - self._retained:
             self.discard(segment_id)
             if self._drained:
                 self._drained.discard(segment_id)
+
         self._add(self._retained - known)
 
     def on_welcome(self, socket: int, drained: set[int], *, max_attached: int = 0) -> None:
@@ -100,10 +105,12 @@ class QueueReceiveQueue:
         segments = self._segments_by_socket[socket]
         for segment_id in drained & segments.keys():
             self.discard(segment_id)
+
         capacity = self._capacities[socket] = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
         # The previous node may have allowed more. The excess moves to other sockets.
         for segment in sorted(segments.values(), key=lambda each: not each.has_unconfirmed_acks)[capacity:]:
             self.discard(segment.segment_id)
+
         self._drained = drained - self.segments.keys()  # Their own sockets will report those.
         self._add(self._retained)
 
@@ -120,6 +127,7 @@ class QueueReceiveQueue:
     def _add(self, segment_ids: set[int]) -> None:
         if self._drained is None:
             return
+
         for segment_id in sorted(segment_ids - self._drained):
             if segment_id not in self.segments:
                 socket = self._choose_socket()
@@ -146,6 +154,7 @@ class QueueReceiveQueue:
         for socket, segments in enumerate(self._segments_by_socket):
             if len(segments) < self._capacities.get(socket, SEGMENTS_PER_SOCKET):
                 return socket
+
         self._segments_by_socket.append({})
         return len(self._segments_by_socket) - 1
 
@@ -177,8 +186,10 @@ class QueueReceiveQueue:
         segment = self.use_segment(delivery.segment_id)
         if segment is None:
             return
+
         if delivery.incarnation > segment.incarnation:
             self._begin_incarnation(segment, delivery.incarnation)
+
         for claims in self._decode(delivery, since):
             buffer = segment.dead if self.is_dead(claims[0].message) else segment.buffer
             buffer.extend(self._replace_copies(segment, claims))
@@ -190,9 +201,11 @@ class QueueReceiveQueue:
         segment.seen_end = max(segment.seen_end, claims[-1].offset + 1)
         if is_new:
             return claims
+
         for claimed in claims:
             segment.running.pop(claimed.offset, None)
             segment.discard(claimed.offset)
+
         unacknowledged = [each for each in claims if not segment.is_acknowledged(each.message)]
         # Discarded messages must free their permits too, or delivery would stall.
         segment.owed_permits += len(claims) - len(unacknowledged)
@@ -209,11 +222,13 @@ class QueueReceiveQueue:
         with locate_batch_errors(segment_id, base):
             header = decode_header(delivery.batch)
             columns = decode_columns(header, delivery.batch)
+
         records = list(
             zip(columns.keys, columns.values, columns.event_times_ms, columns.properties, strict=True)
         )
         is_cut = len(records) == sum(each.end - each.first for each in delivery.ranges)
         topic, subscription_id = self._membership.topic, self._membership.subscription_id or 0
+
         stop = 0
         for first, end, claims, unreported in delivery.ranges:
             suspect = unreported > 0 and self._max_deliveries is not None
@@ -221,6 +236,7 @@ class QueueReceiveQueue:
             last, alone = deliveries == self._max_deliveries, suspect or claims - unreported > 1
             start = stop if is_cut else first - base
             stop = start + end - first
+
             messages = [
                 QueueMessage(
                     topic,
@@ -237,6 +253,7 @@ class QueueReceiveQueue:
                 )
                 for offset, (key, value, event_time_ms, properties) in enumerate(records[start:stop], first)
             ]
+
             yield [
                 Claimed(
                     each, since, message_bytes(each.key, each.value, each.properties), suspect, last, alone
@@ -254,6 +271,7 @@ class QueueReceiveQueue:
                 emptied.append(segment)
             if len(messages) == limit:
                 break
+
         for segment in emptied:
             del self._rotation[segment]
         return messages
@@ -262,6 +280,7 @@ class QueueReceiveQueue:
         oldest, timeout_seconds = now - self.lease_seconds * MAX_AGE_FRACTION, self.ack_timeout_seconds
         messages: list[QueueMessage] = []
         expired, starting = [], segment.starting
+
         for offset, claimed in segment.buffer.items():
             if claimed.since < oldest:
                 expired.append(offset)
@@ -269,6 +288,7 @@ class QueueReceiveQueue:
                 messages.append(claimed.message)
             else:
                 break
+
         for offset in expired:
             segment.discard(offset)
         if expired or segment.starting is not starting:
@@ -280,9 +300,11 @@ class QueueReceiveQueue:
         segment = next(iter(self._rotation), None)
         if segment is None or not segment.buffer or self.isolation.is_active:
             return None
+
         claimed = next(iter(segment.buffer.values()))
         if claimed.alone or now - claimed.since > self.lease_seconds * MAX_AGE_FRACTION:
             return None
+
         self.take((claimed.message,), now)
         return claimed.message
 
@@ -290,6 +312,7 @@ class QueueReceiveQueue:
         """Remove peeked messages from the buffer, and return the claims that are now `running`."""
         started: list[Claimed] = []
         segments = {}
+
         for message in messages:
             segment_id, offset = message.message_id.segment_id, message.message_id.offset
             segment = segments[segment_id] = self.segments[segment_id]
@@ -298,6 +321,7 @@ class QueueReceiveQueue:
             if claimed is not None and (self._max_deliveries is not None or self.demand is not None):
                 claimed.started_at, segment.running[offset] = now, claimed
                 started.append(claimed)
+
         for segment in segments.values():
             self._rotation.move_to_end(segment)
             self._on_buffer_change(segment)
@@ -344,12 +368,15 @@ class QueueReceiveQueue:
             return
         if self.demand is not None and not segment.is_running(message):
             return  # Its claim has ended. The frame names only the offset, so it could end the next claim.
+
         claimed = segment.running.get(offset)
         if (last := claimed or segment.buffer.get(offset)) and last.message.deliveries > message.deliveries:
             return  # This attempt has timed out and was counted. Its failure must not end the next one.
+
         if claimed is not None:
             claimed.reason = reason
         segment.owed_permits += segment.buffer.remove(offset) is not None
+
         if claimed is not None and claimed.may_be_blamed:
             self.isolation.reject(claimed)
         else:
@@ -369,6 +396,7 @@ class QueueReceiveQueue:
         segment, offset = self.find_segment(message), message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation:
             return False
+
         if offset not in segment.running:
             if (
                 self._max_deliveries is not None
@@ -379,6 +407,7 @@ class QueueReceiveQueue:
             # The age of the claim is unknown, so it must not count as fresh.
             since = now - 2 * self.lease_seconds * FRESH_FRACTION
             segment.running[offset] = Claimed(message, since, 0, started_at=now)
+
         claimed = segment.running[offset]
         claimed.extended_until = max(claimed.extended_until, now + seconds)
         segment.has_new_deadline = True
@@ -402,6 +431,7 @@ class QueueReceiveQueue:
         """
         segment.has_new_deadline = False
         renewing = {renewal.running for renewal in segment.renewals.values()}
+
         frames = []
         for offset, claimed in segment.running.items():
             is_fresh = now - claimed.since < self.lease_seconds * FRESH_FRACTION
@@ -421,6 +451,7 @@ class QueueReceiveQueue:
         """
         if self.demand is not None:
             return False
+
         expired = []
         for segment in self._busy:
             for claimed in list(segment.running.values()):
@@ -430,6 +461,7 @@ class QueueReceiveQueue:
                     del segment.running[claimed.offset]
                 elif not left_seconds or age_seconds >= self.lease_seconds * REPORT_FRACTION:
                     expired.append((segment, claimed, round(left_seconds * 1_000)))
+
         if expired:
             self.isolation.mark_concurrent()
         for segment, claimed, delay_ms in expired:
@@ -440,6 +472,7 @@ class QueueReceiveQueue:
         """Release the socket's messages that the application is still processing."""
         self.isolation.release_rejected()
         self.isolation.mark_concurrent()
+
         for segment in self.busy_segments(socket):
             for claimed in list(segment.running.values()):
                 if self.demand is None:
@@ -469,8 +502,10 @@ class QueueReceiveQueue:
                 QueueAck(segment_id=segment.segment_id, incarnation=incarnation, ranges=page)
                 for page in group_ranges(offsets)
             ]
+
         segment.sent |= segment.acknowledged
         segment.acknowledged.clear()
+
         for release, returned_offsets in segment.returned.items():
             frames += [
                 NegativeAck(segment_id=segment.segment_id, ranges=page, **release._asdict())
@@ -483,9 +518,11 @@ class QueueReceiveQueue:
         """Return frames that renew the claims on buffered messages, unless a renewal is in flight."""
         if any(each.attempt is None and each.running is None for each in segment.renewals.values()):
             return []
+
         pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
         renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
         segment.renewals |= renewals
+
         return [
             Renew(segment_id=segment.segment_id, ranges=renewal.ranges, request_id=request_id)
             for request_id, renewal in renewals.items()
@@ -498,6 +535,7 @@ class QueueReceiveQueue:
             return None
         if segment.is_reporting(claimed):
             return None
+
         request_id, ranges = next(self._request_ids), [(claimed.offset, claimed.offset + 1)]
         segment.renewals[request_id] = Renewal(now, ranges, claimed)
         return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
@@ -508,10 +546,12 @@ class QueueReceiveQueue:
         renewal = segment.renewals.pop(request_id, None) if segment is not None else None
         if segment is None or renewal is None:
             return
+
         if renewal.running is not None:
             if complete:
                 renewal.running.since = max(renewal.running.since, renewal.requested_at)
             return
+
         for offset in (offset for first, end in renewal.ranges for offset in range(first, end)):
             claimed = segment.buffer.get(offset) or segment.dead.get(offset)
             if claimed is not None and complete:

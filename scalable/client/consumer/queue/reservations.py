@@ -34,6 +34,7 @@ class QueueReservations:
         request, deliveries = self._sender.next_request(work), self._deliveries.setdefault(work, {})
         by_source: Offsets = {}
         shared = isolated = False
+
         for message in messages:
             segment, message_id = self._queue.find_segment(message), message.message_id
             offset = message_id.offset
@@ -53,6 +54,7 @@ class QueueReservations:
                     isolated |= claimed.is_isolated
                 segment.discard(offset)  # A redelivered copy may already be buffered.
                 by_source.setdefault((segment.segment_id, ALL_HASHES, message.incarnation), []).append(offset)
+
         _add(request, by_source)
         if by_source and self._limits_attempts:
             self._check_shared(work, by_source, shared=shared, isolated=isolated)
@@ -66,12 +68,14 @@ class QueueReservations:
         must not send a healthy message to the dead-letter topic for that.
         """
         isolation = self._queue.isolation
+
         # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
         shared = not isolated and (shared or isolation.has_running)
         share = partial(self._reserve_as_shared, by_source, isolated)
         if not (shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1):
             isolation.transactions[work] = share
             return
+
         share(work)
         if (share_first := isolation.transactions.get(work)) is not None:
             share_first(work)
