@@ -27,8 +27,10 @@ class QueueConnector:
         initial_position: InitialPosition = "earliest",
         replicated: bool = False,
     ) -> None:
-        self._address, self._membership = address, membership
-        self._initial_position, self._replicated = initial_position, replicated
+        self._address = address
+        self._membership = membership
+        self._initial_position = initial_position
+        self._replicated = replicated
         self._spare = SpareSocket()
 
     def socket_ready(self) -> AbstractAsyncContextManager[None]:

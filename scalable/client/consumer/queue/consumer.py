@@ -114,9 +114,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         )
 
         self._dead_letters = self._make_dead_letters(url, token, options.get("dead_letter_topic"))
+        self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
+        """The dead letters that are being published, by segment id and offset."""
         self._dead_letter_error: DeadLetterFailed | None = None
         self._lost_batch: StoredBatchLost | None = None
-        self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
 
         self._watch = AsyncTopologyWatch(
             self._address,
@@ -332,10 +333,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             fetcher.on_acknowledged()
 
         if transaction is not None:
-            reserved, work = list(messages), work_of(transaction)
+            reserved_messages = list(messages)
+            work = work_of(transaction)
             if self._worker is not None:
-                self._worker.on_reserving(reserved, work)
-            self._reservations.acknowledge(reserved, work)
+                self._worker.on_reserving(reserved_messages, work)
+            self._reservations.acknowledge(reserved_messages, work)
             return
 
         for message in messages:
@@ -354,8 +356,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         elif delay_seconds is None:
             delay_seconds = self._negative_ack_backoff.delay_seconds(message.deliveries)
 
+        short_reason = shorten_reason(reason) if reason else reason
         self._receive_queue.return_message(
-            message, delay_ms=round(delay_seconds * 1_000), reason=reason and shorten_reason(reason)
+            message, delay_ms=round(delay_seconds * 1_000), reason=short_reason
         )
         self._wake_fetchers()
         self._notify_if_isolating()
@@ -370,9 +373,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
         validate_extension(seconds)
         self._record_activity()
-        extended = self._receive_queue.extend_deadline(message, monotonic(), seconds)
+        is_extended = self._receive_queue.extend_deadline(message, monotonic(), seconds)
         self._wake_fetchers()
-        return extended
+        return is_extended
 
     def _on_reservation_rejected(self, rejected: ReservationRequest) -> None:
         self._reservations.return_rejected(rejected)
@@ -451,9 +454,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             return any(prefetched)
 
         # A message that timed out can come back to the consumer that hangs. It must not wait there again.
-        return idle_seconds >= self._receive_queue.ack_timeout_seconds and any(
-            each.suspect or each.message.deliveries > 1 for each in prefetched
-        )
+        if idle_seconds < self._receive_queue.ack_timeout_seconds:
+            return False
+        return any(claimed.suspect or claimed.message.deliveries > 1 for claimed in prefetched)
 
     async def _suspend_until_activity(self) -> None:
         logger.warning(

@@ -31,6 +31,7 @@ from scalable.wire.frames import (
     QueueAttach,
     QueueBatch,
     QueueDeliveries,
+    QueueDelivery,
     QueueFlow,
     QueueLimit,
     QueueRequest,
@@ -71,20 +72,37 @@ class QueueFetcher:
         on_new_segments: Callable[[], None] = lambda: None,
         on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
     ) -> None:
-        self._connector, self._membership = connector, membership
-        self._consumer, self._receive_queue, self._prefetch = membership.consumer, receive_queue, prefetch
-        self._ack_timeout_seconds, self._socket = ack_timeout_seconds, socket
-        self._on_change, self._on_lost_batch = on_change, on_lost_batch
-        self._on_new_segments = on_new_segments
-        self._wake = asyncio.Event()
-        self._message_window: MessageWindow | None = None
+        self._connector = connector
+        self._membership = membership
+        self._consumer = membership.consumer
+        self._socket = socket
         self.backoff = Backoff()
-        self._renew_at = self._next_ack_at = 0.0
-        self._delays_acks = self._is_buffer_full = self._has_many_buffered = False
-        self._last_tick = self._arrived_after = 0.0
-        self._leaving = self._suspended = False
         self.has_connected = False
         self.interruptions = 0
+        self._leaving = False
+        self._suspended = False
+
+        self._receive_queue = receive_queue
+        self._on_change = on_change
+        self._on_lost_batch = on_lost_batch
+        self._on_new_segments = on_new_segments
+
+        self._prefetch = prefetch
+        self._message_window: MessageWindow | None = None
+        self._is_buffer_full = False
+        self._has_many_buffered = False
+        """Whether `MAX_BUFFERED_SEGMENTS` segments have prefetched messages."""
+
+        self._wake = asyncio.Event()
+        self._next_ack_at = 0.0
+        self._delays_acks = False
+        """Whether acknowledgements are queued, and wait until `_next_ack_at`."""
+
+        self._ack_timeout_seconds = ack_timeout_seconds
+        self._renew_at = 0.0
+        self._last_tick = 0.0
+        self._arrived_after = 0.0
+        """The frames being read arrived after this time. See `_track_arrival_time`."""
 
     def wake(self) -> None:
         """Wake the send loop."""
@@ -98,7 +116,8 @@ class QueueFetcher:
     def on_buffer_change(self, segment: QueueSegment) -> None:
         """Wake the send loop if it must report an attempt, or if permits or the window may be free."""
         may_resume = self._is_buffer_full or (self._has_many_buffered and not segment.buffer)
-        if segment.starting or may_resume or segment.owed_permits * 2 >= segment.granted_permits:
+        are_permits_due = segment.owed_permits * 2 >= segment.granted_permits
+        if segment.starting or may_resume or are_permits_due:
             self._wake.set()
         elif self._message_window is not None:
             self._message_window.on_taken()
@@ -173,7 +192,6 @@ class QueueFetcher:
     # Sending
 
     async def _send(self, connection: Connection, window: ReceiveWindow) -> None:
-        queue = self._receive_queue
         while not (self._leaving or self._suspended):
             self._wake.clear()
             prefetch = self._prefetch.within(connection.welcome.permits)
@@ -186,38 +204,45 @@ class QueueFetcher:
             finally:
                 timer.cancel()
 
+        await self._return_messages(connection)
+
+    async def _return_messages(self, connection: Connection) -> None:
+        """Send the last acknowledgements, and release all other messages of this socket."""
+        queue = self._receive_queue
         queue.fail_attempts(self._socket)
         queue.return_buffered(self._socket)
-        outcomes = [
-            frame for each in queue.busy_segments(self._socket) for frame in queue.take_outcomes(each)
-        ]
+
+        outcomes = []
+        for segment in queue.busy_segments(self._socket):
+            outcomes += queue.take_outcomes(segment)
         # Stop deliveries first, or the server could send the released messages straight back.
         await _send_together(connection, [Window(limit_bytes=0), *outcomes])
 
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
-        queue, now = self._receive_queue, monotonic()
+        queue = self._receive_queue
+        now = monotonic()
         segments = queue.busy_segments(self._socket)
 
         # The limit goes first, or the server could send returned messages straight back.
         frames = self._take_limit(segments) + self._take_outcomes(segments, now)
 
-        buffered_bytes = queue.buffered_bytes
-        self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
-        self._has_many_buffered = sum(1 for each in segments if each.buffer) >= MAX_BUFFERED_SEGMENTS
-        if window.close() if self._has_many_buffered else window.update(buffered_bytes):
-            frames.append(Window(limit_bytes=window.limit_bytes))
+        frames += self._take_window(window, segments)
 
-        if renew := now >= self._renew_at:
+        is_renewal_due = now >= self._renew_at
+        if is_renewal_due:
             self._renew_at = now + self._renewal_seconds
+
         for segment in segments:
-            if renew or segment.starting or segment.has_new_deadline:
-                frames += self._take_renewals(segment, now, is_due=renew)
+            if is_renewal_due or segment.starting or segment.has_new_deadline:
+                frames += self._take_renewals(segment, now, is_due=is_renewal_due)
+
             if segment.attached:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
             # Wait for earlier acknowledgements first, or the server could redeliver their messages.
             elif not (segment.paused or segment.has_unconfirmed_acks):
                 frames.append(self._attach(segment, prefetch))
+
             if segment.is_idle:
                 queue.mark_idle(segment)
 
@@ -225,44 +250,61 @@ class QueueFetcher:
             self._on_change()
         return frames
 
+    def _take_window(self, window: ReceiveWindow, segments: list[QueueSegment]) -> list[QueueRequest]:
+        """Return the frame with the socket's new limit in bytes, if the limit has moved."""
+        buffered_bytes = self._receive_queue.buffered_bytes
+        buffered_segments = sum(1 for segment in segments if segment.buffer)
+        self._is_buffer_full = buffered_bytes * 2 >= self._prefetch.bytes_per_topic
+        self._has_many_buffered = buffered_segments >= MAX_BUFFERED_SEGMENTS
+
+        has_moved = window.close() if self._has_many_buffered else window.update(buffered_bytes)
+        return [Window(limit_bytes=window.limit_bytes)] if has_moved else []
+
     def _take_limit(self, segments: list[QueueSegment]) -> list[QueueRequest]:
+        """Return the frame with a worker's new limit in messages. First release any excess messages."""
         if (window := self._message_window) is None:
             return []
 
-        buffered = sum(len(segment.buffer) for segment in segments)
-        if window.must_return(buffered):
+        buffered_count = sum(len(segment.buffer) for segment in segments)
+        if window.must_return(buffered_count):
             for segment in segments:
                 for offset in list(segment.buffer):
                     segment.return_message(offset)
-            buffered = 0
+            buffered_count = 0
 
-        limit = window.update(buffered)
+        limit = window.update(buffered_count)
         return [] if limit is None else [QueueLimit(messages=limit)]
 
     def _take_renewals(self, segment: QueueSegment, now: float, *, is_due: bool) -> list[QueueRequest]:
         queue = self._receive_queue
-        attempt = queue.take_attempt(segment, now)
-        return [
-            *([] if attempt is None else [attempt]),
-            *(queue.take_renewals(segment, now) if is_due else []),
-            *queue.take_extensions(segment, now),
-        ]
+        frames: list[QueueRequest] = []
+        if attempt := queue.take_attempt(segment, now):
+            frames.append(attempt)
+        if is_due:
+            frames += queue.take_renewals(segment, now)
+        frames += queue.take_extensions(segment, now)
+        return frames
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
         self._receive_queue.isolation.release_rejected()
 
-        changed = [segment for segment in segments if segment.acknowledged or segment.returned]
+        segments_with_outcomes = [segment for segment in segments if segment.acknowledged or segment.returned]
         is_due = (
             now >= self._next_ack_at
             or self._receive_queue.isolation.is_active  # The application waits for the confirmation.
-            or any(segment.returned or not segment.attached for segment in changed)
+            or any(segment.returned or not segment.attached for segment in segments_with_outcomes)
         )
-        self._delays_acks = bool(changed) and not is_due
-        if not (changed and is_due):
+        self._delays_acks = bool(segments_with_outcomes) and not is_due
+        if not (segments_with_outcomes and is_due):
             return []
 
-        self._next_ack_at = now + min(ACK_INTERVAL_SECONDS, self._receive_queue.lease_seconds * TICK_FRACTION)
-        return [frame for segment in changed for frame in self._receive_queue.take_outcomes(segment)]
+        interval_seconds = min(ACK_INTERVAL_SECONDS, self._receive_queue.lease_seconds * TICK_FRACTION)
+        self._next_ack_at = now + interval_seconds
+
+        frames = []
+        for segment in segments_with_outcomes:
+            frames += self._receive_queue.take_outcomes(segment)
+        return frames
 
     def _attach(self, segment: QueueSegment, prefetch: int) -> QueueAttach:
         segment.attached = True
@@ -277,23 +319,20 @@ class QueueFetcher:
     async def _track_arrival_time(self) -> None:
         """Maintain a lower bound on the arrival time of the frames being read.
 
-        After the process has been paused, buffered frames are old and their claims may have expired.
+        After the process has been paused, buffered frames are old and their claims may have expired. The
+        bound is the tick before the last one, because the last tick may have been the first after the pause.
         """
         while True:
             await asyncio.sleep(self._receive_queue.lease_seconds * TICK_FRACTION)
-            self._arrived_after, self._last_tick = self._last_tick, monotonic()
+            self._arrived_after = self._last_tick
+            self._last_tick = monotonic()
 
     async def _receive(self, connection: Connection, window: ReceiveWindow) -> None:
         while True:
             frame = await connection.receive()
             if isinstance(frame, QueueDeliveries):
                 for delivery in frame.deliveries:
-                    window.on_delivery(delivery.batch)
-                    if self._message_window is not None:
-                        self._message_window.received += sum(
-                            each.end - each.first for each in delivery.ranges
-                        )
-                    self._receive_queue.deliver(delivery, self._arrived_after)
+                    self._on_delivery(delivery, window)
             elif isinstance(frame, QueueAcked):
                 for ack in frame.acks:
                     self._receive_queue.on_acked(*ack)
@@ -307,6 +346,12 @@ class QueueFetcher:
             self._on_change()
             # Any frame can free permits or require an acknowledgement to be resent.
             self.wake()
+
+    def _on_delivery(self, delivery: QueueDelivery, window: ReceiveWindow) -> None:
+        window.on_delivery(delivery.batch)
+        if self._message_window is not None:
+            self._message_window.received += sum(claimed.end - claimed.first for claimed in delivery.ranges)
+        self._receive_queue.deliver(delivery, self._arrived_after)
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:
         if isinstance(frame, SegmentDone):

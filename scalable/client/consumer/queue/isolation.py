@@ -49,6 +49,12 @@ class Attempt:
     def has_unconfirmed_ack(self) -> bool:
         return self.segment.attached and self.segment.is_acknowledged(self.claimed.message)
 
+    def is_open(self, started_after: float) -> bool:
+        """Return whether the attempt has yet to start, or its outcome is not stored yet."""
+        return (
+            self.is_waiting or self.is_running or self.has_unconfirmed_ack or self.is_reserved(started_after)
+        )
+
 
 class SuspectIsolation:
     """Decides when the application may receive a message. All topics of a consumer share one instance."""
@@ -58,14 +64,22 @@ class SuspectIsolation:
         self.transactions: WeakKeyDictionary[TransactionWork, Callable[[TransactionWork], None] | None] = (
             WeakKeyDictionary()
         )
-        """The transactions with reservations. While one has only one, a function marks that as shared."""
+        """The transactions with reservations.
+
+        While a transaction has only one message, its value is a function that marks that message as shared.
+        """
         self.demand: Demand | None = None
         """Set by a worker."""
 
         self._attempts: list[Attempt] = []
         self._error: LastAttemptShared | None = None
+        """The error for the application's next receive call."""
         self._has_rejected = False
-        self._batch_has_messages = self._batch_is_closed = False
+        """Whether a negative acknowledgement may still wait for the rest of its batch."""
+
+        self._batch_has_messages = False
+        self._batch_is_closed = False
+        """Whether the current batch has a message that must not share it."""
 
     @property
     def is_active(self) -> bool:
@@ -103,8 +117,8 @@ class SuspectIsolation:
 
     def is_isolated(self, segment: QueueSegment, offset: int) -> bool:
         return any(
-            each.segment is segment and each.claimed.offset == offset and each.claimed.is_isolated
-            for each in self._attempts
+            attempt.segment is segment and attempt.claimed.offset == offset and attempt.claimed.is_isolated
+            for attempt in self._attempts
         )
 
     def admit(self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float) -> bool:
@@ -126,68 +140,83 @@ class SuspectIsolation:
     def _may_start(
         self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float
     ) -> bool:
-        attempts = self._attempts = [
-            each
-            for each in self._attempts
-            if each.is_waiting
-            or each.is_running
-            or each.has_unconfirmed_ack
-            or each.is_reserved(now - ack_timeout_seconds)
-        ]
-        waiting = next((each for each in attempts if each.is_waiting), None)
+        """Return whether a message may start while suspects are being tried, or is itself a suspect."""
+        started_after = now - ack_timeout_seconds
+        self._attempts = [attempt for attempt in self._attempts if attempt.is_open(started_after)]
+
+        # One suspect at a time waits for its start, and no other message may overtake it.
+        waiting = next((attempt for attempt in self._attempts if attempt.is_waiting), None)
         if waiting is not None and waiting.claimed is not claimed:
             return False
         if waiting is None and claimed.suspect:
-            attempts.append(Attempt(segment, claimed))
-        if any(each.claimed.last for each in attempts) and self._wait_for_handlers(now, ack_timeout_seconds):
+            self._attempts.append(Attempt(segment, claimed))
+
+        has_last_attempt = any(attempt.claimed.last for attempt in self._attempts)
+        if has_last_attempt and self._must_wait_for_handlers(now, ack_timeout_seconds):
             return False
+
         if claimed.suspect and not claimed.recorded:
             if not segment.is_reporting(claimed):
                 segment.starting = claimed
             return False
-        # If this message crashed the worker now, a successful attempt would count as a failure.
-        return not any(each.has_unconfirmed_ack for each in attempts)
 
-    def _wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
+        # If this message crashed the worker now, a successful attempt would count as a failure.
+        return not any(attempt.has_unconfirmed_ack for attempt in self._attempts)
+
+    def _must_wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
         if self.demand is not None:  # The worker's time limit ends the wait.
             return self.demand.free_slots < self.demand.slots
 
+        start_times = [attempt.claimed.started_at for attempt in self._running()]
+        start_times += [
+            attempt.claimed.started_at for attempt in self._attempts if attempt.claimed.transaction
+        ]
+        if not start_times:
+            return False
+
         # The wait must end: a handler can hang, and an application can acknowledge in batches.
-        started = [each.started_at for segment in self.segments for each in segment.running.values()]
-        started += [each.claimed.started_at for each in self._attempts if each.claimed.transaction]
         limit_seconds = min(MAX_WAIT_SECONDS, ack_timeout_seconds * WAIT_FRACTION)
-        return bool(started) and now - min(started) < limit_seconds
+        return now - min(start_times) < limit_seconds
 
     @property
     def has_running(self) -> bool:
         return any(segment.running for segment in self.segments)
 
     def _running(self) -> list[Attempt]:
-        return [Attempt(segment, each) for segment in self.segments for each in segment.running.values()]
+        running = []
+        for segment in self.segments:
+            running += [Attempt(segment, claimed) for claimed in segment.running.values()]
+        return running
 
     def mark_concurrent(self) -> None:
         """Treat all running messages like a batch, because one handler may be delaying the others."""
-        if len(running := self._running()) > 1:
-            for each in running:
-                each.claimed.batch = each.claimed.batch or object()
+        running = self._running()
+        if len(running) > 1:
+            for attempt in running:
+                if attempt.claimed.batch is None:
+                    attempt.claimed.batch = object()
 
     def reject(self, claimed: Claimed) -> None:
         """Keep a negative acknowledgement until it is known whether the rest of the batch fails too."""
         claimed.rejected = self._has_rejected = True
 
     def release_rejected(self) -> None:
-        """Release the rejected messages of finished batches. Only a batch's sole failure counts."""
+        """Release the rejected messages of finished batches.
+
+        The failure counts if a batch has only one. Several messages that fail together become suspects.
+        """
         if not self._has_rejected:
             return
 
         running = self._running()
-        unfinished = {each.claimed.batch for each in running if not each.claimed.rejected}
-        failures = Counter(each.claimed.batch for each in running if each.claimed.rejected)
-        self._has_rejected = not unfinished.isdisjoint(failures)
+        unfinished_batches = {attempt.claimed.batch for attempt in running if not attempt.claimed.rejected}
+        failures_by_batch = Counter(attempt.claimed.batch for attempt in running if attempt.claimed.rejected)
+        self._has_rejected = not unfinished_batches.isdisjoint(failures_by_batch)
 
-        for each in running:
-            if each.claimed.batch not in unfinished:
-                each.segment.fail_attempt(each.claimed.offset, suspect=failures[each.claimed.batch] > 1)
+        for attempt in running:
+            claimed = attempt.claimed
+            if claimed.batch not in unfinished_batches:
+                attempt.segment.fail_attempt(claimed.offset, suspect=failures_by_batch[claimed.batch] > 1)
 
 
 def mark_batches(claims: list[Claimed], batch_size: int) -> None:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import count
-from math import inf
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, count, starmap
 
 from scalable.client.consumer.base import (
     Membership,
@@ -33,7 +32,8 @@ from scalable.wire.frames import (
     QueueRequest,
     Renew,
 )
-from scalable.wire.records.batch import decode_columns, decode_header
+from scalable.wire.frames.queue import DeliveredRange
+from scalable.wire.records.batch import BatchHeader, decode_columns, decode_header
 
 SEGMENTS_PER_SOCKET = MAX_ATTACHED // 2
 """Half the server's limit, because the server may still count segments that the client has dropped."""
@@ -45,6 +45,9 @@ REPORT_FRACTION = 7 / 8
 """An unfinished attempt is reported after this fraction of its lease, while the claim is still valid."""
 FRESH_FRACTION = 1 / 8
 """The claim of a running message needs no renewal in this first fraction of its lease."""
+
+_Record = tuple[str | None, bytes | None, int, Mapping[str, str]]
+"""A decoded message's key, value, event time and properties."""
 
 
 class QueueReceiveQueue:
@@ -76,14 +79,16 @@ class QueueReceiveQueue:
         """Set by a worker. It has its own time limit, so its messages stay claimed until it reports them."""
 
         self._retained: set[int] = set()
+        """The ids of the topic's segments that are not pruned."""
         self._drained: set[int] | None = None
-        """The segments whose reopening a socket will report. None until the first welcome."""
+        """The drained segments. A socket reports it if one reopens. None until the first welcome."""
         self.segments: dict[int, QueueSegment] = {}
         """The retained segments that are not drained."""
         self._busy: dict[QueueSegment, None] = {}
-        """All other segments are idle. Thousands can be waiting for a delayed message or for their turn."""
+        """The segments that the fetchers visit. Thousands of others can be idle, and only await messages."""
         self._segments_by_socket: list[dict[int, QueueSegment]] = [{}]
         self._capacities: dict[int, int] = {}
+        """How many segments each socket may attach, by the socket's index."""
 
     @property
     def ack_timeout_seconds(self) -> float:
@@ -91,14 +96,15 @@ class QueueReceiveQueue:
 
     def set_segments(self, segment_ids: Collection[int]) -> None:
         """Add new segments and drop pruned ones."""
-        known, self._retained = self._retained, set(segment_ids)
+        previously_retained = self._retained
+        self._retained = set(segment_ids)
 
-        for segment_id in known - self._retained:
+        for segment_id in previously_retained - self._retained:
             self.discard(segment_id)
             if self._drained:
                 self._drained.discard(segment_id)
 
-        self._add(self._retained - known)
+        self._add(self._retained - previously_retained)
 
     def on_welcome(self, socket: int, drained: set[int], *, max_attached: int = 0) -> None:
         """Start again from a new session's drained segments, because a seek may have reopened others."""
@@ -106,12 +112,15 @@ class QueueReceiveQueue:
         for segment_id in drained & segments.keys():
             self.discard(segment_id)
 
-        capacity = self._capacities[socket] = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
-        # The previous node may have allowed more. The excess moves to other sockets.
-        for segment in sorted(segments.values(), key=lambda each: not each.has_unconfirmed_acks)[capacity:]:
+        capacity = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
+        self._capacities[socket] = capacity
+        # The previous node may have allowed more segments. The excess moves to other sockets. Segments with
+        # unconfirmed acknowledgements stay if possible, because moving a segment discards its state.
+        by_priority = sorted(segments.values(), key=lambda segment: not segment.has_unconfirmed_acks)
+        for segment in by_priority[capacity:]:
             self.discard(segment.segment_id)
 
-        self._drained = drained - self.segments.keys()  # Their own sockets will report those.
+        self._drained = drained - self.segments.keys()  # The other sockets report their own segments.
         self._add(self._retained)
 
     def on_drained(self, segment_id: int) -> None:
@@ -132,11 +141,12 @@ class QueueReceiveQueue:
             if segment_id not in self.segments:
                 socket = self._choose_socket()
                 segment = QueueSegment(segment_id, socket)
-                self.segments[segment_id] = self._segments_by_socket[socket][segment_id] = segment
+                self.segments[segment_id] = segment
+                self._segments_by_socket[socket][segment_id] = segment
                 self.use_segment(segment_id)
 
     def use_segment(self, segment_id: int) -> QueueSegment | None:
-        """Return a segment for a change that its fetcher must see, unless it is drained or pruned."""
+        """Return a segment, unless it is drained or pruned. Mark it busy, so its fetcher sees any change."""
         segment = self.segments.get(segment_id)
         if segment is not None and segment not in self._busy:
             self._busy[segment] = None
@@ -206,7 +216,7 @@ class QueueReceiveQueue:
             segment.running.pop(claimed.offset, None)
             segment.discard(claimed.offset)
 
-        unacknowledged = [each for each in claims if not segment.is_acknowledged(each.message)]
+        unacknowledged = [claimed for claimed in claims if not segment.is_acknowledged(claimed.message)]
         # Discarded messages must free their permits too, or delivery would stall.
         segment.owed_permits += len(claims) - len(unacknowledged)
         return unacknowledged
@@ -218,80 +228,94 @@ class QueueReceiveQueue:
 
     def _decode(self, delivery: QueueDelivery, since: float) -> Iterator[list[Claimed]]:
         """Yield the messages of each claimed range."""
-        segment_id, base, incarnation = delivery.segment_id, delivery.base_offset, delivery.incarnation
-        with locate_batch_errors(segment_id, base):
+        with locate_batch_errors(delivery.segment_id, delivery.base_offset):
             header = decode_header(delivery.batch)
             columns = decode_columns(header, delivery.batch)
-
         records = list(
             zip(columns.keys, columns.values, columns.event_times_ms, columns.properties, strict=True)
         )
-        is_cut = len(records) == sum(each.end - each.first for each in delivery.ranges)
-        topic, subscription_id = self._membership.topic, self._membership.subscription_id or 0
 
-        stop = 0
-        for first, end, claims, unreported in delivery.ranges:
-            suspect = unreported > 0 and self._max_deliveries is not None
-            deliveries = claims - unreported if suspect else claims
-            last, alone = deliveries == self._max_deliveries, suspect or claims - unreported > 1
-            start = stop if is_cut else first - base
-            stop = start + end - first
+        # The node usually cuts the batch down to the claimed messages. If it cannot, it sends them all.
+        is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
+        end_index = 0
+        for claimed in delivery.ranges:
+            start_index = end_index if is_cut else claimed.first - delivery.base_offset
+            end_index = start_index + claimed.end - claimed.first
+            yield self._build_claims(delivery, header, claimed, records[start_index:end_index], since)
 
-            messages = [
-                QueueMessage(
-                    topic,
-                    key,
-                    value,
-                    MessageId(segment_id, offset, offset - base),
-                    header.published_at_ms,
-                    event_time_ms,
-                    properties,
-                    header.attributes,
-                    deliveries,
-                    incarnation,
-                    subscription_id,
-                )
-                for offset, (key, value, event_time_ms, properties) in enumerate(records[start:stop], first)
-            ]
+    def _build_claims(
+        self,
+        delivery: QueueDelivery,
+        header: BatchHeader,
+        claimed: DeliveredRange,
+        records: Sequence[_Record],
+        since: float,
+    ) -> list[Claimed]:
+        """Build the messages of one claimed range, which all have the same history of deliveries."""
+        # An unreported delivery may never have reached the application. It does not count towards
+        # `max_deliveries`, but the message may have crashed its worker.
+        reported_deliveries = claimed.deliveries - claimed.unreported
+        is_suspect = claimed.unreported > 0 and self._max_deliveries is not None
+        deliveries = reported_deliveries if is_suspect else claimed.deliveries
+        is_last = deliveries == self._max_deliveries
+        runs_alone = is_suspect or reported_deliveries > 1
 
-            yield [
-                Claimed(
-                    each, since, message_bytes(each.key, each.value, each.properties), suspect, last, alone
-                )
-                for each in messages
-            ]
+        topic = self._membership.topic
+        subscription_id = self._membership.subscription_id or 0
+        claims = []
+        for offset, (key, value, event_time_ms, properties) in enumerate(records, claimed.first):
+            message = QueueMessage(
+                topic,
+                key,
+                value,
+                MessageId(delivery.segment_id, offset, offset - delivery.base_offset),
+                header.published_at_ms,
+                event_time_ms,
+                properties,
+                header.attributes,
+                deliveries,
+                delivery.incarnation,
+                subscription_id,
+            )
+            size_bytes = message_bytes(key, value, properties)
+            claims.append(Claimed(message, since, size_bytes, is_suspect, is_last, runs_alone))
+        return claims
 
     def peek(self, now: float, limit: int) -> list[QueueMessage]:
         """Return up to `limit` more messages for the batch. Each segment in turn gives what it has."""
         messages: list[QueueMessage] = []
-        emptied = []
+        empty_segments = []
         for segment in self._rotation:
             messages += self._peek_segment(segment, now, limit - len(messages))
             if not segment.buffer:
-                emptied.append(segment)
+                empty_segments.append(segment)
             if len(messages) == limit:
                 break
 
-        for segment in emptied:
+        for segment in empty_segments:
             del self._rotation[segment]
         return messages
 
     def _peek_segment(self, segment: QueueSegment, now: float, limit: int) -> list[QueueMessage]:
-        oldest, timeout_seconds = now - self.lease_seconds * MAX_AGE_FRACTION, self.ack_timeout_seconds
-        messages: list[QueueMessage] = []
-        expired, starting = [], segment.starting
+        """Return the segment's next messages that may join the batch, and discard the expired ones."""
+        oldest_usable = now - self.lease_seconds * MAX_AGE_FRACTION
+        timeout_seconds = self.ack_timeout_seconds
+        previously_starting = segment.starting
 
+        messages: list[QueueMessage] = []
+        expired_offsets = []
         for offset, claimed in segment.buffer.items():
-            if claimed.since < oldest:
-                expired.append(offset)
+            if claimed.since < oldest_usable:
+                expired_offsets.append(offset)
             elif len(messages) < limit and self.isolation.admit(segment, claimed, now, timeout_seconds):
                 messages.append(claimed.message)
             else:
                 break
 
-        for offset in expired:
+        for offset in expired_offsets:
             segment.discard(offset)
-        if expired or segment.starting is not starting:
+        # The fetcher must grant the freed permits, or report the attempt of a suspect that `admit` has found.
+        if expired_offsets or segment.starting is not previously_starting:
             self._on_buffer_change(segment)
         return messages
 
@@ -310,16 +334,20 @@ class QueueReceiveQueue:
 
     def take(self, messages: Sequence[QueueMessage], now: float) -> list[Claimed]:
         """Remove peeked messages from the buffer, and return the claims that are now `running`."""
+        tracks_running = self._max_deliveries is not None or self.demand is not None
         started: list[Claimed] = []
         segments = {}
 
         for message in messages:
-            segment_id, offset = message.message_id.segment_id, message.message_id.offset
-            segment = segments[segment_id] = self.segments[segment_id]
-            claimed = segment.buffer.remove(offset)
+            message_id = message.message_id
+            segment = self.segments[message_id.segment_id]
+            segments[message_id.segment_id] = segment
+
+            claimed = segment.buffer.remove(message_id.offset)
             segment.owed_permits += 1
-            if claimed is not None and (self._max_deliveries is not None or self.demand is not None):
-                claimed.started_at, segment.running[offset] = now, claimed
+            if claimed is not None and tracks_running:
+                claimed.started_at = now
+                segment.running[message_id.offset] = claimed
                 started.append(claimed)
 
         for segment in segments.values():
@@ -350,15 +378,18 @@ class QueueReceiveQueue:
     def acknowledge(self, message: QueueMessage) -> None:
         """Queue an acknowledgement, unless the segment is gone or its cursor was reset."""
         segment = self.find_segment(message)
-        if segment is not None and message.incarnation >= segment.incarnation:
-            offset = message.message_id.offset
-            segment.running.pop(offset, None)
-            segment.acknowledged.add((message.incarnation, offset))
-            if offset >= segment.seen_end:
-                segment.seen_end = offset + 1
-            # If the acknowledgement is late, a redelivered copy may already be buffered.
-            if offset in segment.buffer or offset in segment.dead:
-                segment.discard(offset)
+        if segment is None or message.incarnation < segment.incarnation:
+            return
+
+        offset = message.message_id.offset
+        segment.running.pop(offset, None)
+        segment.acknowledged.add((message.incarnation, offset))
+        if offset >= segment.seen_end:
+            segment.seen_end = offset + 1
+
+        # If the acknowledgement is late, a redelivered copy may already be buffered.
+        if offset in segment.buffer or offset in segment.dead:
+            segment.discard(offset)
 
     def return_message(self, message: QueueMessage, *, delay_ms: int, reason: str | None = None) -> None:
         """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
@@ -370,12 +401,14 @@ class QueueReceiveQueue:
             return  # Its claim has ended. The frame names only the offset, so it could end the next claim.
 
         claimed = segment.running.get(offset)
-        if (last := claimed or segment.buffer.get(offset)) and last.message.deliveries > message.deliveries:
+        latest_delivery = claimed or segment.buffer.get(offset)
+        if latest_delivery and latest_delivery.message.deliveries > message.deliveries:
             return  # This attempt has timed out and was counted. Its failure must not end the next one.
 
         if claimed is not None:
             claimed.reason = reason
-        segment.owed_permits += segment.buffer.remove(offset) is not None
+        if segment.buffer.remove(offset) is not None:
+            segment.owed_permits += 1
 
         if claimed is not None and claimed.may_be_blamed:
             self.isolation.reject(claimed)
@@ -384,7 +417,8 @@ class QueueReceiveQueue:
 
     def return_unhandled(self, message: QueueMessage, *, delay_ms: int) -> None:
         """Release a delivery that a worker has received but not handled, without counting it."""
-        segment, offset = self.find_segment(message), message.message_id.offset
+        segment = self.find_segment(message)
+        offset = message.message_id.offset
         if segment is not None and segment.is_running(message):
             del segment.running[offset]
             segment.returned.setdefault(Release(delay_ms, count_delivery=False), set()).add(offset)
@@ -393,20 +427,20 @@ class QueueReceiveQueue:
 
     def extend_deadline(self, message: QueueMessage, now: float, seconds: float) -> bool:
         """Keep a running message for at least `seconds`. Return False if its claim is known to be lost."""
-        segment, offset = self.find_segment(message), message.message_id.offset
+        segment = self.find_segment(message)
+        offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation:
             return False
 
         if offset not in segment.running:
-            if (
-                self._max_deliveries is not None
-                or offset in segment.buffer
-                or segment.is_acknowledged(message)
-            ):
+            # With `max_deliveries`, every running message is tracked, so this attempt has ended.
+            if self._max_deliveries is not None:
+                return False
+            if offset in segment.buffer or segment.is_acknowledged(message):
                 return False
             # The age of the claim is unknown, so it must not count as fresh.
             since = now - 2 * self.lease_seconds * FRESH_FRACTION
-            segment.running[offset] = Claimed(message, since, 0, started_at=now)
+            segment.running[offset] = Claimed(message, since, size_bytes=0, started_at=now)
 
         claimed = segment.running[offset]
         claimed.extended_until = max(claimed.extended_until, now + seconds)
@@ -420,8 +454,7 @@ class QueueReceiveQueue:
         )
 
     def _deadline(self, claimed: Claimed) -> float:
-        if self.demand is not None:
-            return inf
+        """Return when an attempt times out. Under a worker, the worker's time limit applies instead."""
         return max(claimed.started_at + self.ack_timeout_seconds, claimed.extended_until)
 
     def take_extensions(self, segment: QueueSegment, now: float) -> list[Renew]:
@@ -435,15 +468,19 @@ class QueueReceiveQueue:
         frames = []
         for offset, claimed in segment.running.items():
             is_fresh = now - claimed.since < self.lease_seconds * FRESH_FRACTION
-            suffices = self._deadline(claimed) <= claimed.since + self.lease_seconds * REPORT_FRACTION
-            if not (is_fresh or suffices or claimed in renewing):
-                request_id, ranges = next(self._request_ids), [(offset, offset + 1)]
-                segment.renewals[request_id] = Renewal(now, ranges, running=claimed)
-                frames.append(Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id))
+            report_at = claimed.since + self.lease_seconds * REPORT_FRACTION
+            lasts_until_deadline = self.demand is None and self._deadline(claimed) <= report_at
+            if is_fresh or lasts_until_deadline or claimed in renewing:
+                continue
+
+            request_id = next(self._request_ids)
+            ranges = [(offset, offset + 1)]
+            segment.renewals[request_id] = Renewal(now, ranges, running=claimed)
+            frames.append(Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id))
         return frames
 
     def expire_attempts(self, now: float) -> bool:
-        """Report the messages whose handlers are about to time out. Return whether there are any.
+        """Report the messages whose handlers are about to time out. Return whether any report is unsent.
 
         A claim that merely expires is not counted as a failed attempt, because the server cannot know whether
         the application saw the message. The report delays the redelivery until the deadline, so the
@@ -516,7 +553,8 @@ class QueueReceiveQueue:
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
         """Return frames that renew the claims on buffered messages, unless a renewal is in flight."""
-        if any(each.attempt is None and each.running is None for each in segment.renewals.values()):
+        # The other kinds of renewal are each about one message.
+        if any(renewal.attempt is None and renewal.running is None for renewal in segment.renewals.values()):
             return []
 
         pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
@@ -536,15 +574,18 @@ class QueueReceiveQueue:
         if segment.is_reporting(claimed):
             return None
 
-        request_id, ranges = next(self._request_ids), [(claimed.offset, claimed.offset + 1)]
+        request_id = next(self._request_ids)
+        ranges = [(claimed.offset, claimed.offset + 1)]
         segment.renewals[request_id] = Renewal(now, ranges, claimed)
         return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:
         """Extend the leases from the time of the request. If any claim was lost, release them all."""
         segment = self.segments.get(segment_id)
-        renewal = segment.renewals.pop(request_id, None) if segment is not None else None
-        if segment is None or renewal is None:
+        if segment is None:
+            return
+        renewal = segment.renewals.pop(request_id, None)
+        if renewal is None:
             return
 
         if renewal.running is not None:
@@ -552,12 +593,16 @@ class QueueReceiveQueue:
                 renewal.running.since = max(renewal.running.since, renewal.requested_at)
             return
 
-        for offset in (offset for first, end in renewal.ranges for offset in range(first, end)):
+        for offset in chain.from_iterable(starmap(range, renewal.ranges)):
             claimed = segment.buffer.get(offset) or segment.dead.get(offset)
-            if claimed is not None and complete:
+            if claimed is None:
+                continue
+
+            if complete:
                 claimed.since = max(claimed.since, renewal.requested_at)
-                claimed.recorded |= renewal.attempt is claimed
-            elif claimed is not None:
+                if renewal.attempt is claimed:
+                    claimed.recorded = True
+            else:
                 segment.return_message(offset)
 
     def on_acked(self, segment_id: int, incarnation: int, ranges: Iterable[Range]) -> None:
@@ -569,15 +614,17 @@ class QueueReceiveQueue:
     def on_cursor_reset(self, segment_id: int, rejected: int, current: int) -> None:
         """Drop the acknowledgements that a cursor reset has invalidated."""
         segment = self.segments.get(segment_id)
-        if segment is not None:
-            if current > segment.incarnation:
-                self._begin_incarnation(segment, current)
-            stale = {
-                (ack_incarnation, offset)
-                for ack_incarnation, offset in segment.sent
-                if ack_incarnation < current or ack_incarnation == rejected
-            }
-            segment.sent -= stale
+        if segment is None:
+            return
+
+        if current > segment.incarnation:
+            self._begin_incarnation(segment, current)
+
+        segment.sent -= {
+            (ack_incarnation, offset)
+            for ack_incarnation, offset in segment.sent
+            if ack_incarnation < current or ack_incarnation == rejected
+        }
 
     @property
     def has_unconfirmed_acks(self) -> bool:

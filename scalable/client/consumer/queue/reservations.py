@@ -25,35 +25,50 @@ class QueueReservations:
     """The transactional acknowledgements of one topic."""
 
     def __init__(self, queue: QueueReceiveQueue, sender: ReservationSender, *, limits_attempts: bool) -> None:
-        self._queue, self._sender, self._limits_attempts = queue, sender, limits_attempts
+        self._queue = queue
+        self._sender = sender
+        self._limits_attempts = limits_attempts
         self._deliveries: WeakKeyDictionary[TransactionWork, dict[MessageId, MessageId]] = WeakKeyDictionary()
         """Each delivery has its own id object, which reveals a message that was processed twice."""
 
     def acknowledge(self, messages: Iterable[QueueMessage], work: TransactionWork) -> None:
         """Reserve the messages. A conflict makes the commit fail."""
-        request, deliveries = self._sender.next_request(work), self._deliveries.setdefault(work, {})
+        request = self._sender.next_request(work)
+        first_deliveries = self._deliveries.setdefault(work, {})
+
         by_source: Offsets = {}
         shared = isolated = False
-
         for message in messages:
-            segment, message_id = self._queue.find_segment(message), message.message_id
-            offset = message_id.offset
+            message_id = message.message_id
+            segment = self._queue.find_segment(message)
             if segment is None or message.incarnation < segment.incarnation:
                 report_conflict(work, message_id.segment_id, "superseded")
-            elif offset in segment.dead:
+                continue
+            if message_id.offset in segment.dead:
                 report_conflict(work, segment.segment_id, "dead")
-            elif segment.is_acknowledged(message):
+                continue
+            if segment.is_acknowledged(message):
                 report_conflict(work, segment.segment_id, "acknowledged")
-            elif deliveries.get(message_id) is not message_id:
-                if deliveries.setdefault(message_id, message_id) is not message_id:
-                    # It is still reserved below, so that the abort returns it.
-                    report_conflict(work, segment.segment_id, "repeated")
-                if (claimed := segment.running.pop(offset, None)) is not None:
-                    claimed.transaction = work
-                    shared |= claimed.batch is not None
-                    isolated |= claimed.is_isolated
-                segment.discard(offset)  # A redelivered copy may already be buffered.
-                by_source.setdefault((segment.segment_id, ALL_HASHES, message.incarnation), []).append(offset)
+                continue
+
+            first_delivery = first_deliveries.get(message_id)
+            if first_delivery is message_id:  # The transaction has acknowledged this very delivery before.
+                continue
+            if first_delivery is None:
+                first_deliveries[message_id] = message_id
+            else:
+                # The message is still reserved below, so that the abort returns it.
+                report_conflict(work, segment.segment_id, "repeated")
+
+            claimed = segment.running.pop(message_id.offset, None)
+            if claimed is not None:
+                claimed.transaction = work
+                shared = shared or claimed.batch is not None
+                isolated = isolated or claimed.is_isolated
+            segment.discard(message_id.offset)  # A redelivered copy may already be buffered.
+
+            source = segment.segment_id, ALL_HASHES, message.incarnation
+            by_source.setdefault(source, []).append(message_id.offset)
 
         _add(request, by_source)
         if by_source and self._limits_attempts:
@@ -65,20 +80,28 @@ class QueueReservations:
         """Tell the server when a transaction's abort cannot be blamed on one message.
 
         If a transaction acknowledges messages 1 and 2 and then aborts, either may be the cause. The server
-        must not send a healthy message to the dead-letter topic for that.
+        must not send a healthy message to the dead-letter topic for that. `shared` says whether a message was
+        received in a batch, and `isolated` whether one is a suspect that must run alone.
         """
         isolation = self._queue.isolation
 
         # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
-        shared = not isolated and (shared or isolation.has_running)
-        share = partial(self._reserve_as_shared, by_source, isolated)
-        if not (shared or work in isolation.transactions or sum(map(len, by_source.values())) > 1):
-            isolation.transactions[work] = share
+        if isolated:
+            shared = False
+        elif isolation.has_running:
+            shared = True
+        reserve_as_shared = partial(self._reserve_as_shared, by_source, isolated)
+
+        has_several_messages = work in isolation.transactions or sum(map(len, by_source.values())) > 1
+        if not (shared or has_several_messages):
+            # The transaction may still get a second message. This one then becomes shared too.
+            isolation.transactions[work] = reserve_as_shared
             return
 
-        share(work)
-        if (share_first := isolation.transactions.get(work)) is not None:
-            share_first(work)
+        reserve_as_shared(work)
+        reserve_first_as_shared = isolation.transactions.get(work)
+        if reserve_first_as_shared is not None:
+            reserve_first_as_shared(work)
         isolation.transactions[work] = None
 
     def _reserve_as_shared(self, by_source: Offsets, isolated: bool, work: TransactionWork) -> None:
@@ -95,16 +118,19 @@ class QueueReservations:
         """
         for source, reserved in rejected.sources.items():
             segment = self._queue.use_segment(source.segment_id)
-            if segment is not None and segment.incarnation == source.fence:
-                for offset in reserved.offsets.difference(segment.buffer, segment.dead):
-                    if self._queue.demand is not None and offset in segment.running:
-                        continue  # The worker has received a newer delivery.
-                    if rejected.shared and self._queue.isolation.is_isolated(segment, offset):
-                        segment.return_message(offset)  # Take back the attempt that the server has recorded.
-                    else:
-                        segment.fail_attempt(offset, suspect=rejected.shared)
+            if segment is None or segment.incarnation != source.fence:
+                continue
+
+            for offset in reserved.offsets.difference(segment.buffer, segment.dead):
+                if self._queue.demand is not None and offset in segment.running:
+                    continue  # The worker has received a newer delivery.
+                if rejected.shared and self._queue.isolation.is_isolated(segment, offset):
+                    segment.return_message(offset)  # Take back the attempt that the server has recorded.
+                else:
+                    segment.fail_attempt(offset, suspect=rejected.shared)
 
 
 def _add(request: ReservationRequest, by_source: Offsets) -> None:
     for source, offsets in by_source.items():
-        request.sources.setdefault(Source(*source), ReservedOffsets()).offsets.update(offsets)
+        reserved = request.sources.setdefault(Source(*source), ReservedOffsets())
+        reserved.offsets.update(offsets)

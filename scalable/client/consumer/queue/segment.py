@@ -163,14 +163,14 @@ class QueueSegment:
     granted_permits: int = 0
     attached: bool = False
     paused: bool = False
+    """Set for a moment after a server error. The fetcher does not attach the segment meanwhile."""
 
     @property
     def is_idle(self) -> bool:
         """Whether the segment only waits for deliveries."""
         has_messages = self.buffer or self.dead or self.running or self.starting
-        return self.attached and not (
-            has_messages or self.returned or self.renewals or self.has_unconfirmed_acks
-        )
+        has_requests = self.returned or self.renewals or self.has_unconfirmed_acks
+        return self.attached and not (has_messages or has_requests)
 
     def drop_claims(self) -> None:
         """Discard prefetched messages whose claims the server has released."""
@@ -196,14 +196,16 @@ class QueueSegment:
 
     def initial_permits(self, prefetch: int) -> int:
         """Reset flow control and return the permits for the `attach` frame."""
-        self.granted_permits, self.owed_permits = prefetch, 0
+        self.granted_permits = prefetch
+        self.owed_permits = 0
         return prefetch
 
     def take_permits(self, prefetch: int) -> int:
         """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
         permits = permits_due(prefetch, self.granted_permits - self.owed_permits)
         if permits:
-            self.granted_permits, self.owed_permits = prefetch, 0
+            self.granted_permits = prefetch
+            self.owed_permits = 0
         return permits
 
     def discard(self, offset: int) -> None:
@@ -226,9 +228,10 @@ class QueueSegment:
 
     def _keep_as_dead_letter(self, claimed: Claimed) -> None:
         """Treat a message as if it had been delivered again. No other consumer knows why it failed."""
-        claimed.message = msgspec.structs.replace(claimed.message, deliveries=claimed.message.deliveries + 1)
+        deliveries = claimed.message.deliveries + 1
+        claimed.message = msgspec.structs.replace(claimed.message, deliveries=deliveries)
         self.dead.extend([claimed])
-        self.owed_permits -= 1  # It takes back the permit that it freed when the application received it.
+        self.owed_permits -= 1  # Take back the permit that was freed when the application got the message.
 
     def is_running(self, message: QueueMessage) -> bool:
         """Return whether this very delivery is running. Each delivery has its own id object."""
