@@ -72,10 +72,12 @@ class PollTimer:
             interval_seconds = DEFAULT_MAX_POLL_INTERVAL_SECONDS
         if not MIN_INTERVAL_SECONDS <= interval_seconds <= MAX_INTERVAL_SECONDS:
             raise ValueError("max_poll_interval_seconds must be between 0.1 seconds and 7 days.")
+
         self.interval_seconds = interval_seconds
         self._reset_at = monotonic()
         self._was_reset = asyncio.Event()
         self._waiters = 0
+
         self.is_saturated = False
         """Whether long jobs occupy all handlers of a worker."""
         self.saturation_events: WeakSet[asyncio.Event] = WeakSet()
@@ -135,6 +137,7 @@ def group_ranges(offsets: Iterable[int]) -> list[list[tuple[int, int]]]:
     firsts = sorted([offset for offset in members if offset - 1 not in members])
     ends = sorted([offset + 1 for offset in members if offset + 1 not in members])
     ranges = list(zip(firsts, ends, strict=True))
+
     return [ranges[start : start + MAX_RANGES] for start in range(0, len(ranges), MAX_RANGES)]
 
 
@@ -198,17 +201,20 @@ class BaseConsumer(ABC, Generic[MessageT]):
             options.get("prefetch_messages", self._default_prefetch_messages),
             options.get("receive_buffer_bytes", DEFAULT_RECEIVE_BUFFER_BYTES),
         )
+
         self._serializer = validate_serializer(serializer)
         self._schemas: SchemaLoader | None = None
         if isinstance(serializer, TypedSerializer):
             self._schemas = SchemaLoader(serializer, lambda: self._address, self._notify)
             self._serializer = dataclasses.replace(serializer, read=self._schemas.read)
+
         self._process = current_process()
         self._home_loop = HomeLoop("consumer")
         self._poll_timer = PollTimer(options.get("max_poll_interval_seconds"))
         self._callbacks = _make_callbacks(cast(StreamOptions, options))
         self._worker: WorkerLoop | None = None
         """Set if a worker runs the consumer. Received messages may then still wait for their handlers."""
+
         self._yielder = Yielder()
         self._changed = asyncio.Event()
         self._failure: BaseException | None = None
@@ -326,6 +332,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         # Yield before taking a message, so that a cancellation cannot lose it.
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
+
         if (
             self._state < _LEAVING
             and self._failure is None
@@ -333,6 +340,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             and (message := self._next_message())
         ):
             return message
+
         return (await self._wait_for_batch(1, timeout_seconds))[0]
 
     async def receive_batch(
@@ -375,12 +383,14 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
         messages = self._peek_usable(limit) or await self._wait_for_messages(limit, timeout_seconds)
+
         # Decode first, so that an interrupted serializer takes nothing.
         try:
             batch = messages if self._serializer is None else deserialize_batch(messages, self._serializer)
         except DeserializationError:
             self._take(messages[:1], limit)
             raise
+
         self._take(messages[: len(batch)], limit)
         return batch
 
@@ -388,11 +398,13 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """The timeout never cancels a callback, and the poll timer runs during one."""
         deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
         messages: list[MessageT] = []
+
         while not messages:
             if self._callbacks and self._has_due_callbacks():
                 await self._callbacks.run()
                 messages = self._peek_usable(limit)
                 continue
+
             with self._poll_timer:
                 async with time_limit(None if deadline is None else deadline - monotonic()):
                     while not (messages or self._has_due_callbacks()):
@@ -445,6 +457,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._changed = asyncio.Event()
         if self.on_change is None:
             return
+
         try:
             self.on_change()
         except Exception as error:
@@ -591,6 +604,7 @@ class Membership:
         if self.incarnation not in {None, incarnation}:
             raise TopicDeleted(topic=str(self.topic))
         self.incarnation = incarnation
+
         if self.subscription_id not in {None, subscription_id}:
             raise SubscriptionNotFound(subscription=self.subscription)
         self.subscription_id = subscription_id
@@ -724,6 +738,7 @@ def registration(position: InitialPosition, *, kind: Literal["STREAM", "CHECKPOI
         return Register(kind=kind, start_time_ms=_validate_time_ms(to_unix_ms(position)))
     if isinstance(position, int):
         return Register(kind=kind, start_time_ms=_validate_time_ms(position))
+
     if position not in ("earliest", "latest"):
         raise InvalidParameter(
             parameter="initial_position",

@@ -76,9 +76,11 @@ class DeadLetterPublisher:
         self.topic = default_topic(source, subscription) if topic is None else resolve_topic(topic)
         if self.topic == source:
             raise ValueError("dead_letter_topic must differ from the topic being consumed.")
+
         self._url, self._token = url, token
         self._source, self._subscription = source, subscription
         self._is_default = is_default_topic(self.topic, source, subscription)
+
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
         self._attempts = 0
@@ -102,6 +104,7 @@ class DeadLetterPublisher:
                     wait_seconds,
                 )
                 self._on_result(self._describe(error))
+
                 with suppress(TimeoutError):
                     async with time_limit(wait_seconds):
                         await self._stopping.wait()
@@ -122,6 +125,7 @@ class DeadLetterPublisher:
     def _describe(self, error: Exception) -> DeadLetterFailed:
         if isinstance(error, DeadLetterFailed):
             return error
+
         failure = DeadLetterFailed(topic=str(self.topic), problem=str(error) or "The request timed out.")
         failure.__cause__ = error
         return failure
@@ -178,7 +182,9 @@ class DeadLetterPublisher:
         """Return the version of the message's schema in the dead-letter topic, if that can store it."""
         if (version := message.schema_version) is None:
             return None
+
         key, known = (getattr(message, "consumer", 0), version), self._versions  # A topic can be recreated.
+
         async with self._registering:
             if key not in known:
                 try:
@@ -236,6 +242,7 @@ class DeadLetterPublisher:
             with suppress(Forbidden):
                 await asyncio.to_thread(self._create_topic)
                 return await self._start_producer()
+
         with suppress(TopicNotFound):
             return await self._start_producer()
         await asyncio.to_thread(self._create_topic)

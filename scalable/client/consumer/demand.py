@@ -13,6 +13,7 @@ class Demand:
 
     def __init__(self, slots: int) -> None:
         self.slots = self.free_slots = slots
+
         self.windows: set[MessageWindow] = set()
         self.closed: set[MessageWindow] = set()
         """The windows that have no messages and expect none, so that only the worker can wake them."""
@@ -20,6 +21,7 @@ class Demand:
         """The windows that had to return their messages, longest waiting first."""
         self.favoured: MessageWindow | None = None
         """The only window that may open. Otherwise the topic that answers first would get every slot."""
+
         self.unfinished_delay_ms = 0
         """How long the started messages must wait for another worker, once this one has stopped."""
         self._finished = self._finished_before = 0
@@ -38,12 +40,14 @@ class Demand:
         if self.passed_over and not self.messages:
             self.favoured = next(iter(self.passed_over))
             del self.passed_over[self.favoured]
+
         self.free_slots += 1
         self._finished += duration_seconds < PERIOD_SECONDS
         self._wake_closed()
 
     def end_period(self) -> None:
         self._finished, self._finished_before = 0, self._finished
+
         self._end_favour()
         for window in self.windows:
             window.review(is_busy=self._is_stopped or not self.free_slots)
@@ -102,10 +106,12 @@ class MessageWindow:
         before = self._limit
         expected = max(0, (before or 0) - self.received)
         self._wanted = self._demand.messages if self._demand.favoured in (None, self) else 0
+
         supply = buffered + expected
         if before is None or supply * 2 <= self._wanted or self._is_excess(supply):
             expected = max(0, self._wanted - buffered)
             self._limit = self.received + expected
+
         self._supply = buffered + expected
         if not self._supply:
             self._demand.closed.add(self)

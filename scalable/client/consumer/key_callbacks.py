@@ -86,11 +86,13 @@ class KeyCallbacks:
         for name, each in ("on_assigned", on_assigned), ("on_revoked", on_revoked):
             if not (each is None or callable(each)):
                 raise ValueError(f"{name} must be a function that takes a KeySet, got {each!r}.")
+
         self.on_assigned, self.on_revoked = on_assigned, on_revoked
         self.sources: set[NoticeSource] = set()
         self.due: dict[NoticeSource, None] = {}
         """The sources that may have a notice, oldest first. Meanwhile, the application gets no message."""
         self.call_in_worker: Callable[[KeyCallback, KeySet], Awaitable[None]] | None = None
+
         self.is_closing = False
         self._lock = asyncio.Lock()
         self._caller: object = None
@@ -108,6 +110,7 @@ class KeyCallbacks:
         """Make the calls that are due. A blocking consumer does that in the application's thread instead."""
         if self._caller is asyncio.current_task():
             raise RuntimeError(NESTED_RECEIVE)
+
         async with self._lock:
             self._caller = asyncio.current_task()
             try:

@@ -140,12 +140,14 @@ class ReservationSender:
         self._wait_for_sync = wait_for_sync
         self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
         self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
+
         self._waiting: deque[ReservationRequest | Redeliver] = deque()
         self._in_flight: deque[_InFlight] = deque()
         self._checks_in_flight = 0
         self._unsent: dict[str, ReservationRequest] = {}
         self._watched: dict[str, _Watch] = {}
         """By transaction id, in the order in which their checks are due."""
+
         self._callbacks: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
         self._wake, self._expects_response = asyncio.Event(), asyncio.Event()
         self._backoff = Backoff()
@@ -192,10 +194,12 @@ class ReservationSender:
         if request is not None:
             work.require_open()
             return request
+
         request = ReservationRequest(work.transaction_id)
         request.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
         work.track(request.stored)
         work.has_acknowledgements = True
+
         if self._failure is None:
             self._unsent[request.transaction_id] = request
             self._waiting.append(request)
@@ -245,6 +249,7 @@ class ReservationSender:
             hello=member.hello(),
             history=member.history,
         )
+
         try:
             await race(self._send_requests(connection), self._read_responses(connection))
         finally:

@@ -92,12 +92,14 @@ class SchemaLoader:
             if len(self._decoders) > MAX_DECODERS:
                 del self._decoders[oldest := next(iter(self._decoders))]
                 self._outdated.discard(oldest)
+
         self._task = None
         self._notify()
 
     def _fetch(self, key: _Key) -> Decode:
         if key.stated_in and not dead_letters.may_follow(key.stated_in, key.topic):
             return partial(_refuse, f"it names a schema of {key.topic}, which is in another namespace")
+
         address = self._get_address()
         try:
             with Admin(address.urls, address.token) as admin:
@@ -113,6 +115,7 @@ class SchemaLoader:
             if key.stated_in and error.http_status < 500 and error.http_status != 429:
                 return partial(self._refuse_once, key, str(error))
             raise
+
         if schema.problem:
             return partial(_refuse, schema.problem)
         try:

@@ -105,14 +105,17 @@ class TopicSupervisor(Generic[ConsumerT]):
         self.topic = topic
         self.last_error: Exception | None = None
         self.attempted = asyncio.Event()
+
         self._make_consumer, self._semaphore = make, semaphore
         self._on_open, self._on_close, self._on_fatal = on_open, on_close, on_fatal
         self._previous = previous
+
         self._joined_ids: JoinedIds | None = None
         self._starting_or_closing: ConsumerT | None = None
         """This consumer needs cleanup if the task is cancelled."""
         self._consumer: ConsumerT | None = None
         self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
+
         self._task = asyncio.create_task(self._run(), name=f"consumer of {topic}")
         self._leave_task: asyncio.Task[None] | None = None
 
@@ -131,6 +134,7 @@ class TopicSupervisor(Generic[ConsumerT]):
         if self._previous is not None:
             await self._previous.wait_closed()
             self._previous = None
+
         while True:
             try:
                 await self._run_consumer()
@@ -149,6 +153,7 @@ class TopicSupervisor(Generic[ConsumerT]):
                     self._joined_ids = None  # A recreated topic gets a new subscription.
                 self.last_error = error
                 self.attempted.set()
+
                 min_seconds = max(MIN_RETRY_SECONDS, requested_delay_seconds(error))
                 wait_seconds = max(min_seconds, self._backoff.next_seconds())
                 logger.warning("%s: %s; retrying in %.1f s", self.topic, error, wait_seconds)
@@ -159,13 +164,16 @@ class TopicSupervisor(Generic[ConsumerT]):
         async with self._semaphore:
             consumer = self._starting_or_closing = self._make_consumer()
             self._joined_ids = await consumer.join(self._joined_ids)
+
         self._starting_or_closing, self._consumer, self.last_error = None, consumer, None
         opened_at = asyncio.get_running_loop().time()
         self._on_open(self, consumer)
         self.attempted.set()
+
         error = await consumer.control.wait_for_failure()
         if asyncio.get_running_loop().time() - opened_at > STABLE_SECONDS:
             self._backoff.reset()
+
         self._starting_or_closing = consumer
         await self._close(0.0)
         raise error
@@ -188,6 +196,7 @@ class TopicSupervisor(Generic[ConsumerT]):
         consumer, self._consumer = self._consumer, None
         if consumer is None:
             return
+
         try:
             await consumer.close(timeout_seconds)
         except Exception as error:
@@ -218,8 +227,10 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             raise InvalidParameter(
                 parameter="initial_position", value="checkpoint", problem="a checkpoint belongs to one topic"
             )
+
         self._url, self._token, self._options = url, token, options
         self._shared_prefetch = SharedPrefetch(self._prefetch.per_segment, self._prefetch.bytes_per_topic)
+
         self._address = ServiceAddress(url, token)
         self._excluded: set[TopicName] = set()
         self._watch = AsyncNamespaceWatch(
@@ -229,9 +240,11 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             client=self.name,
             on_change=self._follow_topics,
         )
+
         self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
         self._supervisors: dict[TopicName, TopicSupervisor[ConsumerT]] = {}
         self._closing_topics: dict[TopicName, TopicSupervisor[ConsumerT]] = {}
+
         self._first_number = secrets.randbits(NUMBER_BITS) << NUMBER_BITS
         self._numbers = count(self._first_number)
         self._failing: dict[int, None] = {}
@@ -241,6 +254,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._ready: OrderedDict[ConsumerT, None] = OrderedDict()
         """The consumers that may have prefetched messages, next first."""
         self._task: asyncio.Task[None] | None = None
+
         # Validate the options now. Otherwise each topic would fail and retry in the background.
         registration(self._initial_position)
         self._make_consumer(TopicName(self.namespace.tenant, self.namespace.namespace, "any"), options)
@@ -322,12 +336,14 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             RuntimeError: The consumer was already started.
         """
         self._mark_started()
+
         try:
             self._poll_timer.reset()
             async with self._watch.backoff.within(timeout_seconds):
                 await self._watch.start(timeout_seconds)
                 for supervisor in tuple(self._supervisors.values()):
                     await supervisor.attempted.wait()
+
             self._raise_failure()
             self._task = asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}")
         except BaseException:
@@ -339,6 +355,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         if self._process != current_process():
             return  # The session belongs to the parent process.
         self._home_loop.require()
+
         try:
             await self._revoke_keys()
         finally:
@@ -347,10 +364,12 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     async def _stop(self, timeout_seconds: float) -> None:
         self._advance(State.LEAVING)
         self._notify()
+
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
         await self._watch.close()
+
         for topic in tuple(self._supervisors):
             self._leave(topic, timeout_seconds)
         await asyncio.gather(*(supervisor.wait_closed() for supervisor in self._closing_topics.values()))
@@ -358,6 +377,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     async def _propagate_watch_failure(self) -> None:
         try:
+            # The condition is never true, so this ends only with the watch's error.
             await self._watch.wait_for(lambda _: False, None)
         except Exception as error:
             self._fail(error)
@@ -367,6 +387,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _follow_topics(self, change: TopicsChange) -> None:
         if self._state >= State.LEAVING or self._failure is not None:
             return
+
         for topic in change.removed:
             self._leave(topic, LEAVE_SECONDS)
         for topic in filter(self._should_subscribe, change.added):
@@ -375,6 +396,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _subscribe(self, topic: TopicName) -> None:
         if topic in self._supervisors:
             return
+
         added_later = self._task is not None
         supervisor = self._supervisors[topic] = TopicSupervisor(
             topic,
@@ -390,8 +412,10 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _make_member(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
         options = self._options.copy()
         options["name"] = self.name
+        # All messages of a topic that appears later are new, including those from before the consumer noticed it.
         if added_later and self._initial_position == "latest":
             options["initial_position"] = "earliest"
+
         consumer = self._make_consumer(topic, options)
         consumer.share(self._shared_prefetch, self._poll_timer, self._worker)
         return consumer
@@ -452,6 +476,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             ):
                 messages += found
                 givers[consumer] = None
+
         for consumer in reversed(givers):
             self._ready[consumer] = None
             self._ready.move_to_end(consumer, last=False)

@@ -156,6 +156,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         for number in self._behind_isolated:
             self._ready[self._consumers[number]] = None
         self._behind_isolated.clear()
+
         self._isolation.start_batch()
         return super()._peek(limit)
 
@@ -163,6 +164,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self, consumer: QueueMember, number: int, limit: int, *, index: int
     ) -> list[MultiTopicQueueMessage]:
         messages = consumer.control.peek(limit)
+
         if not messages and consumer.has_prefetched:
             self._behind_isolated[number] = None
         if consumer.has_dead_letter_error:

@@ -60,9 +60,11 @@ class DeliveryTracker:
         """Record the position after a message and return the message's number in delivery order."""
         number = self.next_number
         self.next_number += 1
+
         self._numbers.setdefault(ownership, []).append(number)
         self._positions.setdefault(ownership, []).append(position)
         self._entries += 1
+
         if self._entries > self._max_entries:
             self.acknowledge({each: self._find_acknowledged(each) for each in self._numbers})
             if 2 * self._entries > self._max_entries:
@@ -91,6 +93,7 @@ class DeliveryTracker:
     def _drop(self, ownership: Ownership, count: int) -> None:
         if not count:
             return
+
         self._entries -= count
         for column in (self._numbers, self._positions):
             del column[ownership][:count]
@@ -220,6 +223,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         groups: dict[int, list[MultiTopicMessage]] = {}
         for message in messages:
             groups.setdefault(message.consumer, []).append(message)
+
         accepted = True
         for group in groups.values():
             consumer = self._find_member(group[0], transaction)
@@ -299,6 +303,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
             self._last_abort = aborts.last
             for reservations in self._reservations:
                 reservations.before_receive()
+
         return [] if self._has_due_callbacks() else super()._peek(limit)
 
     def _find_lease_end(self, messages: list[MultiTopicMessage]) -> float:
