@@ -77,11 +77,12 @@ class PollTimer:
         self._reset_at = monotonic()
         self._was_reset = asyncio.Event()
         self._waiters = 0
+        """How many `with` blocks are open."""
 
         self.is_saturated = False
         """Whether long jobs occupy all handlers of a worker."""
         self.saturation_events: WeakSet[asyncio.Event] = WeakSet()
-        """These are set when that changes."""
+        """The events to set when `is_saturated` changes."""
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -113,7 +114,9 @@ class PollTimer:
     @property
     def remaining_seconds(self) -> float:
         """The time until the deadline. It is negative afterwards."""
-        return self.interval_seconds - (0.0 if self._waiters else monotonic() - self._reset_at)
+        if self._waiters:
+            return self.interval_seconds
+        return self.interval_seconds - (monotonic() - self._reset_at)
 
     @property
     def expired(self) -> bool:
@@ -133,9 +136,9 @@ FRAME_RANGES = 3
 
 def group_ranges(offsets: Iterable[int]) -> list[list[tuple[int, int]]]:
     """Merge offsets into ranges and group these into lists that each fit one frame."""
-    members = set(offsets)
-    firsts = sorted([offset for offset in members if offset - 1 not in members])
-    ends = sorted([offset + 1 for offset in members if offset + 1 not in members])
+    unique_offsets = set(offsets)
+    firsts = sorted([offset for offset in unique_offsets if offset - 1 not in unique_offsets])
+    ends = sorted([offset + 1 for offset in unique_offsets if offset + 1 not in unique_offsets])
     ranges = list(zip(firsts, ends, strict=True))
 
     return [ranges[start : start + MAX_RANGES] for start in range(0, len(ranges), MAX_RANGES)]
@@ -217,6 +220,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
         self._yielder = Yielder()
         self._changed = asyncio.Event()
+        """`_notify` sets this event and replaces it, so a waiter never has to clear it."""
         self._failure: BaseException | None = None
         self._state = State.NEW
         self.on_change: Callable[[], None] | None = None
@@ -268,7 +272,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
         return None
 
     def _find_lease_end(self, messages: list[MessageT]) -> float:
-        """Return the monotonic time from which the messages of the last `_peek` may be another consumer's."""
+        """Return the monotonic time from which the messages of the last `_peek` may be another consumer's.
+
+        A consumer without a lease has no such limit.
+        """
         return inf
 
     async def _revoke_keys(self) -> None:
@@ -294,8 +301,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     def _mark_started(self) -> None:
         require_process(self._process, "consumer")
-        ended = self._state > State.RUNNING or self._failure is not None
-        require_new("consumer", started=self._state is State.RUNNING, ended=ended)
+        has_ended = self._state > State.RUNNING or self._failure is not None
+        require_new("consumer", started=self._state is State.RUNNING, ended=has_ended)
         self._home_loop.bind()
         self._advance(State.RUNNING)
 
@@ -333,15 +340,13 @@ class BaseConsumer(ABC, Generic[MessageT]):
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
 
-        if (
-            self._state < _LEAVING
-            and self._failure is None
-            and self._serializer is None
-            and (message := self._next_message())
-        ):
-            return message
+        if self._state < _LEAVING and self._failure is None and self._serializer is None:
+            message = self._next_message()
+            if message is not None:
+                return message
 
-        return (await self._wait_for_batch(1, timeout_seconds))[0]
+        batch = await self._wait_for_batch(1, timeout_seconds)
+        return batch[0]
 
     async def receive_batch(
         self, max_messages: int = DEFAULT_BATCH_MESSAGES, timeout_seconds: float | None = None
@@ -382,20 +387,26 @@ class BaseConsumer(ABC, Generic[MessageT]):
         )
 
     async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
-        messages = self._peek_usable(limit) or await self._wait_for_messages(limit, timeout_seconds)
+        messages = self._peek_usable(limit)
+        if not messages:
+            messages = await self._wait_for_messages(limit, timeout_seconds)
 
         # Decode first, so that an interrupted serializer takes nothing.
         try:
             batch = messages if self._serializer is None else deserialize_batch(messages, self._serializer)
         except DeserializationError:
-            self._take(messages[:1], limit)
+            self._take(messages[:1], limit)  # The next call continues after the undecodable message.
             raise
 
         self._take(messages[: len(batch)], limit)
         return batch
 
     async def _wait_for_messages(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
-        """The timeout never cancels a callback, and the poll timer runs during one."""
+        """Wait until there are messages to peek at, and run the key callbacks that become due meanwhile.
+
+        The callbacks run outside the time limit, which must never cancel one. They also run outside the poll
+        timer's pause, because they are the application's code.
+        """
         deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
         messages: list[MessageT] = []
 
@@ -406,7 +417,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
                 continue
 
             with self._poll_timer:
-                async with time_limit(None if deadline is None else deadline - monotonic()):
+                remaining_seconds = None if deadline is None else deadline - monotonic()
+                async with time_limit(remaining_seconds):
                     while not (messages or self._has_due_callbacks()):
                         self._raise_before_waiting()
                         await self._changed.wait()
@@ -420,8 +432,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _peek_usable(self, limit: int) -> list[MessageT]:
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
-        usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
-        messages = self._peek(limit) if usable and self._state < _LEAVING else []
+        is_usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
+        messages = self._peek(limit) if is_usable and self._state < _LEAVING else []
         return messages if self._schemas is None else self._schemas.select_ready(messages)
 
     def _raise_before_waiting(self) -> None:
@@ -551,8 +563,11 @@ class SingleTopicConsumer(BaseConsumer[MessageT]):
 
 
 def _make_callbacks(options: StreamOptions) -> KeyCallbacks | None:
-    functions = options.get("on_assigned"), options.get("on_revoked")
-    return None if functions == (None, None) else KeyCallbacks(*functions)
+    on_assigned = options.get("on_assigned")
+    on_revoked = options.get("on_revoked")
+    if on_assigned is None and on_revoked is None:
+        return None
+    return KeyCallbacks(on_assigned, on_revoked)
 
 
 def validate_max_messages(max_messages: object) -> None:
@@ -632,7 +647,7 @@ class Prefetch:
 
     def within(self, permits: int) -> int:
         """Return the per-segment limit, capped at the node's `permits` (0 means no cap)."""
-        return min(self.per_segment, permits or self.per_segment)
+        return min(self.per_segment, permits) if permits else self.per_segment
 
 
 class SharedPrefetch(Prefetch):
@@ -641,6 +656,7 @@ class SharedPrefetch(Prefetch):
     def __init__(self, messages: int, buffer_bytes: int = DEFAULT_RECEIVE_BUFFER_BYTES) -> None:
         super().__init__(messages, buffer_bytes)
         self._segments: dict[object, int] = {}
+        """The number of segments of each consumer."""
         self._total = 0
 
     @property
@@ -653,7 +669,8 @@ class SharedPrefetch(Prefetch):
 
     def set_segment_count(self, consumer: object, segments: int) -> None:
         """Record how many segments a consumer reads. Pass 0 when it closes."""
-        self._total += segments - self._segments.pop(consumer, 0)
+        previous_count = self._segments.pop(consumer, 0)
+        self._total += segments - previous_count
         if segments:
             self._segments[consumer] = segments
 
@@ -689,13 +706,15 @@ class ReceiveWindow:
 
     def close(self) -> bool:
         """Allow no more deliveries until the next `update`. Return whether the limit moved."""
-        was_open, self.limit_bytes = self.limit_bytes > 0, 0
+        was_open = self.limit_bytes > 0
+        self.limit_bytes = 0
         return was_open
 
     def update(self, buffered_bytes: int) -> bool:
         """Move the limit if it is off by half of this socket's share. Return whether it moved."""
         target_bytes = max(0, self._received_bytes + self._measure_room(buffered_bytes))
-        if abs(target_bytes - self.limit_bytes) * 2 < self._measure_room(buffered_bytes=0):
+        share_bytes = self._measure_room(buffered_bytes=0)
+        if abs(target_bytes - self.limit_bytes) * 2 < share_bytes:
             return False
 
         self.limit_bytes = target_bytes
@@ -711,8 +730,10 @@ class ReceiveWindow:
 
 def message_bytes(key: str | None, value: bytes | None, properties: Mapping[str, str]) -> int:
     """Return the size that a buffered message counts against `receive_buffer_bytes`."""
-    size = len(key or "") + len(value or b"")
-    return size + sum(len(name) + len(text) for name, text in properties.items()) if properties else size
+    size_bytes = len(key or "") + len(value or b"")
+    if properties:
+        size_bytes += sum(len(name) + len(text) for name, text in properties.items())
+    return size_bytes
 
 
 def permits_due(prefetch: int, outstanding: int) -> int:

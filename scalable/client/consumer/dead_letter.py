@@ -77,24 +77,29 @@ class DeadLetterPublisher:
         if self.topic == source:
             raise ValueError("dead_letter_topic must differ from the topic being consumed.")
 
-        self._url, self._token = url, token
-        self._source, self._subscription = source, subscription
+        self._url = url
+        self._token = token
+        self._source = source
+        self._subscription = subscription
         self._is_default = is_default_topic(self.topic, source, subscription)
+        self._stopping = asyncio.Event()
 
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
-        self._attempts = 0
-        self._versions: dict[tuple[int, int], int] = {}
-        self._registering = asyncio.Lock()
+        self._connect_attempts = 0
         self._connect_error: Exception | None = None
-        self._stopping = asyncio.Event()
+
+        self._versions: dict[tuple[int, int], int] = {}
+        """The dead-letter topic's version of each copied schema, by consumer number and source version."""
+        self._registering = asyncio.Lock()
 
     async def publish(self, message: BaseMessage, deliveries: int, reason: str | None = None) -> bool:
         """Retry until the message is stored. Return False if `stop_retrying` is called first."""
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         while not self._stopping.is_set():
             try:
-                await self._send(await self._get_producer(), message, deliveries, reason)
+                producer = await self._get_producer()
+                await self._send(producer, message, deliveries, reason)
             except Exception as error:
                 wait_seconds = requested_delay_seconds(error) + backoff.next_seconds()
                 logger.warning(
@@ -116,7 +121,8 @@ class DeadLetterPublisher:
     async def publish_once(self, message: BaseMessage, deliveries: int, reason: str) -> None:
         """Store the message or raise DeadLetterFailed."""
         try:
-            await self._send(await self._get_producer(), message, deliveries, reason)
+            producer = await self._get_producer()
+            await self._send(producer, message, deliveries, reason)
         except DeadLetterFailed:
             raise
         except Exception as error:
@@ -146,9 +152,8 @@ class DeadLetterPublisher:
         try:
             version = await self._find_version(message)
             try:
-                await self._send_with(
-                    producer, message, version, self._properties(message, version, deliveries, reason)
-                )
+                properties = self._properties(message, version, deliveries, reason)
+                await self._send_with(producer, message, version, properties)
             except (BatchInvalid, BatchTooLarge, MessageTooLarge) as error:
                 logger.warning(
                     "Publishing a dead letter to %s without its origin properties: %s", self.topic, error
@@ -183,15 +188,18 @@ class DeadLetterPublisher:
         if (version := message.schema_version) is None:
             return None
 
-        key, known = (getattr(message, "consumer", 0), version), self._versions  # A topic can be recreated.
+        # A multi-topic consumer's number tells a recreated source topic from its predecessor.
+        key = getattr(message, "consumer", 0), version
+        # `_versions` is replaced when it becomes invalid. A copy that began before must not enter the new one.
+        versions = self._versions
 
         async with self._registering:
-            if key not in known:
+            if key not in versions:
                 try:
-                    known[key] = await asyncio.to_thread(self._copy_schema, version)
+                    versions[key] = await asyncio.to_thread(self._copy_schema, version)
                 except (SchemaNotFound, SchemaInvalid, SchemaLimitExceeded) as error:
                     logger.warning("Publishing a dead letter to %s without its schema: %s", self.topic, error)
-        return known.get(key)
+        return versions.get(key)
 
     def _copy_schema(self, version: int) -> int:
         with Admin(self._url, self._token) as admin:
@@ -201,15 +209,19 @@ class DeadLetterPublisher:
     def _properties(
         self, message: BaseMessage, version: int | None, deliveries: int, reason: str | None
     ) -> dict[str, str]:
-        message_id = message.message_id
+        properties = dict(message.properties)
+        properties.pop(ORIGINAL_SCHEMA_VERSION, None)
+
         optional = {
             ORIGINAL_PRODUCER: message.producer_name,
+            # If the schema could not be copied, a reader can still find it in the source topic.
             ORIGINAL_SCHEMA_VERSION: message.schema_version if version is None else None,
             FAILURE_REASON: reason,
         }
-        return {
-            **{name: value for name, value in message.properties.items() if name != ORIGINAL_SCHEMA_VERSION},
-            **{name: str(value) for name, value in optional.items() if value is not None},
+        properties |= {name: str(value) for name, value in optional.items() if value is not None}
+
+        message_id = message.message_id
+        return properties | {
             ORIGINAL_TOPIC: str(self._source),
             ORIGINAL_SUBSCRIPTION: self._subscription,
             ORIGINAL_MESSAGE_ID: f"{message_id.segment_id}:{message_id.offset}",
@@ -218,16 +230,18 @@ class DeadLetterPublisher:
 
     async def _get_producer(self) -> AsyncProducer:
         """Return a connected producer. Concurrent callers share the error of a failed attempt."""
-        attempts = self._attempts
+        earlier_attempts = self._connect_attempts
         async with self._connecting:
             if self._producer is None:
-                if self._connect_error is not None and attempts < self._attempts:
+                has_new_attempt = self._connect_attempts > earlier_attempts
+                if has_new_attempt and self._connect_error is not None:
                     raise self._connect_error
-                self._producer = await self._attempt()
+                self._producer = await self._attempt_to_connect()
             return self._producer
 
-    async def _attempt(self) -> AsyncProducer:
-        self._attempts, self._connect_error = self._attempts + 1, None
+    async def _attempt_to_connect(self) -> AsyncProducer:
+        self._connect_attempts += 1
+        self._connect_error = None
         try:
             producer = await self._open()
         except Exception as error:

@@ -24,12 +24,18 @@ class Demand:
 
         self.unfinished_delay_ms = 0
         """How long the started messages must wait for another worker, once this one has stopped."""
-        self._finished = self._finished_before = 0
+        self._finished = 0
+        """How many quick handlers have finished in the current period."""
+        self._finished_before = 0
+        """The same number for the previous period."""
         self._is_stopped = False
 
     @property
     def messages(self) -> int:
-        return 0 if self._is_stopped else self.free_slots + max(self._finished, self._finished_before)
+        """One message for each free slot, and as many more as the worker finishes in a period."""
+        if self._is_stopped:
+            return 0
+        return self.free_slots + max(self._finished, self._finished_before)
 
     def on_started(self) -> None:
         self.free_slots -= 1
@@ -42,11 +48,13 @@ class Demand:
             del self.passed_over[self.favoured]
 
         self.free_slots += 1
-        self._finished += duration_seconds < PERIOD_SECONDS
+        if duration_seconds < PERIOD_SECONDS:
+            self._finished += 1
         self._wake_closed()
 
     def end_period(self) -> None:
-        self._finished, self._finished_before = 0, self._finished
+        self._finished_before = self._finished
+        self._finished = 0
 
         self._end_favour()
         for window in self.windows:
@@ -70,14 +78,18 @@ class MessageWindow:
     """Keeps one socket's deliveries within the demand, as `ReceiveWindow` keeps them within the memory."""
 
     def __init__(self, demand: Demand, wake: Callable[[], None]) -> None:
-        self._demand, self.wake = demand, wake
+        self._demand = demand
+        self.wake = wake
+        demand.windows.add(self)
+
         self.received = 0
         self._limit: int | None = None
+        """The server sends messages until `received` reaches this number. None until the first `update`."""
         self._wanted = 0
         self._supply = 0
         """The messages that are buffered, or that the server may still send."""
         self._may_return = False
-        demand.windows.add(self)
+        """Whether the last `review` found too many messages while the worker could start none."""
 
     def close(self) -> None:
         self._demand.windows.discard(self)
@@ -96,26 +108,29 @@ class MessageWindow:
 
     def must_return(self, buffered: int) -> bool:
         """Return whether the buffered messages should go to other workers. Call this before `update`."""
-        must_return, self._may_return = self._may_return and self._is_excess(buffered), False
+        must_return = self._may_return and self._is_excess(buffered)
+        self._may_return = False
         if must_return:
             self._demand.passed_over[self] = None
         return must_return
 
     def update(self, buffered: int) -> int | None:
         """Return a new limit if the current one is off by a factor of two."""
-        before = self._limit
-        expected = max(0, (before or 0) - self.received)
-        self._wanted = self._demand.messages if self._demand.favoured in (None, self) else 0
+        previous_limit = self._limit
+        may_open = self._demand.favoured in (None, self)
+        self._wanted = self._demand.messages if may_open else 0
 
+        expected = max(0, (previous_limit or 0) - self.received)
         supply = buffered + expected
-        if before is None or supply * 2 <= self._wanted or self._is_excess(supply):
+        is_short = supply * 2 <= self._wanted
+        if previous_limit is None or is_short or self._is_excess(supply):
             expected = max(0, self._wanted - buffered)
             self._limit = self.received + expected
 
         self._supply = buffered + expected
         if not self._supply:
             self._demand.closed.add(self)
-        return None if self._limit == before else self._limit
+        return None if self._limit == previous_limit else self._limit
 
     def _is_excess(self, messages: int) -> bool:
         return messages > 2 * self._demand.messages

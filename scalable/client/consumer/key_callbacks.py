@@ -39,16 +39,18 @@ class KeySet:
     """
 
     def __init__(self, topic: TopicName, areas: Iterable[KeyArea], *, is_lost: bool = False) -> None:
-        self.topic, self.is_lost, self._areas = topic, is_lost, sorted(areas)
+        self.topic = topic
+        self.is_lost = is_lost
+        self._areas = sorted(areas)
 
     def __contains__(self, key: str | None) -> bool:
         if key is None:
             return False
         hash32 = key_hash(key)
-        return any(each.has(hash32) for each in self._areas)
+        return any(area.has(hash32) for area in self._areas)
 
     def __repr__(self) -> str:
-        return f"<KeySet of {self.topic}, is_lost={self.is_lost}: {[each.key for each in self._areas]}>"
+        return f"<KeySet of {self.topic}, is_lost={self.is_lost}: {[area.key for area in self._areas]}>"
 
 
 KeyCallback = Callable[[KeySet], object]
@@ -83,19 +85,22 @@ class KeyCallbacks:
     """The callbacks of one consumer. They run one at a time, for all of its topics."""
 
     def __init__(self, on_assigned: KeyCallback | None, on_revoked: KeyCallback | None) -> None:
-        for name, each in ("on_assigned", on_assigned), ("on_revoked", on_revoked):
-            if not (each is None or callable(each)):
-                raise ValueError(f"{name} must be a function that takes a KeySet, got {each!r}.")
+        for name, callback in ("on_assigned", on_assigned), ("on_revoked", on_revoked):
+            if not (callback is None or callable(callback)):
+                raise ValueError(f"{name} must be a function that takes a KeySet, got {callback!r}.")
 
-        self.on_assigned, self.on_revoked = on_assigned, on_revoked
+        self.on_assigned = on_assigned
+        self.on_revoked = on_revoked
         self.sources: set[NoticeSource] = set()
         self.due: dict[NoticeSource, None] = {}
         """The sources that may have a notice, oldest first. Meanwhile, the application gets no message."""
         self.call_in_worker: Callable[[KeyCallback, KeySet], Awaitable[None]] | None = None
+        """Set by a worker, which decides where a callback runs."""
 
         self.is_closing = False
         self._lock = asyncio.Lock()
         self._caller: object = None
+        """The task that is running a callback."""
         self._is_failing = watch_exceptions()
 
     def next_notice(self) -> Notice | None:
@@ -116,7 +121,8 @@ class KeyCallbacks:
             try:
                 while notice := self.next_notice():
                     if notice.callback is not None:
-                        await (self.call_in_worker or call_in_loop)(notice.callback, notice.keys)
+                        call = self.call_in_worker or call_in_loop
+                        await call(notice.callback, notice.keys)
                     notice.confirm()
             finally:
                 self._caller = None
@@ -127,8 +133,14 @@ class KeyCallbacks:
             source.revoke_all(is_lost=is_lost)
 
     async def close(self) -> None:
-        """Revoke all keys, once. An exception may have interrupted a message, which must not be flushed."""
-        if not self.is_closing:
-            self.revoke_all(is_lost=self._is_failing() and self.call_in_worker is None)
-            if self._caller is not asyncio.current_task():
-                await self.run()
+        """Revoke all keys, once."""
+        if self.is_closing:
+            return
+
+        # An exception may have interrupted a message, whose results the application must not flush.
+        is_lost = self._is_failing() and self.call_in_worker is None
+        self.revoke_all(is_lost=is_lost)
+
+        # If a callback is closing the consumer, the `run` that has called it makes the remaining calls.
+        if self._caller is not asyncio.current_task():
+            await self.run()

@@ -86,6 +86,8 @@ class QueueOptions(SubscriptionOptions, total=False):
 
 def reject_unknown(options: ConsumerOptions, declared: type) -> None:
     """Check the names of the options, which `Unpack` leaves to the type checker."""
-    known = declared.__annotations__
-    if unknown := options.keys() - known:
-        raise TypeError(f"This consumer has no option {min(unknown)!r}. Use one of: {', '.join(known)}.")
+    known_names = declared.__annotations__
+    if unknown_names := options.keys() - known_names:
+        raise TypeError(
+            f"This consumer has no option {min(unknown_names)!r}. Use one of: {', '.join(known_names)}."
+        )

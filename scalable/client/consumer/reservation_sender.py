@@ -76,24 +76,26 @@ class ReservationRequest:
 
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
         """Divide the request into frames. No frame's positions pass the offsets of a later frame."""
-        pages = (
-            ReservedMessages(
-                **source._asdict(),
-                ranges=ranges,
-                position=min(reserved.position, ranges[-1][1]),
-                acknowledged=min(reserved.acknowledged, ranges[0][0]),
-                is_pending=reserved.is_pending,
-            )
-            for source, reserved in self.sources.items()
-            for ranges in group_ranges(reserved.offsets)
-        )
-        for cursors in group_by_ranges(pages, lambda page: len(page.ranges) + FRAME_RANGES):
+        for cursors in group_by_ranges(self._pages(), lambda page: len(page.ranges) + FRAME_RANGES):
             yield Hold(
                 transaction_id=self.transaction_id,
                 cursors=cursors,
                 max_deliveries=max_deliveries,
                 shared=self.shared,
             )
+
+    def _pages(self) -> Iterator[ReservedMessages]:
+        for source, reserved in self.sources.items():
+            for ranges in group_ranges(reserved.offsets):
+                first_offset, _ = ranges[0]
+                _, end_offset = ranges[-1]
+                yield ReservedMessages(
+                    **source._asdict(),
+                    ranges=ranges,
+                    position=min(reserved.position, end_offset),
+                    acknowledged=min(reserved.acknowledged, first_offset),
+                    is_pending=reserved.is_pending,
+                )
 
 
 def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:
@@ -138,18 +140,24 @@ class ReservationSender:
         max_deliveries: int | None = None,
     ) -> None:
         self._wait_for_sync = wait_for_sync
-        self._address, self._membership, self._max_deliveries = address, membership, max_deliveries
-        self._on_change, self._on_failure, self._on_rejected = on_change, on_failure, on_rejected
+        self._address = address
+        self._membership = membership
+        self._max_deliveries = max_deliveries
+        self._on_change = on_change
+        self._on_failure = on_failure
+        self._on_rejected = on_rejected
 
         self._waiting: deque[ReservationRequest | Redeliver] = deque()
         self._in_flight: deque[_InFlight] = deque()
         self._checks_in_flight = 0
         self._unsent: dict[str, ReservationRequest] = {}
+        """The request of each transaction that can still take more messages."""
         self._watched: dict[str, _Watch] = {}
         """By transaction id, in the order in which their checks are due."""
 
         self._callbacks: asyncio.Queue[Callable[[], None]] = asyncio.Queue()
-        self._wake, self._expects_response = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._expects_response = asyncio.Event()
         self._backoff = Backoff()
         self._task: asyncio.Task[None] | None = None
         self._failure: BaseException | None = None
@@ -172,7 +180,8 @@ class ReservationSender:
         self._unsent.clear()
         self._requeue_unanswered()
         while self._waiting:
-            if isinstance(request := self._waiting.popleft(), ReservationRequest):
+            request = self._waiting.popleft()
+            if isinstance(request, ReservationRequest):
                 request.stored.set_exception(error)
 
     async def wait_stopped(self) -> None:
@@ -232,7 +241,8 @@ class ReservationSender:
 
     async def _run_callbacks(self) -> None:
         while True:
-            (await self._callbacks.get())()
+            callback = await self._callbacks.get()
+            callback()
 
     async def _run_sessions(self) -> None:
         await self._wake.wait()
@@ -268,11 +278,12 @@ class ReservationSender:
 
     async def _send_requests(self, connection: Connection) -> None:
         while True:
+            requests_in_flight = len(self._in_flight) - self._checks_in_flight
             if check := self._take_due_check():
                 self._checks_in_flight += 1
                 self._expect_response(check, frame_count=1)
                 await connection.send(Hold(transaction_id=check.transaction_id))
-            elif self._waiting and len(self._in_flight) - self._checks_in_flight < MAX_REQUESTS_IN_FLIGHT:
+            elif self._waiting and requests_in_flight < MAX_REQUESTS_IN_FLIGHT:
                 await self._send(connection, self._waiting.popleft())
             else:
                 await self._wait()
@@ -341,7 +352,8 @@ class ReservationSender:
 
             self._in_flight.popleft()
             self._wake.set()
-            self._complete(request, next(filter(None, rejections), None))
+            first_rejection = next(filter(None, rejections), None)
+            self._complete(request, first_rejection)
 
     async def _read_rejection(self, connection: Connection) -> ScalableError | None:
         """Return the error in the next response, if any. Raise the errors that call for a retry."""

@@ -25,9 +25,12 @@ MAX_DECODERS = 10_000
 
 
 class _Key(NamedTuple):
-    """`consumer` tells a topic from an earlier one of the same name.
+    """Identifies the schema of a message.
 
-    `stated_in` is the topic of a dead letter that names `topic` as its origin.
+    Attributes:
+        consumer: The number of a multi-topic consumer's member. It tells a topic from an earlier topic of the
+            same name.
+        stated_in: For a dead letter that names `topic` as its origin, the dead-letter topic.
     """
 
     topic: TopicName
@@ -37,11 +40,13 @@ class _Key(NamedTuple):
 
 
 def _find_key(message: Any) -> _Key:
-    properties, consumer = message.properties, getattr(message, "consumer", 0)
-    if dead_letters.ORIGINAL_SCHEMA_VERSION in properties and (
-        origin := dead_letters.original_topic(properties)
-    ):
-        return _Key(origin, dead_letters.original_schema_version(properties), consumer, message.topic)
+    properties = message.properties
+    consumer = getattr(message, "consumer", 0)
+
+    if dead_letters.ORIGINAL_SCHEMA_VERSION in properties:
+        origin = dead_letters.original_topic(properties)
+        if origin:
+            return _Key(origin, dead_letters.original_schema_version(properties), consumer, message.topic)
     return _Key(message.topic, message.schema_version, consumer)
 
 
@@ -54,9 +59,12 @@ class SchemaLoader:
         get_address: Callable[[], ServiceAddress],
         notify: Callable[[], None],
     ) -> None:
-        self._serializer, self._get_address, self._notify = serializer, get_address, notify
+        self._serializer = serializer
+        self._get_address = get_address
+        self._notify = notify
         self._decoders: dict[_Key, Decode] = {}
         self._outdated: set[_Key] = set()
+        """The keys whose decoder has refused a message. They are loaded again for the next message."""
         self._task: asyncio.Task[None] | None = None
         self._backoff = Backoff()
 
@@ -64,13 +72,17 @@ class SchemaLoader:
         """Return the messages before the first whose schema is missing, and start to load that."""
         for index, key in enumerate(map(_find_key, messages)):
             if key not in self._decoders or key in self._outdated:
-                self._task = self._task or asyncio.create_task(self._load(key))
+                if self._task is None:
+                    self._task = asyncio.create_task(self._load(key))
                 return messages[:index]
         return messages
 
     def read(self, message: Any) -> Any:
         key = _find_key(message)
-        return (self._decoders.get(key) or self._fetch(key))(message.value)  # It may just have been evicted.
+        decode = self._decoders.get(key)
+        if decode is None:  # The event loop may just have evicted it.
+            decode = self._fetch(key)
+        return decode(message.value)
 
     def close(self) -> None:
         if self._task is not None:
@@ -90,13 +102,15 @@ class SchemaLoader:
             self._backoff.reset()
             self._outdated.discard(key)
             if len(self._decoders) > MAX_DECODERS:
-                del self._decoders[oldest := next(iter(self._decoders))]
-                self._outdated.discard(oldest)
+                oldest_key = next(iter(self._decoders))
+                del self._decoders[oldest_key]
+                self._outdated.discard(oldest_key)
 
         self._task = None
         self._notify()
 
     def _fetch(self, key: _Key) -> Decode:
+        """Return the decoder for a schema. If the schema is unusable, the decoder raises the reason."""
         if key.stated_in and not dead_letters.may_follow(key.stated_in, key.topic):
             return partial(_refuse, f"it names a schema of {key.topic}, which is in another namespace")
 
@@ -105,14 +119,13 @@ class SchemaLoader:
             with Admin(address.urls, address.token) as admin:
                 schema = fetch_schema(admin, key.topic, key.version)
         except (SchemaNotFound, SchemaInvalid) as error:
-            return (
-                self._serializer.decode
-                if key.version is None
-                else partial(self._refuse_once, key, str(error))
-            )
+            if key.version is None:
+                return self._serializer.decode
+            return partial(self._refuse_once, key, str(error))
         except ScalableError as error:
             # Any producer can name any origin, which must not stop the consumer.
-            if key.stated_in and error.http_status < 500 and error.http_status != 429:
+            is_temporary = error.http_status >= 500 or error.http_status == 429
+            if key.stated_in and not is_temporary:
                 return partial(self._refuse_once, key, str(error))
             raise
 
@@ -124,7 +137,7 @@ class SchemaLoader:
             return partial(_refuse, str(error))
 
     def _refuse_once(self, key: _Key, problem: str, value: bytes) -> NoReturn:
-        """The version may exist by the time of the next message."""
+        """Refuse a message, and ask again for the next one, because the version may exist by then."""
         self._outdated.add(key)
         _refuse(problem, value)
 

@@ -19,7 +19,8 @@ class WorkerLoop:
     """The event loop of a running worker. Create it in that loop."""
 
     def __init__(self) -> None:
-        self._loop, self._thread_id = asyncio.get_running_loop(), threading.get_ident()
+        self._loop = asyncio.get_running_loop()
+        self._thread_id = threading.get_ident()
         self._process = current_process()
         self.on_reserving: Callable[[Sequence[BaseMessage], TransactionWork], None] = lambda *_: None
         """Called in the loop when the application acknowledges a queue's messages in a transaction."""

@@ -63,7 +63,9 @@ class TopicMember(SingleTopicConsumer[Any]):
 
     def share(self, prefetch: SharedPrefetch, poll_timer: PollTimer, worker: WorkerLoop | None) -> None:
         """Use the limits of the whole consumer. Progress on any topic shows that the application is alive."""
-        self._prefetch, self._poll_timer, self._worker = prefetch, poll_timer, worker
+        self._prefetch = prefetch
+        self._poll_timer = poll_timer
+        self._worker = worker
         self.control = ConsumerControl(self)
 
     async def join(self, inherited_ids: JoinedIds | None) -> JoinedIds:
@@ -105,14 +107,18 @@ class TopicSupervisor(Generic[ConsumerT]):
         self.topic = topic
         self.last_error: Exception | None = None
         self.attempted = asyncio.Event()
+        """Set once the first start has succeeded or failed."""
 
-        self._make_consumer, self._semaphore = make, semaphore
-        self._on_open, self._on_close, self._on_fatal = on_open, on_close, on_fatal
+        self._make_consumer = make
+        self._semaphore = semaphore
+        self._on_open = on_open
+        self._on_close = on_close
+        self._on_fatal = on_fatal
         self._previous = previous
 
         self._joined_ids: JoinedIds | None = None
         self._starting_or_closing: ConsumerT | None = None
-        """This consumer needs cleanup if the task is cancelled."""
+        """The consumer that needs cleanup if the task is cancelled."""
         self._consumer: ConsumerT | None = None
         self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
 
@@ -165,7 +171,9 @@ class TopicSupervisor(Generic[ConsumerT]):
             consumer = self._starting_or_closing = self._make_consumer()
             self._joined_ids = await consumer.join(self._joined_ids)
 
-        self._starting_or_closing, self._consumer, self.last_error = None, consumer, None
+        self._starting_or_closing = None
+        self._consumer = consumer
+        self.last_error = None
         opened_at = asyncio.get_running_loop().time()
         self._on_open(self, consumer)
         self.attempted.set()
@@ -228,7 +236,9 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
                 parameter="initial_position", value="checkpoint", problem="a checkpoint belongs to one topic"
             )
 
-        self._url, self._token, self._options = url, token, options
+        self._url = url
+        self._token = token
+        self._options = options
         self._shared_prefetch = SharedPrefetch(self._prefetch.per_segment, self._prefetch.bytes_per_topic)
 
         self._address = ServiceAddress(url, token)
@@ -247,10 +257,10 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
         self._first_number = secrets.randbits(NUMBER_BITS) << NUMBER_BITS
         self._numbers = count(self._first_number)
-        self._failing: dict[int, None] = {}
-        """The numbers of the consumers that keep running, but have an error for the application."""
         self._consumer_numbers: dict[ConsumerT, int] = {}
         self._consumers: dict[int, ConsumerT] = {}
+        self._failing: dict[int, None] = {}
+        """The numbers of the consumers that keep running, but have an error for the application."""
         self._ready: OrderedDict[ConsumerT, None] = OrderedDict()
         """The consumers that may have prefetched messages, next first."""
         self._task: asyncio.Task[None] | None = None
@@ -288,7 +298,8 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
     def _should_subscribe(self, topic: TopicName) -> bool:
         """Leave out the subscription's own dead letters, which would fail again."""
-        return not topic.name.endswith(f"-{self.subscription}{TOPIC_SUFFIX}") and topic not in self._excluded
+        is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{TOPIC_SUFFIX}")
+        return not is_dead_letter_topic and topic not in self._excluded
 
     def _discard_state(self, number: int) -> None:
         """Discard any state kept for a closed per-topic consumer."""
@@ -462,22 +473,27 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _raise_before_waiting(self) -> None:
         self._raise_failure()
         while self._failing:
-            self._consumers[self._failing.popitem()[0]].control.raise_before_waiting()
+            number, _ = self._failing.popitem()
+            self._consumers[number].control.raise_before_waiting()
 
     def _peek(self, limit: int) -> list[MessageT]:
         """Let each topic in turn give as many messages as it has."""
         messages: list[MessageT] = []
-        givers: dict[ConsumerT, None] = {}
+        contributors: dict[ConsumerT, None] = {}
         while self._ready and len(messages) < limit:
             consumer, _ = self._ready.popitem(last=False)
-            number, index = self._consumer_numbers[consumer], len(messages)
-            if consumer not in givers and (
-                found := self._peek_topic(consumer, number, limit - index, index=index)
-            ):
-                messages += found
-                givers[consumer] = None
+            if consumer in contributors:  # Peeking has made the consumer ready again.
+                continue
 
-        for consumer in reversed(givers):
+            index = len(messages)
+            number = self._consumer_numbers[consumer]
+            topic_messages = self._peek_topic(consumer, number, limit - index, index=index)
+            if topic_messages:
+                messages += topic_messages
+                contributors[consumer] = None
+
+        # The application may not take these messages, so their topics keep their places until `_end_turns`.
+        for consumer in reversed(contributors):
             self._ready[consumer] = None
             self._ready.move_to_end(consumer, last=False)
         return messages

@@ -91,7 +91,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self._isolation = SuspectIsolation()
         self._demand: Demand | None = None
         self._behind_isolated: dict[int, None] = {}
-        """The numbers of the consumers whose messages wait for an isolated one, possibly of another topic."""
+        """The numbers of the consumers whose messages wait for an isolated message, possibly of another topic."""
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
         if (dead_letter_topic := options.get("dead_letter_topic")) is not None:
             self._exclude_topic(resolve_topic(dead_letter_topic))
@@ -172,5 +172,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         return [MultiTopicQueueMessage(*astuple(message), consumer=number) for message in messages]
 
     def _take(self, messages: list[MultiTopicQueueMessage], batch_size: int) -> None:
-        turns = self._end_turns(messages)
-        mark_batches([each for consumer, taken in turns for each in consumer.take_claims(taken)], batch_size)
+        claims = []
+        for consumer, topic_messages in self._end_turns(messages):
+            claims += consumer.take_claims(topic_messages)
+        mark_batches(claims, batch_size)

@@ -47,9 +47,12 @@ class DeliveryTracker:
     """
 
     def __init__(self, find_acknowledged: Callable[[Ownership], int], max_entries: int = MAX_ENTRIES) -> None:
-        self._find_acknowledged, self._max_entries = find_acknowledged, max_entries
+        self._find_acknowledged = find_acknowledged
+        self._max_entries = max_entries
         self._numbers: dict[Ownership, list[int]] = {}
+        """The numbers of each range's messages, in delivery order."""
         self._positions: dict[Ownership, list[int]] = {}
+        """The position after each of those messages."""
         self.next_number = 0
         self._entries = 0
 
@@ -66,7 +69,7 @@ class DeliveryTracker:
         self._entries += 1
 
         if self._entries > self._max_entries:
-            self.acknowledge({each: self._find_acknowledged(each) for each in self._numbers})
+            self.acknowledge({owner: self._find_acknowledged(owner) for owner in self._numbers})
             if 2 * self._entries > self._max_entries:
                 self._downsample()
         return number
@@ -83,11 +86,13 @@ class DeliveryTracker:
     def acknowledge(self, positions: Mapping[Ownership, int]) -> None:
         """Drop the entries covered by the acknowledged positions."""
         for ownership, position in positions.items():
-            self._drop(ownership, bisect_right(self._positions.get(ownership, ()), position))
+            covered_count = bisect_right(self._positions.get(ownership, ()), position)
+            self._drop(ownership, covered_count)
 
     def discard(self, consumer: int) -> None:
         """Drop the entries of a closed consumer."""
-        for ownership in [ownership for ownership in self._numbers if ownership.consumer == consumer]:
+        ownerships = [ownership for ownership in self._numbers if ownership.consumer == consumer]
+        for ownership in ownerships:
             self._drop(ownership, len(self._numbers[ownership]))
 
     def _drop(self, ownership: Ownership, count: int) -> None:
@@ -101,9 +106,11 @@ class DeliveryTracker:
                 del column[ownership]
 
     def _downsample(self) -> None:
+        """Drop every second entry of each range, but keep the last one."""
         for ownership in self._numbers:
             for column in (self._numbers, self._positions):
-                column[ownership] = column[ownership][-1::-2][::-1]
+                newest_first = column[ownership][::-2]
+                column[ownership] = newest_first[::-1]
         self._entries = sum(map(len, self._numbers.values()))
 
 
@@ -146,7 +153,7 @@ class StreamMember(AsyncStreamConsumer, TopicMember):
 
     def find_acknowledged(self, ownership: Ownership) -> int:
         parts = self._receive_queue.find_parts(ownership.key, ownership.generation)
-        return min((each.acknowledged for each in parts), default=maxsize)
+        return min((part.acknowledged for part in parts), default=maxsize)
 
     @property
     def is_overdue(self) -> bool:
@@ -191,7 +198,7 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         properties: Mapping[str, str] | None = None,
         **options: Unpack[StreamOptions],
     ) -> None:
-        self._tracker = DeliveryTracker(lambda each: self._consumers[each.consumer].find_acknowledged(each))
+        self._tracker = DeliveryTracker(self._find_acknowledged)
         self._reservations: WeakSet[StreamReservations] = WeakSet()
         self._last_abort = aborts.last
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
@@ -227,7 +234,8 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         accepted = True
         for group in groups.values():
             consumer = self._find_member(group[0], transaction)
-            accepted &= consumer is not None and consumer.acknowledge_batch(group, transaction=transaction)
+            if consumer is None or not consumer.acknowledge_batch(group, transaction=transaction):
+                accepted = False
         return accepted
 
     def _find_member(
@@ -256,10 +264,11 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         """Return the position after the last received message, by topic and segment id."""
         positions: dict[TopicName, dict[int, SegmentPosition]] = {}
         for number, consumer in self._consumers.items():
-            owned = consumer.positions()
+            topic_positions = consumer.positions()
+            by_segment = groupby(sorted(topic_positions.ranges), lambda position: position.key.segment_id)
             positions[consumer.topic] = {
-                segment_id: SegmentPosition(number, owned[segment_id], tuple(ranges))
-                for segment_id, ranges in groupby(sorted(owned.ranges), lambda each: each.key.segment_id)
+                segment_id: SegmentPosition(number, topic_positions[segment_id], tuple(ranges))
+                for segment_id, ranges in by_segment
             }
         return positions
 
@@ -269,13 +278,16 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         See `MultiTopicStreamConsumer.acknowledge_positions`.
         """
         for segments in positions.values():
-            for entry in segments.values():
-                self._acknowledge_ranges(entry.consumer, entry.ranges)
+            for position in segments.values():
+                self._acknowledge_ranges(position.consumer, position.ranges)
 
     def acknowledge_all(self) -> None:
         """Acknowledge every message received so far. In a `Worker`, this does nothing."""
         if self._worker is None:
             self.acknowledge_positions(self.positions())
+
+    def _find_acknowledged(self, ownership: Ownership) -> int:
+        return self._consumers[ownership.consumer].find_acknowledged(ownership)
 
     def _acknowledge_ranges(self, number: int, ranges: Iterable[RangePosition]) -> None:
         if consumer := self._consumers.get(number):
@@ -307,22 +319,25 @@ class AsyncMultiTopicStreamConsumer(BaseMultiTopicConsumer[MultiTopicMessage[Rec
         return [] if self._has_due_callbacks() else super()._peek(limit)
 
     def _find_lease_end(self, messages: list[MultiTopicMessage]) -> float:
-        numbers = {each.consumer for each in messages}
-        return min(self._consumers[each].control.find_lease_end(messages) for each in numbers)
+        numbers = {message.consumer for message in messages}
+        return min(self._consumers[number].control.find_lease_end(messages) for number in numbers)
 
     def _peek_topic(
         self, consumer: StreamMember, number: int, limit: int, *, index: int
     ) -> list[MultiTopicMessage]:
         if consumer.is_overdue:
             self._failing[number] = None
+
+        first_number = self._tracker.next_number + index
+        messages = consumer.control.peek(limit)
         return [
-            MultiTopicMessage(*msgspec.structs.astuple(message), consumer=number, number=order)
-            for order, message in enumerate(consumer.control.peek(limit), self._tracker.next_number + index)
+            MultiTopicMessage(*msgspec.structs.astuple(message), consumer=number, number=message_number)
+            for message_number, message in enumerate(messages, first_number)
         ]
 
     def _take(self, messages: list[MultiTopicMessage], batch_size: int) -> None:
-        for consumer, taken in self._end_turns(messages):
-            consumer.control.take(taken, batch_size)
-            for message in taken:
+        for consumer, topic_messages in self._end_turns(messages):
+            consumer.control.take(topic_messages, batch_size)
+            for message in topic_messages:
                 ownership = Ownership(message.consumer, consumer.find_range(message), message.generation)
                 self._tracker.record(ownership, message.message_id.offset + 1)
