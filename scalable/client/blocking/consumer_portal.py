@@ -66,6 +66,7 @@ class _Snapshot:
         """Return the index at which a call may take messages, if any."""
         if batch_size != self.batch_size or aborts.last != self._last_abort or monotonic() > self._expires_at:
             return None
+
         for start in self.cursor.copy():
             if start < len(self.messages) and not start % batch_size:
                 return start
@@ -101,8 +102,10 @@ def _deserialize(messages: list[T], serializer: Serializer) -> list[T]:
     """
     if threading.current_thread() is not threading.main_thread():
         return deserialize_batch(messages, serializer)
+
     report = sys.unraisablehook
     unraisables: list[sys.UnraisableHookArgs] = []
+
     try:
         sys.unraisablehook = unraisables.append
         return deserialize_batch(messages, serializer)
@@ -125,14 +128,17 @@ class ConsumerPortal(Portal):
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         self._snapshot_messages = 0
+
         self._is_failing = watch_exceptions()
         self._timer: asyncio.TimerHandle | None = None
         self._is_busy = self._is_answering = self._is_settled = False
         self._needs_wakeup = True
         """Whether no timer will apply the deferred calls."""
+
         self._callback_lock = threading.RLock()
         self._is_in_callback = False
         self._detach_finalizer: Callable[[], object] = lambda: None
+
         super().__init__(observer=self)
 
     # Application threads
@@ -142,14 +148,17 @@ class ConsumerPortal(Portal):
         require_process(self._process, "client")
         batch_size, serializer = max_messages or 1, self.control.serializer
         deadline = inf if timeout_seconds is None else monotonic() + timeout_seconds
+
         raw: list[Any] = []
         batch: list[Any] = []
         error: DeserializationError | None = None
+
         while True:
             snapshot = self._snapshot
             if snapshot is None or (start := snapshot.find_start(batch_size)) is None:
                 self._wait_for_snapshot(batch_size, deadline)
                 continue
+
             # The loop can withdraw a snapshot during a slow serializer, which must not start over forever.
             if not raw or snapshot.messages[start : start + len(raw)] != raw:
                 raw = batch = snapshot.messages[start : start + batch_size]
@@ -159,8 +168,10 @@ class ConsumerPortal(Portal):
                     except DeserializationError as undecodable:
                         batch, error = [], undecodable
                     raw = raw[: len(batch) or 1]
+
             cursor, end = snapshot.cursor, start + len(raw)
             result = batch[0] if batch and max_messages is None else batch
+
             # Python runs signal handlers at calls and loops, and trace functions between lines. Neither
             # can happen within the two lines below, so a call takes messages only if it ends there.
             try:
@@ -181,11 +192,13 @@ class ConsumerPortal(Portal):
         except BaseException:
             request.abandoned = True
             raise
+
         if isinstance(reply, _CallbacksDue):
             if self.key_callbacks and not self._run_callbacks(self.key_callbacks):
                 raise RuntimeError(NESTED_RECEIVE)
         elif isinstance(reply, BaseException):
             raise reply
+
         if not reply and request.deadline == deadline:
             raise TimeoutError
 
@@ -194,6 +207,7 @@ class ConsumerPortal(Portal):
         with self._callback_lock:
             if self._is_in_callback:
                 return False
+
             try:
                 self._is_in_callback = True
                 while notice := self._call_unless_closed(callbacks.next_notice):
@@ -213,6 +227,7 @@ class ConsumerPortal(Portal):
         """Have the event loop call a function soon, and before any later call."""
         self._require_running()
         self._deferred.append((function, argument))
+
         if self._needs_wakeup:
             self._wake()
         elif len(self._deferred) > MAX_DEFERRED_CALLS:
@@ -255,6 +270,7 @@ class ConsumerPortal(Portal):
             f"{type(owner).__name__} {consumer.name} of subscription {consumer.subscription} was "
             "garbage-collected while it was open. Call close(), or use a `with` block."
         )
+
         # The type stubs declare `atexit` in a way that forbids assigning it.
         finalizer: Any = weakref.finalize(owner, self._on_dropped, consumer, problem)
         finalizer.atexit = False  # Other threads and exit handlers may still use the consumer.
@@ -295,6 +311,7 @@ class ConsumerPortal(Portal):
             self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
         elif self._requests:
             self.control.poll_timer.reset()  # Waiting counts as progress.
+
         for _ in range(len(self._deferred)):
             self._apply(*self._deferred.popleft())
 
@@ -314,6 +331,7 @@ class ConsumerPortal(Portal):
         """Do what the threads have asked for. They call this, or a timer does while they are busy."""
         self.before_step()
         self.after_step()
+
         is_busy, self._is_busy = self._is_busy, False
         self._needs_wakeup = not is_busy
         if is_busy or self._deferred:
@@ -334,6 +352,7 @@ class ConsumerPortal(Portal):
         """Let the tasks that the last step has woken go first. They would withdraw a snapshot at once."""
         if self._deferred:
             self.before_step()
+
         if postponements and not self._is_settled:
             self._is_settled = True
             self._loop.call_soon(self._answer_when_settled, postponements - 1)
@@ -346,11 +365,13 @@ class ConsumerPortal(Portal):
             self._requests.remove(request)
         if not self._requests:
             return
+
         failure = None
         try:
             self._make_snapshot(self._requests[0])
         except Exception as error:
             failure = error
+
         snapshot, now = self._snapshot, monotonic()
         for request in self._requests.copy():
             if snapshot is not None and snapshot.batch_size != request.batch_size:
@@ -364,9 +385,11 @@ class ConsumerPortal(Portal):
     def _make_snapshot(self, request: _Request) -> None:
         control, last_abort = self.control, aborts.last
         control.poll_timer.reset()
+
         batches = max(1, self._snapshot_messages // request.batch_size)
         with acting_for(request.caller):
             messages = control.peek(batches * request.batch_size)
+
         if messages:
             lease_end = control.find_lease_end(messages)
             self._snapshot = _Snapshot(messages, request.batch_size, last_abort, lease_end)

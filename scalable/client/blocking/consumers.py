@@ -121,6 +121,7 @@ class BlockingConsumer(Generic[MessageT]):
         """Call an acknowledgement method. Only one in a transaction has to wait for the event loop."""
         if transaction is not None:
             return bool(self._portal.call(method, message, transaction=transaction))
+
         accepted = self._portal.control.owns(message)
         self._portal.defer(method, message)
         return accepted
@@ -131,6 +132,7 @@ class BlockingConsumer(Generic[MessageT]):
         messages = list(messages)
         if transaction is not None:
             return bool(self._portal.call(method, messages, transaction=transaction))
+
         accepted = self._portal.control.owns_all(messages)
         self._portal.defer(method, messages)
         return accepted

@@ -78,6 +78,7 @@ class _Executor(ThreadPoolExecutor):
             if workers := client_workers.get():
                 return workers.submit(function, *args, **kwargs)
             return super().submit(function, *args, **kwargs)
+
         result: Future[T] = Future()
         result.set_result(function(*args, **kwargs))
         return result
@@ -92,6 +93,7 @@ class LoopThread(threading.Thread):
         self.users: set[object] = set()
         self.logs = CallbackThread()
         self._unused = asyncio.Event()
+
         self.loop = new_event_loop()
         self.loop.set_default_executor(_Executor(MAX_SHARED_WORKERS))
         self.loop.set_task_factory(_create_task)

@@ -73,14 +73,17 @@ class Portal:
 
     def __init__(self, observer: Observer | None = None) -> None:
         require_application_thread()
+
         self.callbacks = CallbackThread()
         self._stopped = False
         self._process = current_process()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._closer: asyncio.Task[None] | None = None
+
         self._context = copy_context()
         self._context.run(task_observer.set, observer)
         self._context.run(client_workers.set, ThreadPoolExecutor())
+
         self._thread = LoopThread.acquire(self)
         self._loop = self._thread.loop
 
@@ -111,6 +114,7 @@ class Portal:
         """Await a coroutine function in the event loop and return its result. An interrupt cancels it."""
         self._require_running()
         require_application_thread()
+
         call = _Call(lambda: function(*args, **kwargs))
         try:
             self._call_soon(self._start, call)
@@ -119,6 +123,7 @@ class Portal:
             call.abandoned = True
             self._call_soon(call.cancel)
             raise
+
         if error is not None:
             raise error
         return cast("T", result)
@@ -160,11 +165,13 @@ class Portal:
         """
         if self._process != current_process() or self._stopped:
             return
+
         require_application_thread()
         call, error = _Call(cleanup), None
         self._call_soon(self._start_closing, call)
         with suppress(ConnectionLost):  # Another thread has closed the last client.
             _, error = self._wait(call.outcome)
+
         if not self._thread.users:
             self._thread.join()
         self._thread.logs.wait(MAX_WAIT_SECONDS)
@@ -181,6 +188,7 @@ class Portal:
         if self._closer is not None and self._closer.done():
             call.outcome.put((None, _closed_error()))
             return
+
         task = call.task = asyncio.create_task(call.invoke())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -165,6 +165,7 @@ class Producer(Generic[SentT]):
         # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
         validate_serializer(serializer)
         self._name, self._process, self._closed = name, current_process(), False
+
         self._create = partial(
             AsyncProducer,
             url,
@@ -183,11 +184,13 @@ class Producer(Generic[SentT]):
     def _connect(self) -> tuple[Portal, AsyncProducer[Any], ThreadSubmitter]:
         if self._closed:
             raise ConnectionLost(1000, "the producer was closed")
+
         portal = Portal()
         if self._process == current_process():
             producer = portal.start(partial(self._create, name=self._name))
         else:
             producer = portal.start(partial(self._create, name=None, deduplication_expiry="close"))
+
         exit_flusher.get().handle_sigterm_or_warn()  # The loop's thread cannot set signal handlers.
         return portal, producer, portal.call(ThreadSubmitter, producer, portal.run)
 
@@ -231,6 +234,7 @@ class Producer(Generic[SentT]):
         require_application_thread()
         if self._client.existing() and self._portal.callbacks.is_current:
             raise RuntimeError("A producer cannot be closed from one of its own callbacks.")
+
         self._closed = True
         try:
             if self._client.existing():
@@ -349,6 +353,7 @@ class Producer(Generic[SentT]):
         )
         if sequence is not None and self._process != current_process():
             require_no_inherited_sequence(self._name, [entry])
+
         future: Future[MessageId] = LightFuture(portal.callbacks)
         submitter.add((entry,), future, transaction)
         return future
@@ -387,6 +392,7 @@ class Producer(Generic[SentT]):
         entries = make_submitted(submitter.buffer.limits, submitter.serializer, messages)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
+
         future: Future[list[MessageId]] = LightFuture(portal.callbacks)
         results = BatchResults(entries, future)
         if entries:
