@@ -20,7 +20,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from queue import SimpleQueue
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar
@@ -58,8 +57,11 @@ class _Snapshot:
     """
 
     def __init__(self, messages: list[Any], batch_size: int, last_abort: int, lease_end: float) -> None:
-        self.messages, self.batch_size, self._last_abort = messages, batch_size, last_abort
+        self.messages = messages
+        self.batch_size = batch_size
         self.cursor: dict[int, None] = {0: None}
+        self._last_abort = last_abort
+        """A later abort may rewind the consumer, so it invalidates the snapshot."""
         self._expires_at = min(monotonic() + SNAPSHOT_SECONDS, lease_end)
 
     def find_start(self, batch_size: int) -> int | None:
@@ -68,7 +70,8 @@ class _Snapshot:
             return None
 
         for start in self.cursor.copy():
-            if start < len(self.messages) and not start % batch_size:
+            # The messages were chosen in whole batches, so a call must not begin within one.
+            if start < len(self.messages) and start % batch_size == 0:
                 return start
         return None
 
@@ -76,7 +79,8 @@ class _Snapshot:
         """End the snapshot and return the messages that were taken."""
         while True:
             with suppress(KeyError):  # Without a GIL, a thread can be between the old key and the new one.
-                return self.messages[: self.cursor.popitem()[0]]
+                taken_count, _ = self.cursor.popitem()
+                return self.messages[:taken_count]
 
 
 @dataclass(slots=True, eq=False)
@@ -103,18 +107,18 @@ def _deserialize(messages: list[T], serializer: Serializer) -> list[T]:
     if threading.current_thread() is not threading.main_thread():
         return deserialize_batch(messages, serializer)
 
-    report = sys.unraisablehook
+    original_hook = sys.unraisablehook
     unraisables: list[sys.UnraisableHookArgs] = []
 
     try:
         sys.unraisablehook = unraisables.append
         return deserialize_batch(messages, serializer)
     finally:
-        sys.unraisablehook = report
-        for each in unraisables:
-            if isinstance(each.exc_value, KeyboardInterrupt):
-                raise each.exc_value
-            report(each)
+        sys.unraisablehook = original_hook
+        for unraisable in unraisables:
+            if isinstance(unraisable.exc_value, KeyboardInterrupt):
+                raise unraisable.exc_value
+            original_hook(unraisable)
 
 
 class ConsumerPortal(Portal):
@@ -125,18 +129,25 @@ class ConsumerPortal(Portal):
 
     def __init__(self) -> None:
         self._snapshot: _Snapshot | None = None
+        self._snapshot_messages = 0
+        """The size of the next snapshot. It follows how many messages the application took of the last one."""
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
-        self._snapshot_messages = 0
+        """The acknowledgements that threads have queued, each a function and its argument."""
 
-        self._is_failing = watch_exceptions()
         self._timer: asyncio.TimerHandle | None = None
-        self._is_busy = self._is_answering = self._is_settled = False
         self._needs_wakeup = True
         """Whether no timer will apply the deferred calls."""
+        self._is_busy = False
+        """Whether the application has taken or acknowledged messages since the last `_attend`."""
+        self._is_answering = False
+        """Whether `_answer_when_settled` is scheduled."""
+        self._is_settled = False
+        """Whether no task of the consumer has run since `_answer_when_settled` was scheduled."""
 
         self._callback_lock = threading.RLock()
         self._is_in_callback = False
+        self._is_failing = watch_exceptions()
         self._detach_finalizer: Callable[[], object] = lambda: None
 
         super().__init__(observer=self)
@@ -144,10 +155,14 @@ class ConsumerPortal(Portal):
     # Application threads
 
     def receive(self, max_messages: int | None, timeout_seconds: float | None) -> Any:
-        """Return a batch, or one message if `max_messages` is None. The caller must return it at once."""
+        """Return a batch, or one message if `max_messages` is None.
+
+        The caller must return the result at once. An interrupt in between would lose the messages.
+        """
         require_process(self._process, "client")
-        batch_size, serializer = max_messages or 1, self.control.serializer
-        deadline = inf if timeout_seconds is None else monotonic() + timeout_seconds
+        batch_size = max_messages or 1
+        serializer = self.control.serializer
+        deadline = None if timeout_seconds is None else monotonic() + timeout_seconds
 
         raw: list[Any] = []
         batch: list[Any] = []
@@ -155,11 +170,13 @@ class ConsumerPortal(Portal):
 
         while True:
             snapshot = self._snapshot
-            if snapshot is None or (start := snapshot.find_start(batch_size)) is None:
+            start = None if snapshot is None else snapshot.find_start(batch_size)
+            if snapshot is None or start is None:
                 self._wait_for_snapshot(batch_size, deadline)
                 continue
 
-            # The loop can withdraw a snapshot during a slow serializer, which must not start over forever.
+            # The loop can withdraw a snapshot during a slow serializer. If the next snapshot begins with the
+            # same messages, their decoded form is kept. Otherwise the serializer could start over forever.
             if not raw or snapshot.messages[start : start + len(raw)] != raw:
                 raw = batch = snapshot.messages[start : start + batch_size]
                 if serializer is not None:
@@ -167,9 +184,11 @@ class ConsumerPortal(Portal):
                         batch, error = _deserialize(raw, serializer), None
                     except DeserializationError as undecodable:
                         batch, error = [], undecodable
+                    # A batch ends before an undecodable message. If that is the first, it alone is taken.
                     raw = raw[: len(batch) or 1]
 
-            cursor, end = snapshot.cursor, start + len(raw)
+            cursor = snapshot.cursor
+            end = start + len(raw)
             result = batch[0] if batch and max_messages is None else batch
 
             # Python runs signal handlers at calls and loops, and trace functions between lines. Neither
@@ -181,10 +200,15 @@ class ConsumerPortal(Portal):
             except KeyError:
                 continue  # The loop or another thread came first.
 
-    def _wait_for_snapshot(self, batch_size: int, deadline: float) -> None:
+    def _wait_for_snapshot(self, batch_size: int, deadline: float | None) -> None:
+        """Ask the event loop for a snapshot, and wait for its reply. There may still be no snapshot."""
         self._require_running()
         require_application_thread()
-        request = _Request(batch_size, min(deadline, monotonic() + MAX_WAIT_SECONDS))
+
+        wait_until = monotonic() + MAX_WAIT_SECONDS
+        if deadline is not None:
+            wait_until = min(deadline, wait_until)
+        request = _Request(batch_size, wait_until)
         try:
             self._requests.append(request)
             self._wake()
@@ -199,7 +223,8 @@ class ConsumerPortal(Portal):
         elif isinstance(reply, BaseException):
             raise reply
 
-        if not reply and request.deadline == deadline:
+        has_timed_out = not reply and request.deadline == deadline
+        if has_timed_out:
             raise TimeoutError
 
     def _run_callbacks(self, callbacks: KeyCallbacks) -> bool:
@@ -231,7 +256,7 @@ class ConsumerPortal(Portal):
         if self._needs_wakeup:
             self._wake()
         elif len(self._deferred) > MAX_DEFERRED_CALLS:
-            self.call(lambda: None)
+            self.call(lambda: None)  # Wait for the loop, which applies the deferred calls first.
 
     def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         caller = current_caller()
@@ -243,7 +268,8 @@ class ConsumerPortal(Portal):
         return super().call(invoke)
 
     def close(self, cleanup: Callable[[], Awaitable[None]]) -> None:
-        caller, callbacks = current_caller(), self.key_callbacks
+        caller = current_caller()
+        callbacks = self.key_callbacks
 
         async def invoke() -> None:
             self._detach_finalizer()
@@ -305,15 +331,18 @@ class ConsumerPortal(Portal):
         """Withdraw the snapshot and apply what the threads did, because the consumer is about to change."""
         self._is_settled = False
         snapshot, self._snapshot = self._snapshot, None
-        if snapshot is not None and (taken := snapshot.withdraw()):
+        taken = snapshot.withdraw() if snapshot is not None else []
+        if snapshot is not None and taken:
             self.control.poll_timer.reset()
             self._apply(partial(self.control.take, batch_size=snapshot.batch_size), taken)
             self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
         elif self._requests:
             self.control.poll_timer.reset()  # Waiting counts as progress.
 
+        # Threads may add calls meanwhile, so the loop takes only those that are there now.
         for _ in range(len(self._deferred)):
-            self._apply(*self._deferred.popleft())
+            function, argument = self._deferred.popleft()
+            self._apply(function, argument)
 
     def _apply(self, function: Callable[[T], object], argument: T) -> None:
         self._is_busy = True
@@ -328,7 +357,7 @@ class ConsumerPortal(Portal):
             self._loop.call_soon(self._answer_when_settled, MAX_POSTPONEMENTS)
 
     def _attend(self) -> None:
-        """Do what the threads have asked for. They call this, or a timer does while they are busy."""
+        """Do what the threads have asked for. A thread schedules this, or a timer does while they are busy."""
         self.before_step()
         self.after_step()
 
@@ -339,17 +368,18 @@ class ConsumerPortal(Portal):
 
     def _attend_within(self, seconds: float) -> None:
         due_at = self._loop.time() + seconds
-        if self._timer is None or due_at < self._timer.when():
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_at(due_at, self._on_timer)
+        if self._timer is not None:
+            if self._timer.when() <= due_at:
+                return
+            self._timer.cancel()
+        self._timer = self._loop.call_at(due_at, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         self._attend()
 
     def _answer_when_settled(self, postponements: int) -> None:
-        """Let the tasks that the last step has woken go first. They would withdraw a snapshot at once."""
+        """Answer the requests once the consumer's tasks are quiet. Any step would withdraw the snapshot."""
         if self._deferred:
             self.before_step()
 
@@ -361,7 +391,9 @@ class ConsumerPortal(Portal):
             self._answer_requests()
 
     def _answer_requests(self) -> None:
-        for request in [each for each in self._requests.copy() if each.abandoned]:
+        """Make a snapshot for the oldest request, and reply to the requests that need not wait any longer."""
+        abandoned_requests = [request for request in self._requests.copy() if request.abandoned]
+        for request in abandoned_requests:
             self._requests.remove(request)
         if not self._requests:
             return
@@ -372,23 +404,27 @@ class ConsumerPortal(Portal):
         except Exception as error:
             failure = error
 
-        snapshot, now = self._snapshot, monotonic()
+        snapshot = self._snapshot
+        now = monotonic()
         for request in self._requests.copy():
             if snapshot is not None and snapshot.batch_size != request.batch_size:
                 continue  # It gets the next snapshot.
-            if snapshot is None and failure is None and now < request.deadline:
+
+            has_snapshot = snapshot is not None
+            if not has_snapshot and failure is None and now < request.deadline:
                 self._attend_within(request.deadline - now)
             else:
                 self._requests.remove(request)
-                request.reply.put(failure or snapshot is not None)
+                request.reply.put(has_snapshot if failure is None else failure)
 
     def _make_snapshot(self, request: _Request) -> None:
-        control, last_abort = self.control, aborts.last
+        control = self.control
+        last_abort = aborts.last
         control.poll_timer.reset()
 
-        batches = max(1, self._snapshot_messages // request.batch_size)
+        batch_count = max(1, self._snapshot_messages // request.batch_size)
         with acting_for(request.caller):
-            messages = control.peek(batches * request.batch_size)
+            messages = control.peek(batch_count * request.batch_size)
 
         if messages:
             lease_end = control.find_lease_end(messages)

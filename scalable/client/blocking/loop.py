@@ -42,7 +42,8 @@ client_workers: ContextVar[ThreadPoolExecutor | None] = ContextVar("client_worke
 
 class _Observed(Coroutine[Any, Any, T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T], observer: Observer) -> None:
-        self._coroutine, self._observer = coroutine, observer
+        self._coroutine = coroutine
+        self._observer = observer
 
     def _step(self, resume: Callable[..., Any], *args: Any) -> Any:
         self._observer.before_step()
@@ -67,7 +68,9 @@ class _Observed(Coroutine[Any, Any, T]):
 def _create_task(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
     context = options.get("context")
     observer = task_observer.get() if context is None else context.get(task_observer)
-    return asyncio.Task(_Observed(coroutine, observer) if observer else coroutine, loop=loop, **options)
+    if observer:
+        coroutine = _Observed(coroutine, observer)
+    return asyncio.Task(coroutine, loop=loop, **options)
 
 
 class _Executor(ThreadPoolExecutor):

@@ -55,7 +55,8 @@ class _Call:
 
     def finish(self, task: asyncio.Task[Any]) -> None:
         error = _closed_error() if task.cancelled() else task.exception()
-        self.outcome.put((task.result() if error is None else None, error))
+        result = task.result() if error is None else None
+        self.outcome.put((result, error))
         self.task = None
 
 
@@ -167,7 +168,8 @@ class Portal:
             return
 
         require_application_thread()
-        call, error = _Call(cleanup), None
+        call = _Call(cleanup)
+        error = None
         self._call_soon(self._start_closing, call)
         with suppress(ConnectionLost):  # Another thread has closed the last client.
             _, error = self._wait(call.outcome)

@@ -164,7 +164,9 @@ class Producer(Generic[SentT]):
     ) -> None:
         # Values are serialized in the caller's thread, where a serializer may use the Django ORM.
         validate_serializer(serializer)
-        self._name, self._process, self._closed = name, current_process(), False
+        self._name = name
+        self._process = current_process()
+        self._closed = False
 
         self._create = partial(
             AsyncProducer,
@@ -188,7 +190,7 @@ class Producer(Generic[SentT]):
         portal = Portal()
         if self._process == current_process():
             producer = portal.start(partial(self._create, name=self._name))
-        else:
+        else:  # A forked child must not use its parent's name, or one of the two would fail.
             producer = portal.start(partial(self._create, name=None, deduplication_expiry="close"))
 
         exit_flusher.get().handle_sigterm_or_warn()  # The loop's thread cannot set signal handlers.
@@ -196,15 +198,18 @@ class Producer(Generic[SentT]):
 
     @property
     def _portal(self) -> Portal:
-        return self._client.get()[0]
+        portal, _, _ = self._client.get()
+        return portal
 
     @property
     def _producer(self) -> AsyncProducer:
-        return self._client.get()[1]
+        _, producer, _ = self._client.get()
+        return producer
 
     @property
     def _submitter(self) -> ThreadSubmitter:
-        return self._client.get()[2]
+        _, _, submitter = self._client.get()
+        return submitter
 
     def _wait(self, future: Future[T]) -> T:
         # An interrupt in a blocking `result()` could leave a lock held that the event loop needs.

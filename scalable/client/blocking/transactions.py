@@ -28,7 +28,9 @@ class Transaction(BaseTransaction):
     """
 
     def __init__(self, portal: Portal, transaction: AsyncTransaction) -> None:
-        self._portal, self._transaction, self._work = portal, transaction, work_of(transaction)
+        self._portal = portal
+        self._transaction = transaction
+        self._work = work_of(transaction)
         self._work.caller = current_caller()
 
     def __enter__(self) -> Self:
@@ -156,14 +158,14 @@ class TransactionClient:
             ConnectionLost: No node answered in time, or the client is closed.
         """
         portal = self._portal.get()
-        begun = portal.run(
+        transaction = portal.run(
             self._client.begin,
             timeout_seconds=timeout_seconds,
             label=label,
             epoch=epoch,
             attempt_key=attempt_key,
         )
-        return Transaction(portal, begun)
+        return Transaction(portal, transaction)
 
     def join(self, transaction_id: str) -> Transaction:
         """Return an object for a transaction that the same role began elsewhere, without asking the server.
