@@ -130,7 +130,7 @@ class ConsumerPortal(Portal):
     def __init__(self) -> None:
         self._snapshot: _Snapshot | None = None
         self._snapshot_messages = 0
-        """The size of the next snapshot. It follows how many messages the application took of the last one."""
+        """The size of the next snapshot. It follows how many messages the application last took."""
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         """The acknowledgements that threads have queued, each a function and its argument."""
@@ -357,7 +357,7 @@ class ConsumerPortal(Portal):
             self._loop.call_soon(self._answer_when_settled, MAX_POSTPONEMENTS)
 
     def _attend(self) -> None:
-        """Do what the threads have asked for. A thread schedules this, or a timer does while they are busy."""
+        """Do what the threads have asked for. A thread schedules this, or a timer while they are busy."""
         self.before_step()
         self.after_step()
 

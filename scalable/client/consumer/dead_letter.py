@@ -190,7 +190,7 @@ class DeadLetterPublisher:
 
         # A multi-topic consumer's number tells a recreated source topic from its predecessor.
         key = getattr(message, "consumer", 0), version
-        # `_versions` is replaced when it becomes invalid. A copy that began before must not enter the new one.
+        # `_versions` is replaced when it becomes invalid. An earlier copy must not enter the new dict.
         versions = self._versions
 
         async with self._registering:

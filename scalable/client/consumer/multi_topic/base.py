@@ -423,7 +423,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
     def _make_member(self, topic: TopicName, *, added_later: bool) -> ConsumerT:
         options = self._options.copy()
         options["name"] = self.name
-        # All messages of a topic that appears later are new, including those from before the consumer noticed it.
+        # All messages of a later topic are new, even those from before the consumer noticed the topic.
         if added_later and self._initial_position == "latest":
             options["initial_position"] = "earliest"
 

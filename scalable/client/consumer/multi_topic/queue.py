@@ -91,7 +91,7 @@ class AsyncMultiTopicQueueConsumer(BaseMultiTopicConsumer[MultiTopicQueueMessage
         self._isolation = SuspectIsolation()
         self._demand: Demand | None = None
         self._behind_isolated: dict[int, None] = {}
-        """The numbers of the consumers whose messages wait for an isolated message, possibly of another topic."""
+        """The numbers of the consumers whose messages wait for an isolated message of any topic."""
         super().__init__(url, namespace, subscription, token, serializer, properties, options)
         if (dead_letter_topic := options.get("dead_letter_topic")) is not None:
             self._exclude_topic(resolve_topic(dead_letter_topic))

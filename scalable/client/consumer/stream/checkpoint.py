@@ -245,7 +245,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             with self._poll_timer:
                 async with time_limit(timeout_seconds):
                     committed = await self._request(frame)
-                    # Until the new assignment arrives, the buffers still have messages from the old positions.
+                    # Until the new assignment arrives, the buffers have messages of the old positions.
                     while self._receive_queue.generation < committed.generation:
                         self._raise_failure()
                         await self._changed.wait()

@@ -47,7 +47,6 @@ from scalable.wire.frames.consume import MAX_ACK_RANGES
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import BatchHeader, Columns, decode_blocks, decode_header, in_publish_order
 
-
 _BufferedBatch = tuple[int, int]
 """The end offset and the size in bytes of a batch that has buffered messages."""
 
