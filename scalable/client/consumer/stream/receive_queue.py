@@ -932,7 +932,7 @@ class StreamReceiveQueue:
         # For each segment, this is when the application received the last of the acknowledged messages.
         moments: dict[int, Moment] = {}
         for key_range, position in positions.items():
-            moment = key_range.turns.find(position - 1), position
+            moment = key_range.turns.find_moment(position - 1)
             moments[key_range.segment_id] = max(moment, moments.get(key_range.segment_id, moment))
 
         neighbours: list[AnyRange] = []
@@ -951,7 +951,8 @@ class StreamReceiveQueue:
                 neighbours.append(held)
 
         for neighbour in neighbours:
-            covered = neighbour.turns.find_consumed(*moments[neighbour.segment_id], neighbour.consumed)
+            moment = moments[neighbour.segment_id]
+            covered = neighbour.turns.find_consumed(moment, consumed_now=neighbour.consumed)
             positions[neighbour] = max(covered, positions.get(neighbour, 0))
         return positions
 
