@@ -36,7 +36,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from math import inf
 from typing import Annotated, Literal, NamedTuple
 
 import mmh3
@@ -48,11 +47,11 @@ from scalable.domain.subscriptions.key_ranges import message_hash
 MAX_BLOCKED_KEYS = 100_000
 """At this many keys with waiting messages, a subscription's ranges read no further."""
 MAX_PENDING_MESSAGES = 1_000_000
-"""At this many, a range stops at the next message of a blocked key."""
+"""At this many pending messages, a range stops at the next message of a blocked key."""
 UNDELAYED_ROOM_MESSAGES = 100_000
 """Delayed messages are pending too, and have no bound. They always leave room for this many others."""
 MAX_HELD_MESSAGES = 50_000
-"""A consumer with more finishes some before it claims messages or leaves a range."""
+"""A consumer that holds this many must finish some before it claims messages or leaves a range."""
 MAX_UNSENT_RECORDS = 10_000
 MAX_LOOK_AHEAD = 10_000
 """A consumer stops reading after this many messages in a row whose keys are with other consumers."""
@@ -68,7 +67,7 @@ CLAIM_SECONDS = 1.0
 """A claim is sized to last about this long, because other messages wait for it."""
 
 HOLD_AFTER_SECONDS = 1.0
-"""How long a range waits for acknowledgements before it is left. This only saves writes."""
+"""How long a range waits for acknowledgements before its messages are held. This only saves writes."""
 SYNC_INTERVAL_SECONDS = 0.1
 POLL_SECONDS = 1.0
 POLLED_KEYS_PER_SECOND = 10_000
@@ -93,16 +92,21 @@ def identify_key(key: str | None, location: Location) -> int:
     """
     if key is not None:
         return key_hash(key)
-    return KEYLESS | _hash_location(location) | message_hash(None, location[1])
+
+    _, offset = location
+    return KEYLESS | _hash_location(location) | message_hash(None, offset)
 
 
 def identify_delayed(key_id: int, location: Location) -> int:
     """Return the key id of a delayed message, which is exempt from the order of its key."""
-    return DELAYED | _hash_location(location) | key_id & (KEYLESS | MAX_HASH)
+    inherited_bits = key_id & (KEYLESS | MAX_HASH)
+    return DELAYED | _hash_location(location) | inherited_bits
 
 
 def _hash_location(location: Location) -> int:
-    return mmh3.hash128(b"%d:%d" % location) & KEYLESS - 1 & ~MAX_HASH
+    """Hash a location into the bits of a key id that lie between the bucket hash and the flags."""
+    middle_bits = (KEYLESS - 1) & ~MAX_HASH
+    return mmh3.hash128(b"%d:%d" % location) & middle_bits
 
 
 # Requests and responses
@@ -261,7 +265,15 @@ class Verdict(Enum):
 
 @dataclass(slots=True)
 class _Changes:
-    """What has happened since the last request. `holdings` has each key's new attempt and its due time."""
+    """What a consumer has done between two requests.
+
+    Attributes:
+        records: The messages that have become pending.
+        holdings: The keys whose `Holding` has changed, each with its new attempt and due time, or with None.
+        acknowledged: The held messages that are finished, each after its key id.
+        set_aside: The keys of which a message was set aside.
+        given_back: The keys whose messages were given back.
+    """
 
     records: list[Record] = field(default_factory=list)
     holdings: dict[int, tuple[Attempt, float] | None] = field(default_factory=dict)
@@ -271,6 +283,13 @@ class _Changes:
 
     def __bool__(self) -> bool:
         return bool(self.records or self.holdings)
+
+
+class _LastClaim(NamedTuple):
+    """The outcome of the latest request for messages."""
+
+    message_count: int
+    received_at: float
 
 
 class PendingMessages:
@@ -293,20 +312,33 @@ class PendingMessages:
     def reset(self, member_epoch: int) -> None:
         """Forget everything. The caller drops its ranges and its held messages."""
         self.member_epoch = member_epoch
-        self.confirmed_id, self._next_id = self._next_id, self._next_id + 1
+
+        # The unsent changes are void. Their request counts as confirmed, so that nobody waits for it.
+        self.confirmed_id = self._next_id
+        self._next_id += 1
         self.request: SyncRequest | None = None
         """The request without a response. Send it again after a reconnect."""
+        self._sent = _Changes()
+        """The changes in the latest request."""
+        self._changes = _Changes()
+        """The changes for the next request."""
+
         self.blocked: set[int] = set()
-        self.bound: Bound | None = None
-        self.is_awaited = False
-        self.held_count = 0
-        self.keeps_keys = False
-        """While the caller sets this, it also gets the later messages of held keys that have moved."""
-        self._held: dict[int, set[Location]] = {}
-        self._changes = self._sent = _Changes()
         self._foreign: Collection[int] = ()
         """The blocked keys that another consumer holds."""
+        self._looked_ahead = 0
+        """How many messages of those keys were set aside since the last delivery."""
+        self.bound: Bound | None = None
+        self.is_awaited = False
+
+        self._held: dict[int, set[Location]] = {}
+        self.held_count = 0
         self._paused: set[int] = set()
+        self._retries: dict[int, Location] = {}
+        """The held messages that were claimed with an earlier attempt, by key id."""
+        self.keeps_keys = False
+        """While the caller sets this, it also gets the later messages of held keys that have moved."""
+
         self._catching_up: set[int] = set()
         """The keys that catch up: their messages are being claimed, but more of them are waiting."""
         self._catching_up_room = 0
@@ -314,32 +346,39 @@ class PendingMessages:
         self.owed_messages = 0
         """How many messages the ranges may deliver before the next claim, if they have any."""
         self._claim_limit = MIN_CLAIMED_MESSAGES
-        self._claimed_count, self._claimed_at = 0, -inf
-        self._retries: dict[int, Location] = {}
-        """The held messages that were claimed with an earlier attempt, by key id."""
-        self._looked_ahead = 0
-        # A claim asks for messages, and a poll for the blocked keys. -inf means at once, and inf never.
-        self._requested_at, self._claim_at, self._poll_at = -inf, inf, inf
-        self._is_urgent = self._needs_keys = False
+        self._last_claim: _LastClaim | None = None
+
+        self._requested_at: float | None = None
+        """When the latest request was made, if there was one."""
+        self._is_urgent = False
+        """Whether the next request is due at once, without the usual interval."""
+        self._needs_keys = False
+        self._poll_at: float | None = None
+        """When to ask for the blocked keys again. None while nothing is pending in the consumer's ranges."""
+        self._claim_at: float | None = None
+        """When to ask for messages again. None unless the leader may have some before the next poll."""
+        self._is_claim_urgent = False
+        """Whether more messages are ready, so that the next claim is due as soon as the caller has room."""
 
     # The rule
 
     def decide(self, key_id: int) -> Verdict:
         """Judge the next message of a range. Without `blocked` keys or a `bound`, all are delivered.
 
-        A blocked key's message is normally set aside. The range waits instead if more rows would do harm: the
-        subscription has reached a bound, the key would never catch up, the next request is full, or the
-        consumer finds nothing but the keys of other holders.
+        A blocked key's message is normally set aside. The range waits instead if more rows would do harm.
         """
         if key_id not in self.blocked:
             return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
-        must_wait = (
-            self.bound
-            or (self._catching_up_room <= 0 and key_id in self._catching_up)
-            or not self.can_record
-            or (self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign)
-        )
-        return Verdict.WAIT if must_wait else Verdict.SET_ASIDE
+
+        if self.bound or not self.can_record:
+            return Verdict.WAIT
+        # The key would gain waiting messages as fast as it claims them, and never catch up.
+        if self._catching_up_room <= 0 and key_id in self._catching_up:
+            return Verdict.WAIT
+        # The range seems to have nothing but the keys of other holders, so reading on helps nobody.
+        if self._looked_ahead >= MAX_LOOK_AHEAD and key_id in self._foreign:
+            return Verdict.WAIT
+        return Verdict.SET_ASIDE
 
     @property
     def can_record(self) -> bool:
@@ -356,9 +395,14 @@ class PendingMessages:
         """Make a message of a blocked key, or a delayed one, pending without a holder."""
         self._changes.records.append(record)
         self._changes.set_aside.add(record.key_id)
-        self._looked_ahead += record.key_id in self._foreign
-        self._catching_up_room -= record.key_id in self._catching_up
-        self._is_urgent |= not self.can_record
+
+        if record.key_id in self._foreign:
+            self._looked_ahead += 1
+        if record.key_id in self._catching_up:
+            self._catching_up_room -= 1
+
+        if not self.can_record:
+            self._is_urgent = True
         self._on_change()
 
     # Held messages
@@ -374,9 +418,10 @@ class PendingMessages:
             self._remove_held(key_id, [location])
 
     def give_back(self, key_id: int, first: Location) -> list[Location]:
-        """Block a key, and stop holding its messages from `first` on. Return them."""
-        locations = [each for each in self._held.get(key_id, ()) if each >= first]
+        """Block a key, and stop holding its messages from `first` on. Return their locations."""
+        locations = [location for location in self._held.get(key_id, ()) if location >= first]
         self._remove_held(key_id, locations)
+
         self._changes.given_back.add(key_id)
         self._catching_up.discard(key_id)
         self.blocked.add(key_id)
@@ -385,7 +430,8 @@ class PendingMessages:
     def pause(self, key_id: int, last: Location) -> list[Location]:
         """Give back a held key's messages after `last`, and claim none until `resume`."""
         self._paused.add(key_id)
-        return self.give_back(key_id, (last[0], last[1] + 1))
+        segment_id, offset = last
+        return self.give_back(key_id, (segment_id, offset + 1))
 
     def resume(self, key_id: int) -> None:
         if key_id in self._paused:
@@ -394,8 +440,10 @@ class PendingMessages:
 
     def record_attempt(self, key_id: int, attempt: Attempt, due_at: float) -> None:
         """Store an attempt at a held message for whoever claims it next, no sooner than `due_at`."""
-        error = "".join(filter(str.isprintable, " ".join(attempt.error.split())[:MAX_ERROR_LENGTH]))
-        self._changes.holdings[key_id] = attempt._replace(error=error), due_at
+        one_line = " ".join(attempt.error.split())
+        printable_error = "".join(filter(str.isprintable, one_line[:MAX_ERROR_LENGTH]))
+
+        self._changes.holdings[key_id] = attempt._replace(error=printable_error), due_at
         self._on_change()
 
     def _add_held(self, key_id: int, locations: Collection[Location]) -> None:
@@ -404,12 +452,13 @@ class PendingMessages:
         self._touch(key_id)
 
     def _remove_held(self, key_id: int, locations: Collection[Location]) -> None:
-        held = self._held.get(key_id, set())
-        held.difference_update(locations)
+        held_locations = self._held.get(key_id, set())
+        held_locations.difference_update(locations)
         self.held_count -= len(locations)
+
         if self._retries.get(key_id) in locations:
             del self._retries[key_id]
-        if not held:
+        if not held_locations:
             self._held.pop(key_id, None)
             self._paused.discard(key_id)
         self._touch(key_id)
@@ -424,14 +473,17 @@ class PendingMessages:
     @property
     def is_confirmed(self) -> bool:
         """Whether the server has stored all changes."""
-        return not (self._changes or (self.request and self._sent))
+        has_changes_in_flight = self.request and self._sent
+        return not (self._changes or has_changes_in_flight)
 
     @property
     def covering_id(self) -> int:
         """The `confirmed_id` at which the changes so far are stored."""
         if self._changes:
             return self._next_id
-        return self.request.request_id if self.request and self._sent else self.confirmed_id
+        if self.request and self._sent:
+            return self.request.request_id
+        return self.confirmed_id
 
     def flush(self) -> int:
         """Have the changes sent without delay, and return the `covering_id`."""
@@ -446,113 +498,198 @@ class PendingMessages:
         self._on_change()
         return self._next_id
 
-    def next_request_at(self, *, has_room: bool) -> float:
-        """Return when to call `start_request`. `has_room` says if the caller could take claimed messages."""
+    def seconds_until_request(self, now: float, *, has_room: bool) -> float | None:
+        """Return how long to wait before `start_request`, or None if no request is planned.
+
+        `has_room` says whether the caller could take claimed messages. Ask again after `on_change`.
+        """
         if self.request is not None:
-            return inf
-        claim_at = self._claim_at if has_room and self.held_count < MAX_HELD_MESSAGES else inf
-        if self._is_urgent or claim_at == -inf:
-            return -inf
-        earliest = self._requested_at + SYNC_INTERVAL_SECONDS
-        return earliest if self._changes else max(earliest, min(claim_at, self._poll_at))
+            return None
+
+        can_claim = has_room and self.held_count < MAX_HELD_MESSAGES
+        if self._is_urgent or (can_claim and self._is_claim_urgent):
+            return 0.0
+
+        due_times = []
+        if self._changes:
+            due_times.append(now)
+        if self._poll_at is not None:
+            due_times.append(self._poll_at)
+        if self._claim_at is not None and can_claim:
+            due_times.append(self._claim_at)
+        if not due_times:
+            return None
+
+        due_at = min(due_times)
+        if self._requested_at is not None:
+            due_at = max(due_at, self._requested_at + SYNC_INTERVAL_SECONDS)
+        return max(0.0, due_at - now)
 
     def start_request(self, ranges: Sequence[RangeProgress], *, max_messages: int, now: float) -> SyncRequest:
         """Build the next request from all owned ranges, with all of their unconfirmed progress."""
-        self._sent, self._changes = self._changes, _Changes()
+        self._sent = self._changes
+        self._changes = _Changes()
+
         if max_messages:
             self._resize_claims(now)
+        claim_size = min(max_messages, self._claim_limit, MAX_HELD_MESSAGES - self.held_count)
+        is_poll_due = self._poll_at is not None and now >= self._poll_at
+
         self.request = SyncRequest(
             request_id=self._next_id,
             member_epoch=self.member_epoch,
             ranges=ranges,
             records=self._sent.records,
-            holdings=[self._describe(key_id, now) for key_id in self._sent.holdings],
+            holdings=[self._describe_holding(key_id, now) for key_id in self._sent.holdings],
             acknowledged=self._sent.acknowledged,
-            max_messages=max(0, min(max_messages, self._claim_limit, MAX_HELD_MESSAGES - self.held_count)),
+            max_messages=max(0, claim_size),
             max_retries=max(0, MAX_CLAIMED_RETRIES - len(self._retries)),
-            wants_keys=self._needs_keys or now >= self._poll_at,
+            wants_keys=self._needs_keys or is_poll_due,
             keeps_keys=self.keeps_keys,
         )
-        self._next_id, self._requested_at = self._next_id + 1, now
+
+        self._next_id += 1
+        self._requested_at = now
         self._is_urgent = self._needs_keys = False
         return self.request
 
     def _resize_claims(self, now: float) -> None:
-        """Size the next claim by how long the last one lasted. The limit at most doubles each time."""
-        seconds = now - self._claimed_at
-        fitting = self._claimed_count * CLAIM_SECONDS / seconds if seconds > 0 else inf
-        limit = min(fitting, 2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
+        """Size the next claim to last `CLAIM_SECONDS`, at the rate at which the last claim was consumed."""
+        if self._last_claim is None:
+            return
+
+        limit: float = min(2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
+        elapsed_seconds = now - self._last_claim.received_at
+        if elapsed_seconds > 0:
+            limit = min(limit, self._last_claim.message_count * CLAIM_SECONDS / elapsed_seconds)
         self._claim_limit = max(MIN_CLAIMED_MESSAGES, int(limit))
 
-    def _describe(self, key_id: int, now: float) -> Holding:
-        attempt, due_at = self._sent.holdings[key_id] or (None, now)
-        until, delay_ms = max(self._held.get(key_id, ()), default=None), round(max(0, due_at - now) * 1_000)
-        return Holding(key_id, until, key_id in self._paused, attempt, delay_ms)
+    def _describe_holding(self, key_id: int, now: float) -> Holding:
+        last_held = max(self._held.get(key_id, ()), default=None)
+        is_paused = key_id in self._paused
+
+        new_attempt = self._sent.holdings[key_id]
+        if new_attempt is None:
+            return Holding(key_id, last_held, is_paused)
+
+        attempt, due_at = new_attempt
+        delay_ms = round(max(0, due_at - now) * 1_000)
+        return Holding(key_id, last_held, is_paused, attempt, delay_ms)
+
+    # Responses
 
     def on_response(self, response: SyncResponse, now: float) -> list[Claim]:
         """Apply the response to `request`, and return the claims whose messages the consumer now holds.
 
         If the response `is_fenced`, call `reset` instead. If it has `lost` records, drop their ranges.
         """
-        request, self.request = self.request, None
+        request = self.request
         assert request is not None
+        self.request = None
         self._on_change()
+
         if response.lost:
             self._repeat_without(response.lost)
             return []
         self.confirmed_id = request.request_id
+
         # These keys got waiting messages after the request left, so the response cannot unblock them.
-        changed = self._changes.set_aside | self._changes.given_back
-        if keys := response.keys:
-            self.blocked = {*keys.waiting, *keys.foreign, *changed, *self._paused}
-            self._foreign, self._poll_at = set(keys.foreign), inf
-            self.bound, self.is_awaited = keys.bound, keys.is_awaited
-        # Nobody announces that a key is free. Poll until a response shows that nothing is pending here.
-        if self._poll_at == inf and (
-            keys is None or keys.has_pending or self.blocked or self.keeps_keys or self._held
-        ):
+        newly_waiting = self._changes.set_aside | self._changes.given_back
+        if response.keys is not None:
+            self._replace_blocked_keys(response.keys, newly_waiting)
+        self._plan_poll(response.keys, now)
+
+        claims = self._accept_claims(response.claims, newly_waiting)
+
+        if request.max_messages:
+            message_count = sum(len(claim.locations) for claim in claims)
+            self._last_claim = _LastClaim(message_count, received_at=now)
+            self._plan_share_of_ranges(claims, has_more=response.wait_ms == 0)
+        self._plan_claim(request, response, now)
+        return claims
+
+    def _replace_blocked_keys(self, keys: BlockedKeys, newly_waiting: set[int]) -> None:
+        self.blocked = {*keys.waiting, *keys.foreign, *newly_waiting, *self._paused}
+        self._foreign = set(keys.foreign)
+        self.bound = keys.bound
+        self.is_awaited = keys.is_awaited
+
+    def _plan_poll(self, keys: BlockedKeys | None, now: float) -> None:
+        """Decide when to ask for the blocked keys again. `keys` is None if the response does not list them.
+
+        Nobody announces that a key is free, so the consumer polls until a response shows that nothing is
+        pending in its ranges.
+        """
+        if keys is None and self._poll_at is not None:
+            return
+
+        may_have_pending = keys is None or keys.has_pending or self.blocked or self._held
+        if may_have_pending or self.keeps_keys:
             self._poll_at = now + max(POLL_SECONDS, len(self.blocked) / POLLED_KEYS_PER_SECOND)
-        # The server did not know what was given back meanwhile, so these would skip messages.
-        claims = [each for each in response.claims if each.key_id not in self._changes.given_back]
+        else:
+            self._poll_at = None
+
+    def _accept_claims(self, offered: Sequence[Claim], newly_waiting: set[int]) -> list[Claim]:
+        """Hold the claimed messages, and unblock the keys that have no more waiting messages.
+
+        Suppose that the consumer gave back offset 3 of a key while the request was in flight. The leader did
+        not know that, and may offer offset 5. That claim would skip 3, so the consumer lets it lapse.
+        """
+        claims = [claim for claim in offered if claim.key_id not in self._changes.given_back]
+
         for claim in claims:
             self._add_held(claim.key_id, claim.locations)
             if claim.attempt:
                 self._retries[claim.key_id] = claim.attempt.location
-            if claim.is_complete and claim.key_id not in changed:
+            if claim.is_complete and claim.key_id not in newly_waiting:
                 self.blocked.discard(claim.key_id)
-        self._catching_up &= self.blocked
-        if request.max_messages:
-            self._plan_turn(claims, now, has_more=response.wait_ms == 0)
-            self._claim_at = inf if response.wait_ms is None else now + response.wait_ms / 1_000
-        else:
-            # The request asked for no messages, so some may be due. Ask when there is room.
-            self._claim_at = min(self._claim_at, now)
-        if self._catching_up or response.wait_ms == 0:
-            self._claim_at = -inf
+
+        self._catching_up &= self.blocked  # An unblocked key has caught up.
         return claims
 
-    def _plan_turn(self, claims: Sequence[Claim], now: float, *, has_more: bool) -> None:
-        """Decide what the ranges may do until the next claim.
+    def _plan_share_of_ranges(self, claims: Sequence[Claim], *, has_more: bool) -> None:
+        """Decide what the ranges may do until the next claim. `has_more` means that the leader has more now.
 
         Suppose that a busy key has claimed 100 messages, and more are waiting. The ranges may then deliver
         400 messages before the next claim, which is their share. They may set only 80 more of that key aside,
         so its waiting messages get fewer with each claim. Retries count for neither number.
         """
-        self._claimed_count, self._claimed_at = sum(len(each.locations) for each in claims), now
-        counts = {each.key_id: len(each.locations) for each in claims if not each.attempt}
-        if not (counts and has_more):  # Otherwise, the keys that were left out only wait for their turn.
+        counts_by_key = {claim.key_id: len(claim.locations) for claim in claims if not claim.attempt}
+        claimed_count = sum(counts_by_key.values())
+
+        # If the leader has more, the keys that this claim left out are still catching up. They come next.
+        if not (counts_by_key and has_more):
             self._catching_up.clear()
-        self._catching_up |= self.blocked.intersection(counts)
-        self._catching_up_room = int(NEW_SHARE * sum(counts.values()))
-        self.owed_messages = NEW_PER_CLAIMED * sum(counts.values()) if self._catching_up or has_more else 0
+        self._catching_up |= self.blocked.intersection(counts_by_key)
+        self._catching_up_room = int(NEW_SHARE * claimed_count)
+
+        are_messages_waiting = self._catching_up or has_more
+        self.owed_messages = NEW_PER_CLAIMED * claimed_count if are_messages_waiting else 0
+
+    def _plan_claim(self, request: SyncRequest, response: SyncResponse, now: float) -> None:
+        """Decide when to ask for messages again."""
+        if request.max_messages:
+            self._claim_at = None if response.wait_ms is None else now + response.wait_ms / 1_000
+            self._is_claim_urgent = False
+        elif self._claim_at is None or self._claim_at > now:
+            # The request asked for no messages, so some may be due. Ask when there is room.
+            self._claim_at = now
+
+        if self._catching_up or response.wait_ms == 0:
+            self._is_claim_urgent = True
 
     def _repeat_without(self, lost: Sequence[Record]) -> None:
         """The server stored nothing. Put the request's other changes back, before those made since."""
-        sent, changes, dropped = self._sent, self._changes, set(lost)
-        changes.records[:0] = (each for each in sent.records if each not in dropped)
-        changes.acknowledged[:0] = sent.acknowledged
-        changes.holdings |= {key: changes.holdings.get(key) or each for key, each in sent.holdings.items()}
-        for each in lost:
-            if each.location in self._held.get(each.key_id, ()):
-                self._remove_held(each.key_id, [each.location])
+        lost_records = set(lost)
+        remaining_records = [record for record in self._sent.records if record not in lost_records]
+        self._changes.records = remaining_records + self._changes.records
+        self._changes.acknowledged = self._sent.acknowledged + self._changes.acknowledged
+        for key_id, sent_attempt in self._sent.holdings.items():
+            if self._changes.holdings.get(key_id) is None:  # A newer attempt replaces the sent one.
+                self._changes.holdings[key_id] = sent_attempt
+
+        for record in lost:
+            if record.location in self._held.get(record.key_id, ()):
+                self._remove_held(record.key_id, [record.location])
+
         self.load_keys()

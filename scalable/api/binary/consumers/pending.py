@@ -28,7 +28,6 @@ import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from math import inf
 from typing import Protocol
 
 from scalable.api.binary.consumers.cursor import Cursor, State
@@ -244,15 +243,16 @@ class PendingEntries:
         """Make requests until cancelled."""
         while True:
             self._changed.clear()
-            wait_seconds = self.rule.next_request_at(has_room=self._measure_room() > 0) - time.monotonic()
+            has_room = self._measure_room() > 0
+            wait_seconds = self.rule.seconds_until_request(time.monotonic(), has_room=has_room)
             if self.rule.owed_messages:  # A range can reach its end without delivering anything.
-                wait_seconds = min(wait_seconds, CLAIM_SECONDS)
-            if wait_seconds <= 0:
+                wait_seconds = CLAIM_SECONDS if wait_seconds is None else min(wait_seconds, CLAIM_SECONDS)
+            if wait_seconds == 0:
                 async with self._syncing:
                     await self._sync()
             else:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(None if wait_seconds == inf else wait_seconds):
+                    async with asyncio.timeout(wait_seconds):
                         await self._changed.wait()
 
     async def flush(self) -> None:

@@ -45,6 +45,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.pending import SyncRequest
 from scalable.wire.frames import (
     Assignment,
     Deliveries,
@@ -514,16 +515,28 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         await self._is_registered.wait()
 
         queue = self._receive_queue
-        request = queue.pending.request  # The previous session has lost it or its response.
+        if queue.pending.request is not None:  # The previous session has lost this request or its response.
+            await self._send_sync(connection, queue.pending.request)
+
         while True:
-            for frame in split_sync(request, connection.welcome.max_frame_bytes) if request else ():
-                await connection.send(frame)
-            while (wait_seconds := queue.next_sync_at - monotonic()) > 0:
-                self._is_sync_due.clear()
-                with suppress(TimeoutError):
-                    async with time_limit(None if wait_seconds == inf else wait_seconds):
-                        await self._is_sync_due.wait()
+            await self._wait_until_sync_is_due()
             request = queue.start_sync(monotonic(), max_messages=self._prefetch.per_segment)
+            await self._send_sync(connection, request)
+
+    async def _wait_until_sync_is_due(self) -> None:
+        while True:
+            wait_seconds = self._receive_queue.seconds_until_sync(monotonic())
+            if wait_seconds == 0:
+                return
+
+            self._is_sync_due.clear()
+            with suppress(TimeoutError):
+                async with time_limit(wait_seconds):
+                    await self._is_sync_due.wait()
+
+    async def _send_sync(self, connection: Connection, request: SyncRequest) -> None:
+        for frame in split_sync(request, connection.welcome.max_frame_bytes):
+            await connection.send(frame)
 
     async def _flush_pending(self) -> bool:
         """Wait until the changes to pending messages are stored. Return False if the session ends first."""

@@ -157,7 +157,7 @@ class StreamReceiveQueue:
         self.on_wait: Callable[[], None] = lambda: None
         """Called when `check_waits` has become necessary."""
         self.on_sync_due: Callable[[], None] = lambda: None
-        """Called when `next_sync_at` may have changed."""
+        """Called when `seconds_until_sync` may have changed."""
 
         self.pending = PendingMessages(lambda: self.on_sync_due())  # noqa: PLW0108 - the callback is replaced
         self.held = Holdings(self.pending)
@@ -643,9 +643,9 @@ class StreamReceiveQueue:
         next_messages = (owned.buffer[0] for owned in self._rotation)
         return any(self.pending.decide(key_id_of(message)) is not Verdict.WAIT for message in next_messages)
 
-    @property
-    def next_sync_at(self) -> float:
-        return self.pending.next_request_at(has_room=self._has_room)
+    def seconds_until_sync(self, now: float) -> float | None:
+        """Return how long to wait before `start_sync`, or None if no request is planned."""
+        return self.pending.seconds_until_request(now, has_room=self._has_room)
 
     def start_sync(self, now: float, *, max_messages: int) -> SyncRequest:
         """Build the next request. It names every range, because those decide which keys can be claimed.
