@@ -7,7 +7,6 @@ import logging
 from abc import abstractmethod
 from contextlib import suppress
 from enum import Enum, auto
-from math import inf
 from time import monotonic
 
 from scalable.client._utils import time_limit
@@ -65,6 +64,8 @@ LEAVE_SECONDS = 5.0
 MAX_LEAVE_RETRY_SECONDS = 1.0
 """The longest retry delay while leaving. It is short so that a new leader is reached in time."""
 MAX_HEARTBEAT_SECONDS = 15.0
+HEARTBEATS_PER_PERIOD = 4
+"""At least this many heartbeats are sent within the poll interval, and within the grace period."""
 UNUSED_FETCHER_SECONDS = 30.0
 REPEAT_RELEASE_SECONDS = 5.0
 CLOSE_LEFT = 1000
@@ -99,7 +100,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._session_state = SessionState.OPEN
         self._is_registered = asyncio.Event()
 
-        self._lease_end, self._grace_seconds = -inf, inf
+        self._lease_end = monotonic()
+        """No message may start from this time on. Until the first lease arrives, it is in the past."""
+        self._grace_seconds: float | None = None
+        """The session's grace period, once a lease has stated it."""
         self._is_heartbeat_due = asyncio.Event()
 
         self._has_waits = asyncio.Event()
@@ -452,14 +456,17 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         logger.log(logging.DEBUG if is_expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
     def _on_lease(self, lease: Lease) -> None:
-        """Extend the time for which messages may start. The leader states it on this process's clock.
+        """Extend the time for which messages may start. The leader states it on this process's clock."""
+        had_ended = monotonic() >= self._lease_end
+        self._lease_end = lease.until_ms / 1_000
 
-        If the grace period has become shorter, the planned heartbeat could be too late, so one is sent now.
-        """
-        had_ended, grace_seconds = monotonic() >= self._lease_end, lease.grace_ms / 1_000
-        if grace_seconds < min(self._grace_seconds, 4 * MAX_HEARTBEAT_SECONDS):
+        # If the grace period has become shorter, the planned heartbeat could be too late, so one is sent now.
+        grace_seconds = lease.grace_ms / 1_000
+        is_shorter = self._grace_seconds is None or grace_seconds < self._grace_seconds
+        if is_shorter and grace_seconds < HEARTBEATS_PER_PERIOD * MAX_HEARTBEAT_SECONDS:
             self._is_heartbeat_due.set()
-        self._lease_end, self._grace_seconds = lease.until_ms / 1_000, grace_seconds
+        self._grace_seconds = grace_seconds
+
         if had_ended:
             self._notify()
 
@@ -555,7 +562,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     async def _send_heartbeats(self, connection: Connection) -> None:
         """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
-        pause_seconds = min(self._poll_timer.interval_seconds / 4, MAX_HEARTBEAT_SECONDS)
+        pause_seconds = min(self._poll_timer.interval_seconds / HEARTBEATS_PER_PERIOD, MAX_HEARTBEAT_SECONDS)
         self._poll_timer.saturation_events.add(self._is_heartbeat_due)
 
         while True:
@@ -569,8 +576,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._is_heartbeat_due.clear()
             await connection.send(heartbeat)
 
+            wait_seconds = pause_seconds
+            if self._grace_seconds is not None:
+                wait_seconds = min(pause_seconds, self._grace_seconds / HEARTBEATS_PER_PERIOD)
             with suppress(TimeoutError):
-                async with time_limit(min(pause_seconds, self._grace_seconds / 4)):
+                async with time_limit(wait_seconds):
                     await self._is_heartbeat_due.wait()
 
     async def _leave_after_flush(self, connection: Connection) -> None:

@@ -452,7 +452,7 @@ class StreamReceiveQueue:
                 blocking_offset = next(owned.unfinished_offsets(), None)
             wait.observe(blocking_offset, now)
 
-            if now >= wait.started_at + HOLD_AFTER_SECONDS and not self._is_exclusive:
+            if wait.has_lasted(now, HOLD_AFTER_SECONDS) and not self._is_exclusive:
                 self._hold_unfinished(owned)
 
         # Another consumer may wait for a key that this consumer holds. `list_overdue` reports that wait too.

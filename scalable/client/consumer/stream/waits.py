@@ -1,26 +1,39 @@
 """Measure how long a handover, a child segment or another consumer has waited for the application."""
 
-from math import inf
-
 CHECK_SECONDS = 0.25
 MIN_OVERDUE_SECONDS = 60.0
 
 
 class Wait:
+    """A timer that runs while something waits for the application. Times are monotonic seconds."""
+
     def __init__(self) -> None:
         self._progress: object = None
-        self.started_at = self._progress_at = inf
+        self._started_at: float | None = None
+        """When the wait began. None while nothing waits."""
+        self._progress_at: float | None = None
+        """When the application last made progress during the wait, or was last found overdue."""
 
     def observe(self, progress: object, now: float) -> None:
-        """`progress` is None if nothing waits. Otherwise, it changes as the application gets on."""
+        """Pass None if nothing waits. Otherwise, pass any value that changes as the application gets on."""
         if progress is None:
-            self.started_at = self._progress_at = inf
+            self._started_at = self._progress_at = None
         elif progress != self._progress:
-            self.started_at, self._progress_at = min(self.started_at, now), now
+            self._progress_at = now
+            if self._started_at is None:
+                self._started_at = now
+
         self._progress = progress
+
+    def has_lasted(self, now: float, seconds: float) -> bool:
+        """Return whether something has waited for this long, with or without progress."""
+        return self._started_at is not None and now >= self._started_at + seconds
 
     def is_overdue(self, now: float, limit_seconds: float) -> bool:
         """Return True once for each period without progress."""
-        if is_overdue := now >= self._progress_at + max(limit_seconds, MIN_OVERDUE_SECONDS):
-            self._progress_at = now
-        return is_overdue
+        period_seconds = max(limit_seconds, MIN_OVERDUE_SECONDS)
+        if self._progress_at is None or now < self._progress_at + period_seconds:
+            return False
+
+        self._progress_at = now
+        return True
