@@ -1,4 +1,32 @@
-"""The controller session of consumers that are assigned key ranges."""
+"""Keep a stream or checkpoint consumer registered with the topic's leader, and act on what the leader says.
+
+The consumers of a subscription share its key ranges, much as a Kafka group shares partitions. The *leader* is
+the node that decides who reads what. Each consumer has one socket to the leader, which this module serves.
+The messages of the ranges arrive on other sockets, with one `StreamFetcher` per node. All sockets feed the
+`StreamReceiveQueue`, which has the consumer's state and performs no I/O.
+
+A *session* is the consumer's membership of the subscription. It outlasts a lost connection by the *grace
+period*. An *assignment* lists all of the consumer's ranges. A *lease* is the leader's answer to a heartbeat,
+and promises that the session lasts until a certain time. See docs/design/ordered-delivery.md#leases.
+
+Invariants:
+
+* The application gets a message only during a lease. A consumer that is cut off cannot be told that its keys
+  have moved, so it stops by itself. An ended lease discards nothing.
+* Any frame can be lost with its connection. A new connection therefore repeats the releases that have had no
+  effect, the unanswered `sync` request and an unconfirmed `leave`.
+* A closing consumer first stores its acknowledgements, and then leaves. If the leader cannot be reached in
+  time, the ranges stay assigned for the grace period.
+
+Example: a consumer starts, loses its connection to the leader, and closes.
+
+1. `start` runs `_keep_session` in the background. That connects, follows a redirect, and sends `register`.
+2. `_on_assignment` passes the ranges to the receive queue, and starts a fetcher for each node that they name.
+3. `_on_lease` gets the answer to the first heartbeat. From now on, the application receives messages.
+4. The connection breaks. The fetchers read on, and the application continues until the lease ends.
+5. `_session` connects and registers again. The assignment has the same generations, so the buffers stay.
+6. `close` waits for the acknowledgements. `_report` then sends `leave`, and the leader closes the socket.
+"""
 
 from __future__ import annotations
 
