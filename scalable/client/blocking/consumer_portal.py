@@ -70,7 +70,7 @@ class _Snapshot:
             return None
 
         for start in self.cursor.copy():
-            # The messages were chosen in whole batches, so a call must not begin within one.
+            # The loop records the taken messages as whole batches, so no call may follow a short batch.
             if start < len(self.messages) and start % batch_size == 0:
                 return start
         return None
@@ -175,8 +175,8 @@ class ConsumerPortal(Portal):
                 self._wait_for_snapshot(batch_size, deadline)
                 continue
 
-            # The loop can withdraw a snapshot during a slow serializer. If the next snapshot begins with the
-            # same messages, their decoded form is kept. Otherwise the serializer could start over forever.
+            # The loop can withdraw a snapshot during a slow serializer, which must not start over forever.
+            # If the next snapshot begins with the same messages, their decoded form is therefore kept.
             if not raw or snapshot.messages[start : start + len(raw)] != raw:
                 raw = batch = snapshot.messages[start : start + batch_size]
                 if serializer is not None:

@@ -274,7 +274,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def _find_lease_end(self, messages: list[MessageT]) -> float:
         """Return the monotonic time from which the messages of the last `_peek` may be another consumer's.
 
-        A consumer without a lease has no such limit.
+        Only stream and checkpoint consumers have such a limit.
         """
         return inf
 

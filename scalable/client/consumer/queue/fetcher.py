@@ -225,7 +225,6 @@ class QueueFetcher:
 
         # The limit goes first, or the server could send returned messages straight back.
         frames = self._take_limit(segments) + self._take_outcomes(segments, now)
-
         frames += self._take_window(window, segments)
 
         is_renewal_due = now >= self._renew_at
@@ -350,7 +349,7 @@ class QueueFetcher:
     def _on_delivery(self, delivery: QueueDelivery, window: ReceiveWindow) -> None:
         window.on_delivery(delivery.batch)
         if self._message_window is not None:
-            self._message_window.received += sum(claimed.end - claimed.first for claimed in delivery.ranges)
+            self._message_window.received += sum(run.end - run.first for run in delivery.ranges)
         self._receive_queue.deliver(delivery, self._arrived_after)
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:

@@ -140,7 +140,7 @@ class SuspectIsolation:
     def _may_start(
         self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float
     ) -> bool:
-        """Return whether a message may start while suspects are being tried, or is itself a suspect."""
+        """Return whether the open attempts allow a message to start. For a suspect, open its attempt."""
         started_after = now - ack_timeout_seconds
         self._attempts = [attempt for attempt in self._attempts if attempt.is_open(started_after)]
 

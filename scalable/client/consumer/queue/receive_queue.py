@@ -236,34 +236,34 @@ class QueueReceiveQueue:
         )
 
         # The node usually cuts the batch down to the claimed messages. If it cannot, it sends them all.
-        is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
+        is_cut = len(records) == sum(delivered.end - delivered.first for delivered in delivery.ranges)
         end_index = 0
-        for claimed in delivery.ranges:
-            start_index = end_index if is_cut else claimed.first - delivery.base_offset
-            end_index = start_index + claimed.end - claimed.first
-            yield self._build_claims(delivery, header, claimed, records[start_index:end_index], since)
+        for delivered in delivery.ranges:
+            start_index = end_index if is_cut else delivered.first - delivery.base_offset
+            end_index = start_index + delivered.end - delivered.first
+            yield self._build_claims(delivery, header, delivered, records[start_index:end_index], since)
 
     def _build_claims(
         self,
         delivery: QueueDelivery,
         header: BatchHeader,
-        claimed: DeliveredRange,
+        delivered: DeliveredRange,
         records: Sequence[_Record],
         since: float,
     ) -> list[Claimed]:
         """Build the messages of one claimed range, which all have the same history of deliveries."""
         # An unreported delivery may never have reached the application. It does not count towards
         # `max_deliveries`, but the message may have crashed its worker.
-        reported_deliveries = claimed.deliveries - claimed.unreported
-        is_suspect = claimed.unreported > 0 and self._max_deliveries is not None
-        deliveries = reported_deliveries if is_suspect else claimed.deliveries
+        reported_deliveries = delivered.deliveries - delivered.unreported
+        is_suspect = delivered.unreported > 0 and self._max_deliveries is not None
+        deliveries = reported_deliveries if is_suspect else delivered.deliveries
         is_last = deliveries == self._max_deliveries
         runs_alone = is_suspect or reported_deliveries > 1
 
         topic = self._membership.topic
         subscription_id = self._membership.subscription_id or 0
         claims = []
-        for offset, (key, value, event_time_ms, properties) in enumerate(records, claimed.first):
+        for offset, (key, value, event_time_ms, properties) in enumerate(records, delivered.first):
             message = QueueMessage(
                 topic,
                 key,
@@ -569,9 +569,9 @@ class QueueReceiveQueue:
     def take_attempt(self, segment: QueueSegment, now: float) -> Renew | None:
         """Return the frame that reports the attempt of a suspect, unless it was sent already."""
         claimed, segment.starting = segment.starting, None
-        if claimed is None or claimed.recorded or segment.buffer.get(claimed.offset) is not claimed:
+        if claimed is None or segment.buffer.get(claimed.offset) is not claimed:
             return None
-        if segment.is_reporting(claimed):
+        if claimed.recorded or segment.is_reporting(claimed):
             return None
 
         request_id = next(self._request_ids)

@@ -82,11 +82,12 @@ class HeldRange:
     def is_recalled(self, offset: int) -> bool:
         """Return whether the message's key is being handed over, in this segment or in a descendant."""
         key_id = self.key_ids[offset]
-        return any(
-            assigned.start <= segment_hash(key_id) <= assigned.end
-            and assigned.hashes[0] <= bucket_hash(key_id) <= assigned.hashes[1]
-            for assigned in self.recalled
-        )
+        for assigned in self.recalled:
+            first_hash, last_hash = assigned.hashes
+            is_in_segment = assigned.start <= segment_hash(key_id) <= assigned.end
+            if is_in_segment and first_hash <= bucket_hash(key_id) <= last_hash:
+                return True
+        return False
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
         end = min(end, self.consumed)

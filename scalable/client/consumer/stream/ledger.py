@@ -125,7 +125,7 @@ class Ledger:
         """Yield the offsets of the forgotten runs from `start` on."""
         bounds = self._forgotten
         for index in range(self._find_forgotten_run(start), len(bounds), 2):
-            first, end = bounds[index], bounds[index + 1]
+            first, end = bounds[index : index + 2]
             yield from range(max(start, first), end)
 
     def ahead(self, end: int, start: int = 0) -> Iterator[Entry]:
