@@ -48,7 +48,12 @@ def _without_scheme(text: str, scheme: str, field: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True, order=True)
 class NamespaceName:
-    """A fully qualified namespace name. Raises InvalidName if a part is invalid."""
+    """A fully qualified namespace name. Raises InvalidName if a part is invalid.
+
+    Attributes:
+        tenant: The first part, such as `acme` in `acme/shop`.
+        namespace: The second part, such as `shop`.
+    """
 
     tenant: str
     namespace: str
@@ -76,7 +81,13 @@ class NamespaceName:
 
 @dataclass(frozen=True, slots=True, order=True)
 class TopicName:
-    """A fully qualified topic name. Raises InvalidName if a part is invalid."""
+    """A fully qualified topic name. Raises InvalidName if a part is invalid.
+
+    Attributes:
+        tenant: The first part, such as `acme` in `topic://acme/shop/orders`.
+        namespace: The second part, such as `shop`.
+        name: The last part, such as `orders`.
+    """
 
     tenant: str
     namespace: str
