@@ -198,7 +198,9 @@ class BaseConsumer(ABC, Generic[MessageT]):
     def __init__(self, subscription: str, serializer: Serializer | None, options: ConsumerOptions) -> None:
         reject_unknown(options, self._declared_options)
         self.name = options.get("name") or f"consumer-{uuid.uuid4().hex[:12]}"
+        """The name under which the consumer is registered. It is random unless you pass `name`."""
         self.subscription = subscription
+        """The name of the subscription, or of the checkpoint group. Empty for a consumer without a group."""
         self._initial_position = options.get("initial_position", "earliest")
         self._prefetch = Prefetch(
             options.get("prefetch_messages", self._default_prefetch_messages),
@@ -549,6 +551,7 @@ class SingleTopicConsumer(BaseConsumer[MessageT]):
     ) -> None:
         super().__init__(subscription, serializer, options)
         self.topic = resolve_topic(topic)
+        """The full name of the topic, as a `TopicName`."""
         self._membership = Membership(self.name, self.topic, subscription)
         self._address = address
         self._backoff = Backoff()

@@ -97,6 +97,7 @@ class AsyncProducer(Generic[SentT]):
             raise ValueError(f"send_timeout_seconds must be positive or None, got {send_timeout_seconds}.")
 
         self.topic = resolve_topic(topic)
+        """The full name of the topic, as a `TopicName`."""
         self._address = ServiceAddress(url, token)
         self._serializer = validate_serializer(serializer)
 

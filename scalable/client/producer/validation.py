@@ -43,7 +43,18 @@ SEQUENCES_PER_HASH = 1_000
 
 
 class OutgoingMessage(msgspec.Struct, Generic[ValueT_co], frozen=True):
-    """A message for `send_batch` or `submit_batch`. The fields are the arguments of `Producer.send`."""
+    """A message for `send_batch` or `submit_batch`. `Producer.send` gives the limits of each field.
+
+    Attributes:
+        key: The routing key, or None to spread such messages over all segments.
+        value: Bytes, a string or a value for the serializer. `None` is a null value.
+        properties: Application metadata.
+        event_time_ms: When the event occurred, as Unix time in milliseconds.
+        sequence: An increasing id, used to deduplicate across restarts.
+        deliver_at: Withhold the message from QUEUE subscriptions until this aware `datetime`.
+        deliver_after: The same as a delay from now.
+        schema_version: The version of the topic's schema that describes the value.
+    """
 
     key: str | None
     value: ValueT_co | None

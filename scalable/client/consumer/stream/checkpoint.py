@@ -160,6 +160,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._auto_commit_seconds = auto_commit_interval_seconds
 
         self.skipped: list[Skipped] = []
+        """The segments whose unread messages were deleted, each with the segments where reading resumed."""
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
         """The position that the application has reached in each segment, even if that is no longer owned."""

@@ -46,6 +46,7 @@ class Positions(Mapping[int, int]):
 
     def __init__(self, ranges: Iterable[RangePosition] = ()) -> None:
         self.ranges = tuple(ranges)
+        """For each key range, a tuple of the range, its assignment generation and the offset."""
         self._offsets: dict[int, int] = {}
         for key, _, position in self.ranges:
             self._offsets[key.segment_id] = max(position, self._offsets.get(key.segment_id, 0))
