@@ -1,6 +1,19 @@
 """Measure a subscription's backlog in each segment, including sealed ones.
 
 One query reads the cursors and end offsets of a whole topic. Only divided segments need more.
+
+Terms (see docs/design/ordered-delivery.md and docs/design/stats.md):
+
+* A *key range* is the part of a segment's keys that one stream consumer reads, chosen by the keys' *bucket
+  hashes*. It has its own cursor. A segment with several ranges is *divided*.
+* A *pending* message, or one that is *set aside*, is unacknowledged although its range has read past it.
+* A range of a sealed segment is *finished* when all its messages are acknowledged or pending. It is
+  *drained* once its ancestors are too. Until then it *blocks* the same keys in the segment's descendants.
+* An open transaction *pins* a segment to which it has written. Readers stop at the transaction's first
+  offset, the *stable offset*.
+* A replication *link* copies a topic to a peer. It tracks its position with a subscription, whose name
+  `is_reserved`.
+* A `Scan` limits how many messages a call may decode. When it is spent, the rest of a count is estimated.
 """
 
 from collections import Counter, defaultdict
@@ -38,7 +51,12 @@ Usages = Mapping[tuple[int, str, Hashes], CursorUsage]
 class SegmentBacklog:
     """A subscription's cursors and unacknowledged message count in one segment.
 
-    Unless `exact` is set, `messages` is an estimate, and there can be up to `uncertain` more.
+    Attributes:
+        cursors: One for each key range. All report the same start, end and stable offset.
+        messages: The unacknowledged messages, including the pending ones.
+        ranges: Each key range's part of the `messages`.
+        exact: False if `messages` is an estimate.
+        uncertain: How many more messages than the estimate there can be.
     """
 
     segment: Segment
@@ -66,7 +84,7 @@ class SegmentBacklog:
         return self.cursors[0].stable_offset
 
     def as_blocker(self, ranges: Sequence[RangeBacklog]) -> Blockers:
-        """Return what some of the ranges add to the wait of a descendant."""
+        """Return the totals of these ranges of the segment, for a descendant that waits for them."""
         if not ranges:
             return NO_BLOCKERS
         return Blockers(
@@ -84,7 +102,7 @@ class Backlog:
     Attributes:
         undrained: The segments that are not recorded as drained, in id order.
         unfinished: The ids of those with something left to acknowledge. The others only wait for an ancestor.
-        held_back: The segments that wait for an open transaction in an ancestor.
+        held_back: The ids of the segments that wait for an open transaction in an ancestor.
     """
 
     segments: Mapping[int, SegmentBacklog]
@@ -98,14 +116,15 @@ class Backlog:
         return self._sum_ancestors({})
 
     def find_blockers(self, key: KeyRange) -> Blockers:
-        """Sum up the undrained ranges of ancestors that a range waits for."""
+        """Sum up the undrained ranges of ancestors that the key range `key` waits for."""
         if key.is_whole or not self._divided:
             return self.blockers.get(key.segment_id, NO_BLOCKERS)
 
         whole_blockers = self._whole_blockers.get(key.segment_id, NO_BLOCKERS)
         all_blockers = [whole_blockers]
 
-        # Of a divided ancestor, only the undrained parts with the same bucket hashes count.
+        # Of a divided ancestor, only the undrained parts with the same bucket hashes count. `marks` has one
+        # bit for each segment of `_divided`, which is set if that segment is among the range's ancestors.
         for bit, divided_segment in enumerate(self._divided):
             is_ancestor = whole_blockers.marks & (1 << bit)
             if is_ancestor:
@@ -118,7 +137,7 @@ class Backlog:
         return sum_blockers(all_blockers)
 
     def find_blocking(self) -> set[int]:
-        """Return the segments that a descendant's messages wait for."""
+        """Return the ids of the unfinished segments for which a descendant with messages waits."""
         waiting = {
             segment_id: Blockers(segments=1)
             for segment_id in self.blockers
@@ -131,6 +150,7 @@ class Backlog:
 
     @cached_property
     def _divided(self) -> list[SegmentBacklog]:
+        """The unfinished segments that have several key ranges. Each one's index is its bit in `marks`."""
         return [
             self.segments[segment_id]
             for segment_id in self.unfinished
@@ -139,14 +159,21 @@ class Backlog:
 
     @cached_property
     def _whole_blockers(self) -> dict[int, Blockers]:
-        """Like `blockers`, but the `_divided` ancestors are only marked. `MAX_DIVISIONS` bounds them."""
+        """Like `blockers`, but with the totals of the undivided ancestors only.
+
+        A `_divided` ancestor just sets its bit in `marks`, so that `find_blockers` can add the right parts of
+        it. There are at most `MAX_DIVISIONS` such bits.
+        """
         marks = {
             backlog.segment.segment_id: Blockers(marks=1 << bit) for bit, backlog in enumerate(self._divided)
         }
         return self._sum_ancestors(marks)
 
     def _sum_ancestors(self, overrides: dict[int, Blockers]) -> dict[int, Blockers]:
-        """Sum up the ancestors of each unfinished segment. `overrides` replaces what some ancestors add."""
+        """Return the totals of each unfinished segment's blocking ancestors, by segment id.
+
+        An ancestor adds its whole backlog, unless `overrides` has another value for its id.
+        """
         own_blockers = {}
         for segment_id in self.unfinished:
             backlog = self.segments[segment_id]
@@ -185,7 +212,7 @@ class Backlog:
 
 
 def read_backlog(subscription: SubscriptionRecord, layout: Layout, scan: Scan | None = None) -> Backlog:
-    """Pass a `scan` to share one budget between several calls."""
+    """Return a subscription's backlog in each segment. Pass a `scan` to share one budget between calls."""
     rows = get_storage().backlogs(incarnation=subscription.incarnation, subscription=subscription.name)
     return _backlog(subscription, layout, index_backlogs(rows), _read_drained([subscription]), scan or Scan())
 
@@ -205,7 +232,10 @@ def build_backlogs(
     drained: Mapping[int, frozenset[int]],
     scan: Scan | None = None,
 ) -> list[Backlog]:
-    """Like `read_backlogs`, for a caller that has read the cursors and the `DRAINED_SEGMENTS`."""
+    """Like `read_backlogs`, for a caller that has already read the data.
+
+    `rows` has the topic's cursors, and `drained` the ids of the drained segments by subscription id.
+    """
     indexed = index_backlogs(rows)
     scan = scan or Scan()
     return [_backlog(subscription, topic.layout, indexed, drained, scan) for subscription in subscriptions]
@@ -233,6 +263,11 @@ def _backlog(
     drained: Mapping[int, frozenset[int]],
     scan: Scan,
 ) -> Backlog:
+    """Count a subscription's backlog in each segment, and find the segments that others may wait for.
+
+    `rows` comes from `index_backlogs`. `drained` has the segments that are recorded as drained, by
+    subscription id.
+    """
     segments = {}
     for segment_id, segment in sorted(layout.segments.items()):
         if cursors := rows.get((segment_id, subscription.name)):  # They may just have been deleted.
@@ -251,12 +286,15 @@ def _backlog(
     held_back_ids = frozenset(
         child_id for parent_id in pinned_ids for child_id in layout.descendants(parent_id)
     )
+
+    # A replication link's backlog also has the messages behind those transactions.
     if pinned_ids and is_reserved(subscription.name):
         for segment_id, count in _count_held(subscription.incarnation, pinned_ids).items():
             segments[segment_id] = replace(
                 segments[segment_id], messages=segments[segment_id].messages + count
             )
 
+    # A segment counts as drained only if the database records that, and it is also finished now.
     recorded_ids = drained.get(subscription.subscription_id, frozenset())
     if subscription.type is SubscriptionType.CHECKPOINT:  # Its cursors follow commits, not reads.
         finished_ids = recorded_ids
@@ -272,18 +310,19 @@ def _backlog(
 
 
 def _find_finished(layout: Layout, segments: Mapping[int, SegmentBacklog]) -> frozenset[int]:
-    """Return the sealed segments whose messages are all acknowledged or pending."""
+    """Return the ids of the sealed segments whose messages are all acknowledged or pending."""
     unacknowledged = {segment_id: entry.messages for segment_id, entry in segments.items()}
     passed_ids = {
         segment_id for segment_id, entry in segments.items() if all(part.is_drained for part in entry.ranges)
     }
+    # The first set has the sealed segments without any backlog. The second adds those with pending messages.
     return drained_segments(layout, unacknowledged) | passed_ids
 
 
 def count_backlogs(
     incarnation: int, layout: Layout, rows: Sequence[CursorBacklog], scan: Scan
 ) -> Counter[str]:
-    """Count the unacknowledged messages of some cursors, by subscription."""
+    """Count the unacknowledged messages of the cursors in `rows`, by subscription name."""
     counts: Counter[str] = Counter()
     pinned_ids = defaultdict(set)
     for (segment_id, subscription), cursors in index_backlogs(rows).items():
@@ -295,6 +334,7 @@ def count_backlogs(
                 backlog = _segment_backlog(incarnation, layout.segments[segment_id], tuple(cursors), scan)
                 counts[subscription] += backlog.messages
 
+        # A replication link's backlog also has the messages behind an open transaction.
         is_pinned = cursors[0].stable_offset < cursors[0].end_offset
         if is_pinned and is_reserved(subscription):
             pinned_ids[subscription].add(segment_id)
@@ -305,10 +345,10 @@ def count_backlogs(
 
 
 def _count_held(incarnation: int, segment_ids: Collection[int]) -> dict[int, int]:
-    """Count the confirmed messages behind open transactions, by segment id.
+    """Count the messages behind open transactions that are neither aborted nor open themselves, by segment.
 
-    No consumer can read them yet, so they are not part of its backlog. But they are part of a replication
-    link's, because the peer lacks them.
+    No consumer can read these messages yet, so they are not part of a consumer's backlog. But they are part
+    of a replication link's backlog, because the peer lacks them.
     """
     held_by_segment = get_storage().find_held(incarnations=[incarnation])
     return {
@@ -321,7 +361,8 @@ def _count_held(incarnation: int, segment_ids: Collection[int]) -> dict[int, int
 def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
     """Return the lag of every subscription of these topics, in each segment.
 
-    The lag of a replication link includes the confirmed messages behind an open transaction.
+    A lag normally ends at the stable offset. That of a replication link also includes the confirmed messages
+    behind an open transaction, because the peer lacks those too.
     """
     lags = list(get_storage().lags(incarnations=incarnations))
     replicated_incarnations = {lag.incarnation for lag in lags if is_reserved(lag.subscription)}
@@ -333,8 +374,11 @@ def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
         held = held_by_segment.get((lag.incarnation, lag.segment_id))
         if held and is_reserved(lag.subscription):
             lags[index] = lag._replace(
+                # Callers take `stable_offset - backlog` as the number of acknowledged messages. Raising both
+                # keeps that number right.
                 stable_offset=lag.stable_offset + held.messages,
                 backlog=lag.backlog + held.messages,
+                # Any message of the ordinary backlog is older than those behind the transaction.
                 oldest_at_ms=lag.oldest_at_ms if lag.backlog else held.oldest_at_ms,
             )
     return lags
@@ -343,11 +387,17 @@ def read_lags(incarnations: Sequence[int]) -> list[SegmentLag]:
 def _segment_backlog(
     incarnation: int, segment: Segment, cursors: tuple[CursorBacklog, ...], scan: Scan
 ) -> SegmentBacklog:
+    """Count the backlog of one subscription's cursors in a segment. Raises SegmentStoreMissing.
+
+    A cursor knows its number of pending messages, so those are first left out and then added to its range.
+    """
     if len(cursors) == 1:
         (cursor,) = cursors
+        # Both `ordered_` values ignore the pending messages: the count of the others, and the first of them.
         whole = RangeBacklog.of(cursor, cursor.ordered_backlog, cursor.ordered_offset)
         return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
 
+    # Each cursor also counts the offsets of the other ranges, so the messages' keys must be read.
     unread = Unacknowledged(incarnation, cursors, for_owner=True)
     count = DividedCount(unread, scan)
     ranges_without_pending = count.list_ranges()
@@ -361,9 +411,15 @@ def _segment_backlog(
 def count_divided(
     incarnation: int, ends: Mapping[int, int], *, subscription: str | None = None
 ) -> dict[tuple[int, str], int]:
-    """Count the backlog below a stable offset in the divided segments of `ends`, by id and subscription."""
+    """Count the unacknowledged messages that a trim or a skip would pass in divided segments.
+
+    `ends` has the offset below which to count, by segment id. Undivided segments are left out. Returns the
+    counts by segment id and subscription name.
+    """
     rows = get_storage().backlogs(incarnation=incarnation, subscription=subscription, segment_ids=ends)
     scan = Scan()
+
+    # A count ends at the stable offset, so replacing that offset makes the count end where the caller wants.
     cut_cursors = [
         replace(row, stable_offset=ends[row.segment_id]) for row in rows if not row.key_range.is_whole
     ]
@@ -374,7 +430,10 @@ def count_divided(
 
 
 def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
-    """Describe the oldest message of each range that has a backlog, apart from pending messages."""
+    """Return the storage time and retained bytes of each key range's oldest message that is not pending.
+
+    A range without such a message is left out.
+    """
     positions: dict[KeyRange, tuple[int, int]] = {}
     for segment_id, segment in backlog.segments.items():
         for part in segment.ranges:
@@ -420,6 +479,7 @@ def compute_usage(
 
 
 def _backlog_bytes(segment: SegmentBacklog, cursors: Sequence[CursorUsage]) -> int:
+    """Estimate the size of a segment's backlog from each key range's number of messages."""
     # Each cursor of a divided segment knows the mean size of the messages that it has yet to pass.
     counts = {part.key.hashes: part.messages for part in segment.ranges}
     return sum(

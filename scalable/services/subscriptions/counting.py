@@ -1,6 +1,17 @@
 """Count the unacknowledged messages of a divided segment. See docs/design/stats.md.
 
-A cursor counts the offsets of all key ranges, so only the keys tell how many messages wait.
+A segment is *divided* if a subscription reads it as several *key ranges*, each with a cursor. A message's
+*bucket hash*, which comes from its key, decides its range. A cursor counts the offsets of all key ranges, so
+only the keys tell how many messages wait.
+
+For example, two cursors are at offsets 4 and 9, and the segment ends at 12. Offsets 9 to 11 are
+unacknowledged, whatever their keys. Of 4 to 8, only the messages of the first range are, so those offsets
+must be read.
+
+* A *run* is an interval [first, end) of offsets, and `Ranges` is a sorted list of runs.
+* A *pending* message, or one that is *set aside*, is unacknowledged although its range has read past it.
+* The *stable* offsets are those before the segment's oldest open transaction.
+* A `Scan` limits how many messages a call may decode. The caller charges each batch to it.
 """
 
 from bisect import bisect_right
@@ -52,7 +63,10 @@ def read_batches(
     page_bytes: int = PAGE_BYTES,
     page_batches: int = PAGE_BATCHES,
 ) -> Iterator[StoredBatch]:
-    """Yield the batches that overlap the offsets, until the caller has spent the scan's budget on them."""
+    """Yield the batches that overlap the offsets, until the caller has spent the scan's budget on them.
+
+    That includes the *kept* batches, which a trim has left below the segment's start offset for queues.
+    """
     offset = offsets.start
     while offset < offsets.stop and not scan.is_spent:
         max_bytes = min(page_bytes, scan.size_bytes)
@@ -72,7 +86,7 @@ class Unacknowledged:
     """The stable offsets that a subscription's cursors in one segment have not passed.
 
     Attributes:
-        by_cursor: The offsets of each cursor.
+        by_cursor: The unacknowledged offsets of each cursor, in the order of `cursors`.
         offsets: The offsets that any cursor has.
         agreed: The offsets that all cursors have. Their messages are unacknowledged, whatever the keys.
         set_aside: The number of pending messages that `for_owner` leaves out, by the cursor's hashes.
@@ -87,26 +101,35 @@ class Unacknowledged:
         for_owner: bool = False,
         max_ranges: int | None = None,
     ) -> None:
-        """With `for_owner`, leave out the pending messages. Raises SegmentStoreMissing.
+        """Find the offsets of each cursor. Raises SegmentStoreMissing.
 
-        Alternatively, `max_ranges` ends the offsets where any cursor has had that many unacknowledged runs.
+        Args:
+            incarnation: The topic's id.
+            cursors: All cursors of one subscription in one segment, sorted by hash.
+            for_owner: Whether to leave out the pending messages, as the reader of a key range does.
+            max_ranges: Ends the offsets where any cursor has had that many unacknowledged runs. Do not
+                combine it with `for_owner`.
         """
         self.cursors = cursors
         self.store = SegmentKey(incarnation, cursors[0].segment_id)
         self.set_aside = {cursor.hashes: cursor.set_aside for cursor in cursors}
         self._starts = [cursor.first_hash for cursor in cursors[1:]]
+        """The first bucket hash of each range but the first. Bisecting it gives a hash's cursor index."""
 
+        # `next_offset` is a cursor's first unacknowledged message. `ordered_offset` also passes pending ones.
         end = cursors[0].stable_offset
         first_offsets = {
             cursor.hashes: cursor.ordered_offset if for_owner else cursor.next_offset for cursor in cursors
         }
 
-        # These cursors have passed offsets beyond their first one. Only another query can tell which.
+        # These cursors have passed scattered offsets between their first one and their `frontier`, from which
+        # on nothing is acknowledged. Only another query can tell which offsets those are.
         scattered_cursors = [
             cursor
             for cursor in cursors
             if (cursor.acknowledged or cursor.set_aside) and first_offsets[cursor.hashes] < cursor.frontier
         ]
+
         run_limit = MAX_UNACKNOWLEDGED_RANGES // len(cursors)
         passed_runs: dict[Hashes, Ranges] = {}
         if scattered_cursors and max_ranges:
@@ -136,7 +159,11 @@ class Unacknowledged:
         self.agreed = subtract_ranges(self.offsets, merge_ranges(passed_by_any))
 
     def _read_first_runs(self, max_ranges: int, end: int) -> tuple[dict[Hashes, Ranges], int]:
-        """Return each cursor's first acknowledged runs, and the offset up to which all those are complete."""
+        """Return the offsets that each cursor has acknowledged below a new `end`, and that `end`.
+
+        Only `max_ranges` unacknowledged runs of each cursor are read. Nothing is known beyond the last of
+        them, so `end` is lowered to the first offset at which a cursor's runs stop.
+        """
         unacknowledged = get_storage().list_unacknowledged(
             self.store, subscription=self.cursors[0].subscription, max_ranges=max_ranges
         )
@@ -168,7 +195,10 @@ class Unacknowledged:
         return {state.hashes: merge_ranges([(0, state.position), *state.acknowledged]) for state in states}
 
     def read_visible(self) -> Ranges:
-        """Return the `offsets` that are neither aborted nor redriven for another subscription."""
+        """Return the `offsets` that consumers can receive.
+
+        That excludes aborted messages, and dead letters that were published again for another subscription.
+        """
         if not (self.offsets and any(cursor.aborted for cursor in self.cursors)):
             return self.offsets
 
@@ -181,7 +211,10 @@ class Unacknowledged:
         return subtract_ranges(self.offsets, merge_ranges(invisible))
 
     def find_cursors(self, batch: StoredBatch) -> list[int]:
-        """Return the index of each message's cursor. A corrupt batch counts for the slowest one."""
+        """Return, for each message of a batch, the index of the cursor whose key range has the message.
+
+        The keys of a corrupt batch are unknown. It counts for the cursor that has acknowledged least of it.
+        """
         if not self._starts:
             return [0] * batch.count
 
@@ -197,6 +230,7 @@ class Unacknowledged:
     def has(self, index: int, offset: int) -> bool:
         """Return whether an offset is unacknowledged in the cursor with this index."""
         ranges = self.by_cursor[index]
+        # Only the last run that starts at or before the offset can contain it.
         after = bisect_right(ranges, (offset + 1, 0))
         return after > 0 and offset < ranges[after - 1][1]
 
@@ -204,6 +238,7 @@ class Unacknowledged:
         """Yield batches with the offsets of their unacknowledged messages, until the scan is spent."""
         position = 0
         for first, end in self.read_visible():
+            # A batch can reach into the next run. Starting at `position` avoids yielding it twice.
             for batch in read_batches(self.store, range(max(first, position), end), scan, **page_limits):
                 scan.charge(batch.payload)
                 position = batch.base_offset + batch.count
@@ -224,7 +259,10 @@ class CommonBacklog(NamedTuple):
 
 
 def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> dict[int, CommonBacklog]:
-    """Compare the subscriptions that `is_counted` selects, by segment id. Raises SegmentStoreMissing."""
+    """Return, by segment id, the offsets that no selected subscription has acknowledged.
+
+    `is_counted` selects the subscriptions by name. Raises SegmentStoreMissing.
+    """
     all_cursors = get_storage().backlogs(incarnation=incarnation)
     counted_cursors = (cursor for cursor in all_cursors if is_counted(cursor.subscription))
 
@@ -243,8 +281,12 @@ def read_common_backlog(incarnation: int, is_counted: Callable[[str], bool]) -> 
 class RangeBacklog(NamedTuple):
     """A key range's unacknowledged messages. In a long backlog, a sample decides each range's part of them.
 
-    Only the messages that are `set_aside` can be below `position`. Unless the count is an estimate, the
-    oldest of the others is there.
+    Attributes:
+        key: The key range.
+        messages: The number of unacknowledged messages, including those that are `set_aside`.
+        position: The offset of the oldest message that is not set aside. In an estimate, it can be lower.
+        is_drained: Whether the segment is sealed, and the range's messages are all acknowledged or pending.
+        set_aside: The number of pending messages.
     """
 
     key: KeyRange
@@ -255,6 +297,8 @@ class RangeBacklog(NamedTuple):
 
     @classmethod
     def of(cls, cursor: CursorBacklog, messages: int, position: int) -> "RangeBacklog":
+        """Describe a cursor's range. `messages` and `position` leave out its pending messages."""
+        # A cursor can be short of the end although only messages of other ranges follow. `position` is not.
         is_drained = cursor.terminated and max(position, cursor.ordered_offset) >= cursor.end_offset
         return cls(cursor.key_range, messages, position, is_drained)
 
@@ -264,6 +308,9 @@ class RangeBacklog(NamedTuple):
 
 class DividedCount:
     """Counts a divided segment's backlog, and estimates the part that it cannot read.
+
+    It cuts the offsets into *windows*, and reads the messages at the start of each. A short backlog is thus
+    read completely. In a long one, the messages that were read are a sample of each range's share.
 
     Attributes:
         exact: Whether `messages` is not an estimate.
@@ -316,7 +363,9 @@ class DividedCount:
 
     def _estimate_shares(self, unknown_by_cursor: Sequence[Ranges]) -> list[float]:
         """Estimate how many of each cursor's unknown offsets have the keys of its range."""
-        # A range's first message is no evidence of a rate, because the sample starts at a stuck one.
+        # A range's weight is its number of sampled messages. The first is no evidence of a rate, because the
+        # sample starts at a message that is stuck. The range's part of all hashes is added, which is at most
+        # 1 and so decides only if the sample is empty or tiny.
         weights = [
             max(0, self._seen[index] - 1) + cursor.key_range.size / KEYSPACE_SIZE
             for index, cursor in enumerate(self._unread.cursors)
@@ -353,6 +402,8 @@ class DividedCount:
             if not unknown_runs:
                 return
 
+            # Fetch no batches beyond the last unknown offset that the budget can reach. Each batch has at
+            # least one offset, so the number of offsets is a limit for the batches.
             first, _ = unknown_runs[0]
             _, nearby_end = clip_ranges(unknown_runs, first, first + budget.records)[-1]
             page = get_storage().read(
@@ -379,6 +430,7 @@ class DividedCount:
         return budget.is_spent or self._scan.is_spent
 
     def _count(self, batch: StoredBatch, first: int) -> None:
+        """Add a batch to the sample, and count its unknown, unacknowledged messages from `first` on."""
         base_offset = batch.base_offset
         indexes = self._unread.find_cursors(batch)
         self._seen.update(indexes)
@@ -392,10 +444,10 @@ class DividedCount:
 
 
 def _find_windows(offsets: Ranges, count: int) -> list[Range]:
-    """Return about `count` consecutive ranges that have the same number of the offsets.
+    """Cut the offsets into about `count` consecutive windows, each with the same number of them.
 
-    They start at multiples of a power of two where possible. Successive estimates then read the same samples,
-    so that their noise does not look like acknowledgements.
+    The windows start at multiples of a power of two where possible. Successive estimates then read the same
+    samples, so that their noise does not look like acknowledgements.
     """
     if not offsets:
         return []

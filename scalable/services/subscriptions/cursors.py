@@ -1,4 +1,13 @@
-"""A subscription's cursors and their start positions."""
+"""A subscription's cursors and their start positions.
+
+* A *cursor* is a subscription's stored position in one segment, or in one key range of it.
+* A topic's *incarnation* is its id. A topic that is deleted and created again has a new one.
+* A *timeline* is one uninterrupted run of the database. Offsets from an earlier one may have been lost in a
+  failover or a restore. See docs/design/timelines.md.
+* Readers stop at a segment's *stable offset*. That is its end, unless an open transaction has written to the
+  segment and so *pins* it.
+* A trim can leave *kept* batches below a segment's start offset, for queues that have not finished them.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -84,7 +93,10 @@ Edge = Literal["earliest", "latest"]
 
 @dataclass(frozen=True, slots=True)
 class AtTime:
-    """Start at the first message stored at or after a timestamp, or at a segment's offset in `overrides`."""
+    """Start at the first message stored at or after a timestamp.
+
+    `overrides` has other offsets for some segments, by id. A Pulsar seek uses it to follow producers' clocks.
+    """
 
     time_ms: int
     overrides: Mapping[int, int] = field(default_factory=dict)
@@ -94,7 +106,8 @@ class AtTime:
 class AtPositions:
     """Start at an offset per segment. Segments without an entry start at their beginning.
 
-    An `incarnation` of None matches any incarnation of the topic.
+    An `incarnation` of None matches any incarnation of the topic. `timeline` is the one in which the offsets
+    were read, or 0 to skip the check that the database still has them.
     """
 
     positions: Mapping[int, int]
@@ -149,11 +162,13 @@ def read_extents(topic: TopicRecord, *, kept: bool) -> dict[int, Extent]:
 
 
 def read_segment_extents(incarnation: int, layout: Layout) -> dict[int, SegmentExtent]:
+    """Return each segment's readable offsets, whether their end is final, and its parents, by segment id."""
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=layout.segments)
     return {
         segment_id: SegmentExtent(
             stats.start_offset,
             stats.stable_offset,
+            # A sealed segment gains readable messages when a transaction that has written to it commits.
             stats.terminated and not stats.is_pinned,
             layout.get(segment_id).parent_ids,
         )
@@ -206,13 +221,16 @@ def find_oldest_unread(*, name: TopicName, checkpoint: Checkpoint) -> int | None
 
 
 def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
-    """Move positions back to the millisecond in which the oldest unread message was stored.
+    """Move a checkpoint back until it covers no message that is newer than its oldest unread message.
+
+    A reader that stops at such checkpoints advances through all segments in the order of storage time.
 
     Raises TopicNotFound or TopicDeleted.
     """
     if (oldest_ms := find_oldest_unread(name=name, checkpoint=checkpoint)) is None:
         return checkpoint
 
+    # Times have a resolution of a millisecond, so the messages of that same millisecond may stay covered.
     limits = get_storage().offsets_at(incarnation=checkpoint.incarnation, time_ms=oldest_ms + 1)
     aligned_positions = {
         segment_id: min(offset, limits.get(segment_id, offset))
@@ -222,7 +240,9 @@ def align_checkpoint(*, name: TopicName, checkpoint: Checkpoint) -> Checkpoint:
 
 
 def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) -> dict[int, int]:
-    # A segment's own times do not bound its messages. Migrated ones are older, and some follow the seal.
+    """Return each segment's first offset that was stored at or after a time, but not below its extent."""
+    # Every segment is searched, because its times of creation and sealing do not bound its messages. Migrated
+    # messages are older, and some messages follow the seal.
     offsets = get_storage().offsets_at(incarnation=topic.incarnation, time_ms=time_ms, kept=True)
     return {
         segment_id: max(offsets.get(segment_id, 0), extent.start_offset)
@@ -231,6 +251,7 @@ def _at_time(topic: TopicRecord, extents: Mapping[int, Extent], time_ms: int) ->
 
 
 def _check_positions(topic: TopicRecord, extents: Mapping[int, Extent], start: AtPositions) -> None:
+    """Check that the positions belong to this topic and database, and lie within the segments' extents."""
     if start.incarnation not in {None, topic.incarnation}:
         problem = f"the topic's current incarnation is {topic.incarnation}"
         raise InvalidParameter(parameter="incarnation", value=start.incarnation, problem=problem)

@@ -2,6 +2,11 @@
 
 These messages count as the consumer's work. They belong to the range that has their key now, even if they are
 stored in an ancestor of the range's segment.
+
+A *pending* message is unacknowledged, although its key range has read past it. Each key with such messages
+has a `PendingKey`, whose *holder* is the consumer that has some of them, if any. A key's hash has two halves:
+the *segment hash* chooses its segment, and the *bucket hash* its range there.
+See docs/design/ordered-delivery.md.
 """
 
 from collections import Counter, defaultdict
@@ -17,13 +22,16 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import KeyScan
 
 COUNTED_MESSAGES = 50_000
-"""The keys of one count share this limit."""
+"""The most messages that `count_messages` examines. Each key gets an equal part."""
 
 DueKeys = Mapping[KeyRange, Sequence[PendingKey]]
 
 
 def group_by_range(record: SubscriptionRecord, owned: Owned, keys: Sequence[PendingKey]) -> DueKeys:
-    """Group the keys from `pending.list_due` by their current range. Omit those held by another consumer."""
+    """Group the keys from `pending.list_due` by the key range whose owner can claim their messages.
+
+    A key is left out if no range with an owner has its hash, or if another consumer than that owner holds it.
+    """
     if not keys:
         return {}
 
@@ -44,7 +52,7 @@ def group_by_range(record: SubscriptionRecord, owned: Owned, keys: Sequence[Pend
 
 
 def count_messages(record: SubscriptionRecord, due: DueKeys) -> dict[KeyRange, Counter[int]]:
-    """Count each range's messages by bucket hash. For a long backlog, the result is a lower bound."""
+    """Count each range's pending messages by bucket hash. For a long backlog, the result is a lower bound."""
     places: dict[int, tuple[KeyRange, int]] = {}
     for key_range, keys in due.items():
         for key in keys:

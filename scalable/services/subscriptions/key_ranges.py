@@ -1,4 +1,19 @@
-"""Divide, sample and rejoin a subscription's key ranges. See docs/design/ordered-delivery.md."""
+"""Divide, sample and rejoin a subscription's key ranges. See docs/design/ordered-delivery.md.
+
+A *key range* is an interval of *bucket hashes* (16 bits of a key's hash) within one segment. It has a cursor,
+an *owner* that consumes it, and a *generation* that rises with each new owner. A segment starts as one range.
+A *division* cuts a range into *parts* for several consumers, and a *join* makes one range of them again.
+
+* A *run* is an interval [first, end) of offsets, and `Ranges` is a sorted list of runs.
+* A *pending* message is unacknowledged, although its range has read past it. Cursors that are read
+  `for_owner` show such messages as acknowledged.
+* A range of a sealed segment is *drained* once all its messages are acknowledged or pending. Only then can
+  its keys be read in the segment's descendants.
+* A message is *reserved* if an open transaction has acknowledged it.
+* An *exclusive* subscription gives each consumer whole segments.
+
+The topic's *leader* is the node that decides on divisions and joins. Public `key` and `keys` are key ranges.
+"""
 
 from bisect import bisect_right
 from collections import Counter
@@ -48,7 +63,7 @@ def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange,
 
 
 class Sample(NamedTuple):
-    """The first waiting messages of a range.
+    """The oldest unacknowledged messages of a range that are not pending. They show where to divide it.
 
     Attributes:
         counts: The number of messages by bucket hash.
@@ -62,7 +77,7 @@ class Sample(NamedTuple):
 
 
 def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Sample:
-    """Read the oldest unacknowledged messages of a range. That can wait for Pulsar, so hold no lock."""
+    """Sample about `SAMPLE_MESSAGES` messages of a range. That can wait for Pulsar, so hold no lock."""
     store = SegmentKey(subscription.incarnation, key.segment_id)
     cursors = get_storage().cursors(store, subscription=subscription.name, within=key.hashes, for_owner=True)
     waiting_offsets = next((cursor.unacknowledged for cursor in cursors if cursor.hashes == key.hashes), ())
@@ -87,7 +102,10 @@ def _start_long_scan() -> Scan:
 
 
 def _read_hashes(store: SegmentKey, offsets: Ranges, scan: Scan) -> Iterator[tuple[Range, Sequence[int]]]:
-    """Yield runs of the offsets with their bucket hashes, until the scan is spent. Corrupt runs have none."""
+    """Yield runs of the offsets, each with the bucket hash of every message in it, until the scan is spent.
+
+    A run in a corrupt batch has no hashes.
+    """
     position = 0
     for first, end in offsets:
         position = max(position, first)
@@ -127,7 +145,14 @@ def _hash_batch(batch: StoredBatch, offsets: Ranges) -> Iterator[tuple[Range, Se
 
 
 class Join(NamedTuple):
-    """The range that replaces `cursors`, and its unacknowledged offsets."""
+    """A plan to replace several ranges by one.
+
+    Attributes:
+        key: The joined range.
+        cursors: The cursors of its parts, as they were when the plan was made.
+        unacknowledged: The joined cursor's unacknowledged offsets, without the pending messages.
+        owner: The consumer that gets the joined range, or None to leave that to the assignment.
+    """
 
     key: KeyRange
     cursors: Sequence[CursorState]
@@ -136,7 +161,10 @@ class Join(NamedTuple):
 
 
 def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> list[Join]:
-    """Plan to replace the ranges within each of `keys` by one. Hold no lock. Raises KeyRangesApart."""
+    """Plan one join for each range in `keys`, of the parts within it. This reads messages, so hold no lock.
+
+    Raises KeyRangesApart if the parts' cursors differ by more messages or runs than a join can handle.
+    """
     scan = _start_long_scan()
     return [_plan_join(subscription, key, scan) for key in keys]
 
@@ -170,6 +198,8 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
                     unacknowledged_runs.append((offset, offset + 1))
     unacknowledged = merge_ranges(unacknowledged_runs)
 
+    # A cursor with too many runs was not read completely. If the scan is spent, some disputed messages may
+    # not have been read, and would wrongly count as acknowledged.
     is_fragmented = any(len(runs) > MAX_UNACKNOWLEDGED_RANGES for runs in [unacknowledged, *runs_by_cursor])
     if is_fragmented or (disputed and scan.is_spent):
         raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
@@ -189,15 +219,19 @@ def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequenc
 
 @transaction.atomic
 def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None:
-    """Join all the ranges or none. Raises KeyRangesApart if one is owned, reserved or changed."""
+    """Carry out all the planned joins, or none.
+
+    Raises KeyRangesApart if a part has an owner or reserved messages, or if its cursor has moved meanwhile.
+    """
     locked = subscriptions.lock(subscription.subscription_id)
     joined_segment_ids = {join.key.segment_id for join in joins}
 
     stored = subscriptions.ownerships(locked.subscription_id, joined_segment_ids)
     undoes_drain = any(_is_partly_drained(stored, join.key) for join in joins)
 
-    # The new assignment can also fence the owners of other segments, so lock all those cursors together.
-    # The window has the segments that it can change. After an undone drain, that can be any descendant.
+    # The new assignment can also write generations to the cursors of other segments, so lock all those
+    # cursors together. The *window* has the segments whose assignment can change. After an undone drain,
+    # that can be any descendant.
     (window,) = subscriptions.read_windows(
         locked.incarnation, [locked.subscription_id], named=joined_segment_ids, everything=undoes_drain
     ).values()
@@ -210,7 +244,7 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
         if not _try_to_join(locked, stored, join):
             raise KeyRangesApart(subscription=locked.name, segment_id=join.key.segment_id)
 
-    # A joined cursor can have many partly acknowledged batches. A later Pulsar consumer must know that.
+    # A joined cursor can have many partly acknowledged batches. This flag tells a later Pulsar consumer so.
     subscriptions.mark_shared(locked.subscription_id)
 
     with change_assignment(locked, everything=undoes_drain) as plan:
@@ -221,7 +255,10 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
 
 
 def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
-    """Return whether joining these parts undoes a drain, which makes their descendants wait again."""
+    """Return whether some parts of a range are drained, but not all.
+
+    Joining such parts undoes their drain, which makes their descendants wait again.
+    """
     drained_size = sum(part.size for part in stored.drained_ranges if key.contains(part))
     return 0 < drained_size < key.size
 
@@ -229,8 +266,8 @@ def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
     """Replace the parts' ownerships and cursors by one of each, in a generation above all of theirs.
 
-    Returns False if a part has an owner or a reservation, or has moved since the plan was made. The caller
-    must then roll back.
+    Returns whether that succeeded. It fails if a part has an owner or reserved messages, or if its cursor has
+    moved since the plan was made. The caller must then roll back.
     """
     key = join.key
     released_parts = {
@@ -238,6 +275,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
         for part, ownership in stored.owned.items()
         if key.contains(part) and ownership.owner is None
     }
+    # Parts never overlap, so their sizes add up to the whole only if every part is released.
     if sum(part.size for part in released_parts) != key.size:
         return False
     if _read_cursors(locked, key) != join.cursors:
@@ -249,6 +287,7 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     subscriptions.delete_ownerships(locked.subscription_id, key)
     subscriptions.write_ownerships({locked.subscription_id: joined_range})
 
+    # This refuses cursors with reserved messages.
     return get_storage().join_cursors(
         SegmentKey(locked.incarnation, key.segment_id),
         subscription=locked.name,
@@ -284,7 +323,9 @@ def set_exclusive(
     )
 
     if exclusive and subscriptions.consumers(record.subscription_id):
-        plan_joins(record, list_divided(record.subscription_id))  # Refuse what the leader could not do.
+        # The leader joins the ranges once their owners have released them. The plan is made here only to
+        # raise KeyRangesApart for a join that the leader could not do.
+        plan_joins(record, list_divided(record.subscription_id))
     elif exclusive:
         make_whole(record)
 

@@ -2,6 +2,17 @@
 
 A function that acts for a client takes its `subject`, and raises SubscriptionForbidden if the subscription
 belongs to other roles.
+
+* A topic's *incarnation* is its id. A topic that is deleted and created again has a new one.
+* A *key range* is the part of a segment's keys that one consumer *owns*. It can be *divided* into *parts*,
+  each with its own cursor. Its *generation* rises with each new owner and each seek, but not with a division.
+* A range of a sealed segment is *drained* once it has been read to the end, and then needs no owner.
+* A *session* is one consumer instance's membership. A new instance with the same name supersedes it.
+* `reject_reserved` refuses the subscription names that belong to replication links. In contrast, a *reserved*
+  range has messages that an open transaction has acknowledged.
+* A `@replayable` function can be interrupted and run again, so it has no effect outside the database.
+
+See docs/design/subscriptions.md and docs/design/ordered-delivery.md.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -98,9 +109,10 @@ def create_subscription(
 ) -> SubscriptionRecord:
     """Create a subscription with cursors in every segment, or return the existing one.
 
-    Only `replicated` and `roles` change an existing one. If `incarnation` is set, the topic must match it.
-    A new one also belongs to the subject, except to an administrator who is not `joining` as a consumer.
-    Pass `limited=False` if the subscription already counts towards the limits.
+    Only `replicated` and `roles` change an existing subscription. If `incarnation` is set, the topic must
+    match it. A new subscription belongs to the `roles` and to the subject's own role. An administrator's role
+    is added only if the administrator is `joining` as a consumer. Pass `limited=False` if the subscription
+    already counts towards the limits.
 
     Raises TopicNotFound, InvalidName, InvalidParameter, SubscriptionTypeMismatch, TopicDeleted,
     SegmentNotFound, PositionInvalid or LimitExceeded.
@@ -117,9 +129,11 @@ def create_subscription(
     if record is not None:
         _check_incarnation(record.incarnation, name, incarnation)
 
+    # Finding an existing subscription needs no lock. Only a creation or a change does.
     if record is None or roles or (replicated and not record.replicated):
         chosen_roles = subscription_roles.choose(subject, name, subscription, roles, joining=joining)
         with transaction.atomic():
+            # The same round trip looks the subscription up by name again, now under the lock.
             topic, results = topics.lock_with(name, (subscriptions.NAMED,), subscription=subscription)
             _check_incarnation(topic.incarnation, name, incarnation)
 
@@ -136,7 +150,8 @@ def create_subscription(
                 record = subscription_roles.assign(subject, name, record.subscription_id, chosen_roles)
 
         if kind is SubscriptionType.STREAM and start != "earliest":
-            # Otherwise the first join would drain the history while it locks the whole topic's lease.
+            # Mark the segments before the start as drained now. Otherwise the first consumer's join would do
+            # that, while it locks the lease of the whole topic's leader.
             reconcile_subscription(subscription_id=record.subscription_id)
 
     subscription_roles.require(subject, name, record)
@@ -171,6 +186,7 @@ def set_replicated(
     if replicated:
         _check_replicable(locked)
         progress.enable(locked.subscription_id, created_by_peer=created_by_peer)
+        # A peer may still have messages that were deleted here. Its copy must not start with those.
         cover_deleted(TopicStreams(topic.incarnation), locked)
     else:
         progress.disable(locked.subscription_id)
@@ -241,9 +257,10 @@ def find_assigned(
     consumer: str = "",
     session_id: str = "",
 ) -> SubscriptionRecord:
-    """Return a STREAM or CHECKPOINT subscription. Raises the errors of `find_subscription`.
+    """Return a subscription whose consumers are assigned key ranges: one of type STREAM or CHECKPOINT.
 
-    Pass a `consumer` and its `session_id` to `verify_session` in the same statement.
+    Pass a `consumer` and its `session_id` to `verify_session` in the same statement. Raises the errors of
+    `find_subscription`.
     """
     reject_reserved(validate_part(subscription, "subscription"))
     record, registered_id = subscriptions.find_with_session(name, subscription, consumer)
@@ -264,7 +281,10 @@ def find_acknowledging(
     subscription_id: int | None = None,
     subject: Subject | None = None,
 ) -> SubscriptionRecord:
-    """Return a STREAM or QUEUE subscription. Raises the same errors as `find_subscription`."""
+    """Return a subscription whose consumers acknowledge messages: one of type STREAM or QUEUE.
+
+    Raises the same errors as `find_subscription`.
+    """
     record = _find(name, subscription, incarnation, subscription_id)
     if record.type is not SubscriptionType.QUEUE:
         subscriptions.check_type(record, SubscriptionType.STREAM)
@@ -287,7 +307,10 @@ def _require_expected(
     incarnation: int | None,
     subscription_id: int | None,
 ) -> SubscriptionRecord:
-    """Raises TopicNotFound, TopicDeleted or SubscriptionNotFound."""
+    """Return the record, if it exists and has the `incarnation` and `subscription_id` that are not None.
+
+    Raises TopicNotFound, TopicDeleted or SubscriptionNotFound.
+    """
     current_incarnation = record.incarnation if record else subscriptions.get_incarnation(name)
     _check_incarnation(current_incarnation, name, incarnation)
 
@@ -357,6 +380,8 @@ def verify_ownership(
 def _find_starts(
     subscription: SubscriptionRecord, consumer: str, claims: Sequence[OwnershipClaim]
 ) -> Iterator[ReadPosition | ScalableError]:
+    """Yield where to read each claimed range, or the error that prevents it, in the order of the claims."""
+    # A member of a checkpoint group reports how far it has read when it releases a segment.
     released_positions: Mapping[int, int] = {}
     if subscription.type is SubscriptionType.CHECKPOINT:
         segment_ids = {claim.key.segment_id for claim in claims}
@@ -385,14 +410,18 @@ def _find_start(
     released_positions: Mapping[int, int],
     reserved_ranges: Collection[KeyRange],
 ) -> ReadPosition:
-    """Return where to read a claimed range. It has several `cursors` if it was divided since the claim."""
+    """Return where to read a claimed range, and which later offsets are already acknowledged.
+
+    `cursors` has several items if the range was divided since the claim, and is None if the segment's
+    messages were deleted. Raises SegmentStoreMissing, SegmentNotOwned or PositionInvalid.
+    """
     segment_id = claim.key.segment_id
     if cursors is None:
         raise SegmentStoreMissing(segment_id=segment_id)
     if not cursors:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
 
-    # Parts with a higher generation have moved to other owners.
+    # Parts with a higher generation have moved to other owners. Start at the slowest of the remaining parts.
     cursor = min(cursors, key=lambda part: (part.generation, part.position))
     own_parts = [part for part in cursors if part.generation == cursor.generation]
 
@@ -402,10 +431,12 @@ def _find_start(
     # The previous owner in a checkpoint group may have read beyond the cursor.
     position = max(cursor.position, released_positions.get(segment_id, 0))
     if claim.begin_at is not None:
+        # A stream never goes back behind its cursor. A checkpoint reader may start anywhere.
         is_stream = subscription.type is SubscriptionType.STREAM
         position = max(claim.begin_at, position) if is_stream else claim.begin_at
 
-    # The owner may not know of a division yet, and a skip can apply to one part.
+    # An owner that does not know of a division reads all its parts as one range. A skip can apply to just one
+    # of them, so only the offsets that every part has acknowledged may be left out.
     acknowledged = cursor.acknowledged
     if len(own_parts) > 1:
         for part in own_parts:
@@ -451,7 +482,10 @@ def owned(*, subscription: SubscriptionRecord, segment_ids: Collection[int] = ()
 def lost_segments(
     owned: Owned, consumer: str, generations: Mapping[KeyRange, int]
 ) -> dict[KeyRange, GenerationSuperseded | SegmentNotOwned]:
-    """Return an error for each key range in `generations` that the consumer has lost."""
+    """Return an error for each key range that the consumer has lost.
+
+    `generations` has the ranges that the consumer is reading, and `owned` the current ownerships.
+    """
     # Only a range that has been divided or joined needs a search, so sorting is usually unnecessary.
     sorted_ranges = [] if generations.keys() <= owned.keys() else sorted(owned)
 
@@ -462,7 +496,8 @@ def lost_segments(
         try:
             find_owned_parts(parts, key, consumer=consumer, generation=generation)
         except (GenerationSuperseded, SegmentNotOwned) as error:
-            # A drained range has no owner, but its last one may still be reading up to the end.
+            # A drained range has no owner, but keeps its generation. Its last owner may still be reading up
+            # to the end, and has not lost it.
             vacated = Ownership(generation=generation)
             if not any(key.contains(part) and ownership == vacated for part, ownership in parts.items()):
                 errors[key] = error
@@ -470,6 +505,7 @@ def lost_segments(
 
 
 def _require_existing(subscription: SubscriptionRecord) -> None:
+    """Raise SubscriptionNotFound if the subscription was deleted or recreated, but its topic still exists."""
     record = subscriptions.find(subscription.incarnation, subscription.name)
     is_deleted = record is None or record.subscription_id != subscription.subscription_id
     if is_deleted and topics.find_name(subscription.incarnation) is not None:
@@ -487,7 +523,7 @@ def _create(
     *,
     limited: bool,
 ) -> SubscriptionRecord:
-    """The caller holds the topic lock, and has checked that the name is free."""
+    """Insert a subscription with its cursors. The caller holds the topic lock, and knows the name is free."""
     created = subscriptions.insert(
         topic.incarnation, subscription, kind, exclusive=exclusive, holds_pruning=holds_pruning, roles=roles
     )
@@ -509,20 +545,27 @@ def _create(
 
 
 def _start_cursors(topic: TopicRecord, created: SubscriptionRecord, start: Start) -> None:
+    """Create a new subscription's cursors at `start`."""
     is_queue = created.type is SubscriptionType.QUEUE
-    if start == "earliest" and not is_queue:  # A cursor starts there by default. A queue can start earlier.
+    # A cursor starts at the segment's start offset by default. A queue can also read the batches that a trim
+    # has kept below that offset.
+    if start == "earliest" and not is_queue:
         create_cursors(created, topic.layout, {})
         return
 
     extents = read_extents(topic, kept=is_queue)
     positions = resolve_start(topic, start, extents)
     create_cursors(created, topic.layout, positions)
-    # Its progress now covers messages from before its start, so only its copies on peers may follow it.
+
+    # The skipped messages look acknowledged, although nobody has consumed them. If the subscription is ever
+    # replicated, it must not pass that on to an independent subscription of the same name on a peer. An
+    # exclusive pairing allows only its own copies to follow it.
     if any(position > extents[segment_id].start_offset for segment_id, position in positions.items()):
         progress.write_pairing(created.subscription_id, Pairing(exclusive=True))
 
     if created.type is SubscriptionType.CHECKPOINT:
-        # Otherwise its members would have to report the end of each earlier segment, one after another.
+        # Drain the segments that end before the start. Otherwise the group's members would have to report the
+        # end of each, one after another.
         segment_extents = read_segment_extents(topic.incarnation, topic.layout)
         drained_ids = find_drained(Checkpoint(topic.incarnation, positions), segment_extents)
         reconcile_after_seek(created, segment_ids=(), ended=drained_ids)

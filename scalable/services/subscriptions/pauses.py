@@ -1,4 +1,8 @@
-"""Pause and resume the delivery to a subscription's consumers. See docs/design/pauses.md."""
+"""Pause and resume the delivery to a subscription's consumers. See docs/design/pauses.md.
+
+Each pause gets a *version* from one rising counter. The nodes confirm the versions that they have applied, so
+a caller can wait until the deliveries have really stopped.
+"""
 
 from django.conf import settings
 from django.db import transaction
@@ -78,6 +82,7 @@ def remove_ended() -> None:
 
 
 def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
+    """Return a subscription. Refuse those of replication links, whose names are reserved."""
     reject_reserved(validate_part(subscription, "subscription"))
     record = subscriptions.find(subscriptions.get_incarnation(name), subscription)
     if record is None:
@@ -107,6 +112,7 @@ def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None
 
 
 def _end(name: TopicName, locked: SubscriptionRecord, *, actor: str = "") -> None:
+    """Remove and audit the subscription's pause, if any. `actor` names who ended it, if no client did."""
     if locked.pause is None:
         return
 

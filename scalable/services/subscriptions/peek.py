@@ -61,7 +61,9 @@ class PeekResult:
 
 
 def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
-    """Return the next `count` unacknowledged messages, ancestors first, including those in flight.
+    """Return the next `count` unacknowledged messages, including those that consumers have received.
+
+    A segment's messages come before those of its children. The result is shorter if it reaches a size limit.
 
     Raises TopicNotFound, InvalidName or SubscriptionNotFound.
     """
@@ -92,6 +94,9 @@ def peek(*, name: TopicName, subscription: str, count: int) -> PeekResult:
 def _messages(
     subscription: SubscriptionRecord, backlog: SegmentBacklog, count: int, scan: Scan
 ) -> Iterator[PeekedMessage]:
+    """Yield a segment's first `count` unacknowledged messages, or fewer if the scan's budget is spent."""
+    # With one cursor, `count` batches normally suffice. With one for each key range, many batches may have
+    # only messages that their own range has acknowledged.
     page_batches = count if len(backlog.cursors) == 1 else PAGE_BATCHES
     unread = Unacknowledged(subscription.incarnation, backlog.cursors, max_ranges=max(count, PAGE_BATCHES))
 

@@ -1,6 +1,16 @@
 """Record who holds pending messages, and hand out the others. See docs/design/ordered-delivery.md.
 
-This is the leader's side of the rule in `scalable.domain.subscriptions.pending`, which defines the terms.
+This is the leader's side of the rule in `scalable.domain.subscriptions.pending`.
+
+* A *range* is the part of a segment's keys that one consumer, its *owner*, reads. The range's *generation*
+  rises with each new owner. A range of a sealed segment is *drained* once it has passed all its messages.
+* A *pending* message is unacknowledged, although its range has passed it, or *set it aside*. It is *held*
+  while a consumer has it, and *waiting* otherwise. An owner *claims* waiting messages to become their holder.
+* A key is *blocked* for its owner while it has waiting messages or another holder.
+* A *key id* is the 32-bit hash of a key. The high half chooses the segment, and the low half (the *bucket
+  hash*) the range. A keyless or delayed message has a larger id of its own, so that it blocks nothing.
+* A *location* is a segment id and an offset. An *attempt* is a worker's last try at a key's oldest message.
+
 Consumers never talk to each other, so a key passes between them through two kinds of rows. Each pending
 message has one in its range's cursor. Each key with such messages has a `PendingKey`: the messages up to
 `held_until` are with its `holder`, and the later ones are waiting.
@@ -78,7 +88,10 @@ class SyncResult(NamedTuple):
 
 
 def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncResult:
-    """Store a consumer's changes, and claim the waiting messages of its keys.
+    """Store a consumer's changes, claim the waiting messages of its keys, and return those claims.
+
+    Nothing is stored if the response `is_fenced`, which means that the request is outdated. The same is true
+    if it lists `lost` records, which are for ranges that the consumer no longer owns.
 
     Raises FrameInvalid, PositionInvalid, SubscriptionNotFound or SubscriptionTypeMismatch.
     """
@@ -86,6 +99,7 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
         locked = subscriptions.lock(subscription_id)
         subscriptions.check_type(locked, SubscriptionType.STREAM)
 
+        # The member's epoch changes whenever it loses all that it holds: with a new session, or by a seek.
         member = pending.read_member(subscription_id, consumer)
         if member is None or member.epoch != request.member_epoch or member.request_id > request.request_id:
             return SyncResult(SyncResponse(request_id=request.request_id, is_fenced=True))
@@ -101,6 +115,7 @@ def sync(*, subscription_id: int, consumer: str, request: SyncRequest) -> SyncRe
 
         result = work.respond()
         if request.has_changes:
+            # The *floor* is the due time at which scans for keys start. Raising it skips finished keys' rows.
             pending.raise_floor(subscription_id, member.now_ms)
 
     # A range that has reached the end of a sealed segment may be drained, which lets its children start.
@@ -113,7 +128,12 @@ class _Sync:
     """One request, under the subscription lock.
 
     The controller may have divided a range since the consumer named it. The request then applies to the
-    range's current *parts*. Here, a `key` is a `PendingKey`.
+    range's current *parts*. Here, a `key` is a `PendingKey`. The request has four kinds of changes:
+
+    * `ranges`: how far the consumer has got in each of its ranges.
+    * `records`: the messages that become pending.
+    * `holdings`: up to which message the consumer now holds a key.
+    * `acknowledged`: the held messages that it has finished.
     """
 
     def __init__(self, locked: SubscriptionRecord, consumer: str, request: SyncRequest, now_ms: int) -> None:
@@ -211,11 +231,13 @@ class _Sync:
         changed_keys = [key for key in keys.values() if key != keys_before.get(key.key_id)]
         pending.write_keys(self._id, changed_keys)
 
-        # Only an eviction leaves a key without messages, so only a faulty client can reach this limit.
+        # A held key normally has a pending message, and those are bounded. Only an eviction leaves a key
+        # without messages, so only a faulty client can reach twice that bound.
         holds_new_key = any(key.holder and key.key_id not in keys_before for key in own_keys.values())
         if holds_new_key and pending.count_held(self._id) > 2 * MAX_PENDING_MESSAGES:
             raise FrameInvalid(problem="the subscription's consumers hold too many keys")
 
+        # `has_deferred` says that the subscription may have delayed messages among its pending ones.
         if not self._locked.has_deferred and any(key_id & DELAYED for key_id in records):
             subscriptions.set_deferred(self._id, has_deferred=True)
         return positions
@@ -251,7 +273,8 @@ class _Sync:
         elif record.key_hash is not None:
             key_hash = record.key_hash
         else:
-            # A keyless message stays with its range, and goes to the first of the segment's children.
+            # A keyless message stays with its range, and goes to the first of the segment's children. So its
+            # hash combines the segment's lowest hash, as the high half, with its own bucket hash.
             segment_id, _ = record.location
             first_segment_hash = self._layout.get(segment_id).hash_range.start
             key_hash = first_segment_hash << 16 | bucket_hash(record.key_id)
@@ -259,21 +282,23 @@ class _Sync:
         return PendingKey(record.key_id, key_hash, due_at_ms=max(self._now_ms, record.deliver_at_ms))
 
     def _apply_holding(self, key: PendingKey, holding: Holding) -> None:
-        """Store how much of a key the consumer has, and its last attempt."""
+        """Update a key from the consumer's report: what it holds, any pause, and its last attempt."""
         key.held_until = holding.until
         if holding.until is None:
             key.is_paused = False
         else:
             key.is_paused = holding.is_paused
+            # The claim has told this holder that the key's previous holder vanished.
             key.is_suspect = False
         if holding.attempt:
             key.attempt = holding.attempt
 
-        # A new delay replaces the stored time, which may be from before the clock was set back.
+        # A new delay replaces the stored time, which may be from before the clock was set back. Otherwise the
+        # time only rises. That puts the key behind those that have waited longer, so keys take turns.
         if holding.attempt and holding.delay_ms:
             key.due_at_ms = self._now_ms + holding.delay_ms
         else:
-            key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)  # Keys thus take turns.
+            key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)
 
     def _change_cursors(self, finished_messages: Collection[tuple[int, Location]]) -> Mapping[int, int]:
         """Pass offsets, add the new pending messages and delete the finished ones, in one statement.
@@ -323,7 +348,8 @@ class _Sync:
 
         generation = self._locked.generation
         if request.has_changes or claims:
-            # A client that has seen this generation can then tell if the database is rolled back.
+            # This is the subscription's own counter, not a range's. A client that has seen the new value can
+            # tell if the database is later rolled back to before this request.
             subscriptions.increment_generations([self._id])
             generation += 1
 
@@ -339,7 +365,10 @@ class _Sync:
     def _find_wait_ms(
         self, due_keys: Sequence[PendingKey], later_keys: Sequence[PendingKey], *, has_claims: bool
     ) -> int | None:
-        """Return how soon the consumer can claim more, or None if that is not before its next poll."""
+        """Return in how many milliseconds the consumer can claim more, or None if not before its next poll.
+
+        `due_keys` and `later_keys` are one page of candidates, after `_claim` has updated the due ones.
+        """
         request = self._request
         retry_count = sum(1 for key in due_keys if key.attempt)
         is_page_full = len(due_keys) == request.max_messages or retry_count >= max(1, request.max_retries)
@@ -356,6 +385,8 @@ class _Sync:
         """Return the keys that the consumer may claim now or before its next poll, soonest first."""
         request = self._request
         own_parts = {part for progress in request.ranges for part in self._list_own_parts(progress)}
+        # A range that is being handed over claims nothing, because its waiting messages go to the next owner.
+        # With `keeps_keys`, the consumer also claims for the keys that it holds outside its ranges.
         staying_parts = [part for part in own_parts if not self._owned[part].in_hand_over]
         may_have_keys = bool(staying_parts) or request.keeps_keys
         if not may_have_keys or not request.max_messages:
@@ -373,9 +404,10 @@ class _Sync:
         )
 
     def _claim(self, keys: Sequence[PendingKey]) -> tuple[list[Claim], dict[Location, int]]:
-        """Give each key an equal part of `max_messages`. Return the claims, and each message's batch.
+        """Make the consumer the holder of these keys, and give each an equal part of `max_messages`.
 
-        Each scan asks for one message more than its limit, which shows whether the claim is complete.
+        Returns the claims, and the first offset of the batch that has each claimed message. Each scan asks
+        for one message more than its limit, which shows whether the claim is complete.
         """
         # A message that has failed comes alone, or each further failure would return the later ones again.
         limits = [1 if key.attempt else self._request.max_messages // len(keys) for key in keys]
@@ -411,7 +443,11 @@ class _Sync:
         return claims, batches
 
     def _read_blocked(self) -> BlockedKeys:
-        """Return the blocked keys of the request's ranges, and any bound at which the ranges must stop."""
+        """Return the blocked keys of the request's ranges, and any limit that the subscription has reached.
+
+        At the `bound` "keys", the ranges read no further. At "messages", they stop at the next message of a
+        blocked key, so that bound is checked only if there are blocked keys.
+        """
         ranges = {part for progress in self._request.ranges for part in self._list_parts(progress)}
         keys = pending.read_blocked(self._id, self._consumer, self._layout, ranges)
 
@@ -427,9 +463,11 @@ class _Sync:
 def is_mostly_delayed(subscription: SubscriptionRecord) -> bool:
     """Return whether a subscription with `MAX_PENDING_MESSAGES` can still set aside messages of blocked keys.
 
-    No bound refuses delayed messages. Beside a million of them, a single blocked key would stop its range, so
-    `UNDELAYED_ROOM_MESSAGES` others are always allowed. The cursors know only their totals, so those others
-    must be counted row by row. That is why their room is less than the bound.
+    That is the case while fewer than `UNDELAYED_ROOM_MESSAGES` of its pending messages are not delayed.
+
+    Delayed messages are always accepted, so they alone can reach the bound. A single blocked key would then
+    stop its range. The cursors know only their totals, so the undelayed messages must be counted row by row.
+    That is why their room is smaller than the bound.
     """
     if not subscription.has_deferred:
         return False
@@ -455,9 +493,13 @@ def _list_messages(
 
 
 def end_evicted_retry_delays(incarnation: int) -> None:
-    """End the retry delays of evicted messages. Otherwise their keys' later messages could expire too."""
+    """End the retry delays of failed messages that a quota or a TTL has deleted from a topic.
+
+    Otherwise the later messages of their keys would keep waiting, and could expire too.
+    """
     for subscription_id in pending.list_retrying_subscriptions(incarnation):
         with transaction.atomic():
+            # Unlike `lock`, this just returns nothing for a subscription that was deleted meanwhile.
             for locked in subscriptions.lock_many([subscription_id]):
                 cursors = get_storage().backlogs(incarnation=incarnation, subscription=locked.name)
                 evicted = {cursor.segment_id: ((0, cursor.start_offset),) for cursor in cursors}
@@ -474,7 +516,7 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
 
     If they have `vanished` without leaving, any message that they may have received is a *suspect*: it may
     have crashed them. Their held keys are marked as such. Nobody knows how far they had read their ranges, so
-    the segment's current end is stored for each range that has not passed all its messages.
+    the current end of those ranges' segments is stored. Every message before that end is a suspect.
     """
     if not names or locked.type is not SubscriptionType.STREAM:
         return
@@ -489,9 +531,12 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
             incarnation=locked.incarnation,
             subscription=locked.name,
             segment_ids={key.segment_id for key in lost_ranges},
+            # This saves counting aborted messages. Only counts become inexact, and this code uses offsets.
             exact=False,
         )
 
+        # `ordered_offset` is the range's first message that is neither acknowledged nor pending. If that is
+        # the end, the range has no suspects. A segment's ranges have the same end, and so share one entry.
         end_offsets = {
             cursor.segment_id: cursor.end_offset
             for cursor in cursors
@@ -550,7 +595,10 @@ def _restart_delivery(locked: SubscriptionRecord, ranges_with_pending: set[KeyRa
 
 
 def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) -> None:
-    """Let the keys continue whose failed messages are among the skipped offsets, given by segment id."""
+    """Make a key due at once if it waits to retry a message that was skipped or evicted.
+
+    `skipped` has the offsets of those messages, by segment id.
+    """
     freed_keys = []
     for key in pending.list_delayed_retries(locked.subscription_id):
         if key.attempt:
@@ -562,7 +610,10 @@ def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) 
 
 
 def release_skipped_key(locked: SubscriptionRecord, key_id: int) -> None:
-    """Take a key from its holder if an operator has skipped the last message that it held."""
+    """Take a key from its holder if an operator has skipped the last message that it held.
+
+    The key's row starts afresh, without a holder or an attempt, and its next message is due at once.
+    """
     for key in pending.read_keys(locked.subscription_id, [key_id]):
         messages = _list_messages(locked, [KeyScan(key_id, after=None, max_messages=1)]).get(key_id)
         if not key.held_until:

@@ -2,6 +2,18 @@
 
 Reconciliation runs after an acknowledgement or a layout change has committed. Inside those transactions, a
 concurrent final acknowledgement and seal would not see each other, and the children would stay blocked.
+
+Terms (see docs/design/ordered-delivery.md):
+
+* A *key range* is the part of a segment's keys that one consumer, its *owner*, reads. It has a cursor, and
+  can be *divided* into *parts*.
+* A range's *generation* rises with each new owner, and whenever its delivery starts again. The cursor
+  rejects acknowledgements from older generations, which *fences* the former owner.
+* In a *handover*, the owner is asked to *release* a range, which then goes to its `next_owner`.
+* A range of a sealed segment is *finished* when all its messages are acknowledged or *pending* (passed, and
+  tracked one by one). It is then marked as *drained*, after the same keys in its ancestors.
+* A range is *readable* when its keys are drained in all ancestors.
+* A subscription's *window* has the segments whose assignment can change now. Only those are loaded.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -92,7 +104,7 @@ def reconcile_locked(
     """Reconcile a locked subscription.
 
     `ended` lists sealed segments that a CHECKPOINT group has fully read. `replaced` lists consumers whose
-    names were taken over by new sessions.
+    names were taken over by new sessions. Their ranges start again in a new generation.
     """
     with change_assignment(subscription, named=ended) as plan:
         plan.drained.update(map(KeyRange, ended))
@@ -123,7 +135,10 @@ def reconcile_after_seek(
 
 
 def reconcile_after_abort(subscription: SubscriptionRecord, *, keys: Collection[KeyRange]) -> None:
-    """Restart the delivery of key ranges from their cursors. The subscription must be locked."""
+    """Restart the delivery of the key ranges `keys` from their cursors, after a transaction has aborted.
+
+    The subscription must be locked.
+    """
     with change_assignment(subscription, named={key.segment_id for key in keys}) as plan:
         for key in plan.owned.keys() & keys:
             plan.owned[key] = plan.owned[key].restarted()
@@ -135,7 +150,7 @@ def unowned(subscription: SubscriptionRecord) -> Ownership:
 
 
 def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPlan:
-    """Return the stored assignment, including the segments that were never assigned."""
+    """Return a plan with the window's stored assignment. A segment without one gets an unowned range."""
     stored = window.stored
     consumers = window.consumers
     owned = {
@@ -152,6 +167,7 @@ def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPl
         drained=owned.keys() & stored.drained_ranges,
         shares_segments=subscription.shares_segments,
         multi_topic=subscription.multi_topic,
+        # The limit on divisions is for the whole subscription, so those outside the window count too.
         spare_divisions=max(0, count_spare_divisions(owned) - window.other_divisions),
         count_free_cursors=partial(count_free_cursors, subscription.incarnation),
     )
@@ -229,7 +245,8 @@ class _TopicState:
         unreleased_ranges = self._drain_finished_ranges(subscription, plan)
         plan.rebalance()
 
-        # A handover to NOBODY asks the owner to release a range, which the rebalance may have divided.
+        # A handover to NOBODY asks the owner to release a range. The rebalance may have divided an unreleased
+        # range, so this applies to every range within one.
         for key, ownership in plan.owned.items():
             if any(unreleased.contains(key) for unreleased in unreleased_ranges):
                 plan.owned[key] = replace(ownership, next_owner=NOBODY)
@@ -293,11 +310,13 @@ class _TopicState:
             incarnation=self._incarnation,
             subscription=self._name_filter,
             segment_ids=segment_ids,
+            # This saves counting aborted messages. Only counts become inexact, and this code uses offsets.
             exact=False,
         )
 
         finished_cursors: dict[tuple[str, int], list[CursorBacklog]] = {}
         for cursor in cursors:
+            # `ordered_offset` is the first message that is neither acknowledged nor pending.
             if cursor.terminated and cursor.ordered_offset >= cursor.end_offset:
                 finished_cursors.setdefault((cursor.subscription, cursor.segment_id), []).append(cursor)
         return finished_cursors
@@ -332,6 +351,7 @@ class _TopicState:
         for subscription, changed in changes.items():
             owned_before = self._before[subscription].owned
             for key, ownership in changed.owned.items():
+                # The parts of a divided range have no earlier entry. They count from 0, so they are written.
                 generation_before = owned_before.get(key, Ownership()).generation
                 if ownership.generation > generation_before:
                     new_generations.append((key, subscription.name, ownership.generation))
@@ -367,6 +387,7 @@ def _find_unreleased_ranges(
     unreleased_ranges = set()
     for key, cursor in finished_cursors.items():
         ownership = plan.owned[key]
+        # `skipped` shows an operator's skip. `missed_from` shows that a trim deleted unacknowledged messages.
         was_moved_for_owner = bool(ownership.skipped) or cursor.missed_from is not None
         if was_moved_for_owner and ownership.owner in plan.consumers:
             unreleased_ranges.add(key)
@@ -394,7 +415,10 @@ MAX_TRANSFERS = 200
 
 
 def balance_groups() -> None:
-    """Start the next handovers. Several nodes may call this concurrently."""
+    """Even out the segments of consumers that read several topics, by starting the next handovers.
+
+    A *group* has the subscriptions with one name in a namespace. Several nodes may call this concurrently.
+    """
     for group in list_groups():
         for transfer in plan_transfers(group.counts)[:MAX_TRANSFERS]:
             if not _start_handover(transfer, group.generations[transfer.subscription_id]):
@@ -403,7 +427,10 @@ def balance_groups() -> None:
 
 @transaction.atomic
 def _start_handover(transfer: Transfer, generation: int) -> bool:
-    """Start a transfer. Return False if the subscription has changed since it was planned."""
+    """Ask the transfer's source consumer to hand one range over to its target. Return whether that happened.
+
+    It does not if the subscription has changed since the transfer was planned, at its `generation`.
+    """
     locked = subscription_metadata.lock_many([transfer.subscription_id])
     consumers = subscription_metadata.consumers(transfer.subscription_id)
     if not locked or locked[0].generation != generation or transfer.target not in consumers:
@@ -412,7 +439,8 @@ def _start_handover(transfer: Transfer, generation: int) -> bool:
     with change_assignment(locked[0]) as plan:
         source_ranges = plan.group_by_target(plan.owned).get(transfer.source)
         if source_ranges:  # Unless retention has pruned the segment.
-            # A segment that has moved more often may have come here because of its backlog.
+            # Take the range with the lowest generation, and among equals the last. A range that has moved
+            # more often may have come to this consumer because of its backlog.
             least_moved_range = max(source_ranges, key=lambda key: (-plan.owned[key].generation, key))
             plan.move(least_moved_range, transfer.target)
     return bool(source_ranges)

@@ -28,7 +28,10 @@ from scalable.services.access import authorization
 
 
 def may_use(subject: Subject, scope: Scope, roles: Collection[str], known: AccessRules | None = None) -> bool:
-    """Return whether the subject may use a subscription that has these roles, on the topic `scope`."""
+    """Return whether the subject has one of a subscription's `roles`, or administers the topic `scope`.
+
+    Pass `known` to decide by those access rules instead of the cached ones.
+    """
     return is_among(subject, roles) or authorization.has_permission(
         subject=subject, permission=Permission.ADMIN, scope=scope, known=known
     )
@@ -50,15 +53,18 @@ def adopt(name: TopicName, subscription: SubscriptionRecord, roles: Collection[s
 def choose(
     subject: Subject | None, name: TopicName, subscription: str, roles: Collection[str], *, joining: bool
 ) -> tuple[str, ...]:
-    """Return the roles of a new subscription. An administrator may be preparing it for others.
+    """Return the roles of a new subscription: the requested `roles` and the subject's own.
+
+    An administrator may be preparing the subscription for others, and is added only if `joining` it.
 
     Raises InvalidName, InvalidParameter or SubscriptionForbidden.
     """
     if subject is None:
         return _parse(roles)
 
-    is_admin = _may_use(subject, name, ())
-    if subscription.startswith(REDRIVE_PREFIX) and not is_admin:  # It could make redrives skip dead letters.
+    is_admin = _may_use(subject, name, ())  # Only an administrator may use a subscription without roles.
+    # A redrive reads dead letters through such a subscription. Its consumer could make the redrive skip some.
+    if subscription.startswith(REDRIVE_PREFIX) and not is_admin:
         raise SubscriptionForbidden(role=subject.role, subscription=subscription)
     return _parse(roles if is_admin and not joining else [subject.role, *roles])
 

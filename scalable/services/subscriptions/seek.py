@@ -2,6 +2,17 @@
 
 The lock order is topic, subscription, then cursors. A seek restarts the delivery, so earlier messages can no
 longer be acknowledged. A skip only acknowledges messages for their consumers, and therefore repeats nothing.
+
+Each operation reads the backlog, makes a `_Plan` from it, and applies the plan unless it is a *preview*.
+
+* A *divided* segment has several *key ranges*, each with a cursor. A message's *bucket hash*, which comes
+  from its key, decides its range. Each cursor counts the offsets of all ranges.
+* A *run* is an interval [first, end) of offsets.
+* A *pending* message is unacknowledged, although its range has read past it. It is stored under a *key id*.
+* Readers stop at a segment's *stable offset*: the start of its oldest open transaction, or else its end.
+* A `Cursor` only names a cursor, and its `key` names the segment. `SegmentBacklog.cursors` has the offsets.
+
+See docs/design/ordered-delivery.md.
 """
 
 from collections.abc import Callable, Mapping
@@ -179,6 +190,7 @@ def skip_message(
     record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
     roles.require(subject, name, record)
 
+    # Looking the segment up in the layout rejects an unknown id.
     store = SegmentKey(topic.incarnation, topic.layout.get(segment_id).segment_id)
     key_id = _read_key_id(store, offset)
     backlog = read_backlog(record, topic.layout)
@@ -210,6 +222,7 @@ def _acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: 
     storage = get_storage()
     hash16 = bucket_hash(key_id)
     cursors = storage.cursors(store, subscription=locked.name, max_ranges=0)
+    # The ranges cover all hashes, so the last one that starts at or below the message's hash has the message.
     hashes = max(cursor.hashes for cursor in cursors if cursor.hashes[0] <= hash16)
 
     run = (offset, offset + 1)
@@ -217,7 +230,7 @@ def _acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: 
         store,
         subscription=locked.name,
         hashes=hashes,
-        generation=None,
+        generation=None,  # An operator's skip applies whoever owns the range.
         ranges=[run],
         max_ahead=MAX_UNACKNOWLEDGED_RANGES,
     )
@@ -238,6 +251,7 @@ def _read_key_id(store: SegmentKey, offset: int) -> int:
 
 
 def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: int) -> None:
+    """Raise InvalidParameter if the message is acknowledged, even by a transaction that is still open."""
     states = get_storage().offset_states(store, cursors=[subscription], offsets=[offset], bucket_hash=hash16)
     state = states.get((subscription, offset))
     if state is None or state.is_acknowledged:
@@ -248,8 +262,13 @@ def _require_waiting(store: SegmentKey, subscription: str, offset: int, hash16: 
 
 
 def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range]) -> None:
+    """Tell the consumers about the run of offsets that was skipped in each cursor.
+
+    A stream's consumers find the runs in their assignment, and drop the messages that they have received.
+    """
     if locked.type is SubscriptionType.STREAM:
         pending.end_retry_delays(locked, {cursor.key.segment_id: (run,) for cursor, run in skipped.items()})
+        # A pending message can be in a segment that has long been drained, so the plan needs every segment.
         with change_assignment(locked, everything=True) as plan:
             for cursor, offsets in skipped.items():
                 key = KeyRange(cursor.key.segment_id, cursor.hashes)
@@ -259,12 +278,14 @@ def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range])
 
 
 def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> None:
+    """Carry out a seek: move the cursors, and start the delivery again from there."""
     move_cursors(moves)
     if moves:
         subscriptions.record_seek(locked)
 
     if locked.type is SubscriptionType.STREAM:
         moved_segment_ids = {cursor.key.segment_id for cursor in moves}
+        # Forget which messages may have crashed a consumer, and return the pending ones to their ranges.
         delete_suspects(locked.subscription_id, moved_segment_ids)
         locked = pending.restore_order(locked)
         reconcile_after_seek(locked, segment_ids=moved_segment_ids)
@@ -273,6 +294,7 @@ def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> Non
 
 
 def _wake_queue(locked: SubscriptionRecord) -> None:
+    """Make a queue's consumers look at their cursors again."""
     subscriptions.increment_generations([locked.subscription_id])
     events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
 
@@ -286,6 +308,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
             raise SegmentStoreMissing(segment_id=segment_id)
 
         positions = resolve_start(topic, start, {segment_id: _extent(record, entry)})
+        # Plan as if the topic had only this segment. The other segments keep their backlogs.
         segment_backlog = replace(backlog, segments={segment_id: entry})
         segment_plan = _plan_seek(record, segment_backlog, positions, forward_only=_is_end(start))
         return _Plan(segment_plan.moves, {**backlog.unacknowledged, **segment_plan.remaining})
@@ -322,9 +345,11 @@ def _move(
     preview: bool,
     subject: Subject | None,
 ) -> SeekResult:
+    """Run `_plan_and_move`, after fetching any payloads that it needs from Pulsar storage."""
     with payloads.retain():
         if is_configured() and not preview:
-            # A plan can read messages. The transaction cannot wait for Pulsar, so read them first.
+            # A plan can read messages, but its transaction must not wait for Pulsar. So a preview reads them
+            # first, and `retain` keeps them in memory for the real run.
             _plan_and_move(name, subscription, planner, verb=verb, preview=True, subject=subject)
         return _plan_and_move(name, subscription, planner, verb=verb, preview=preview, subject=subject)
 
@@ -338,6 +363,11 @@ def _plan_and_move(
     preview: bool,
     subject: Subject | None,
 ) -> SeekResult:
+    """Make a plan with `planner`, apply it unless this is a `preview`, and return its effect.
+
+    The `verb` names the audit entry. "seek" restarts the delivery at the new positions. "skip" and
+    "clear_backlog" acknowledge the messages below them.
+    """
     validate_part(subscription, "subscription")
     if preview:
         topic = topics.read(name)
@@ -355,6 +385,8 @@ def _plan_and_move(
         backlog = read_backlog(locked, topic.layout)
         plan = planner(topic, locked, backlog)
 
+        # Both steps need the cursors before the move: a replicated subscription saves its progress for its
+        # peers, and the statistics count the messages that are passed.
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
         quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
         if verb == "seek":
@@ -380,6 +412,7 @@ def _count_skipped(
     """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
     lock_cursors(subscription, topic.layout)
 
+    # `starts` and `ends` have the positions before and after the move, by segment id.
     positions = {cursor: move.position for cursor, move in sorted(plan.moves.items())}
     ends = {cursor.key.segment_id: position for cursor, position in positions.items()}
     starts = {
@@ -394,15 +427,18 @@ def _count_skipped(
     if any(len(entry.cursors) > 1 for entry in backlog.segments.values()):
         divided_counts = count_divided(topic.incarnation, ends, subscription=subscription.name)
         for (segment_id, _), count in divided_counts.items():
+            # That count can be an estimate. A skip by count already knows its exact number.
             counts[segment_id] = plan.skipped.get(segment_id, count)
 
     return sum(counts.values())
 
 
 def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
-    """Return the end of each segment that a seek replays. No peer may cut that short.
+    """Return the end of each segment that a seek replays, by segment id.
 
-    The cursor cannot tell whether a seek goes back, because a peer may have acknowledged messages beyond it.
+    The acknowledgements of a replication peer are ignored below that end, or they would cut the replay short.
+    Every move that may go back counts. The cursor cannot tell whether it really does, because a peer may have
+    acknowledged messages beyond the cursor.
     """
     return {
         cursor.key.segment_id: backlog.segments[cursor.key.segment_id].stable_offset
@@ -457,6 +493,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
         cpu_seconds=SKIP_CPU_SECONDS,
     )
 
+    # Find out how many messages each segment can give. For a divided one, that means reading its oldest.
     available_counts = backlog.reachable
     oldest_by_segment: dict[int, _Oldest] = {}
     exact_counts: dict[int, int] = {}
@@ -472,6 +509,7 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
         elif not entry.exact:
             available_counts[segment_id] = maxsize  # No count exhausts it, so its children get none.
 
+    # Share the total among the segments, and turn each share into positions.
     moves: dict[Cursor, Move] = {}
     skipped_counts = next_messages(layout, available_counts | exact_counts, total)
     for segment_id, count in skipped_counts.items():
@@ -479,8 +517,10 @@ def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layou
         cursors = _list_cursors(subscription, entry)
         is_count_exact = entry.exact or segment_id in exact_counts
         if is_count_exact and count >= exact_counts.get(segment_id, entry.messages):
+            # The share is the segment's whole backlog.
             moves |= dict.fromkeys(cursors, Move(entry.stable_offset, forward_only=True))
         elif segment_id in oldest_by_segment:
+            # A divided segment gives fewer messages than its share if the scan has ended early.
             end, taken_count = oldest_by_segment[segment_id].take(count)
             skipped_counts[segment_id] = taken_count
             moves |= _skip_below(cursors, entry, end)
@@ -507,6 +547,7 @@ def _position_after_skip(cursor: Cursor, entry: SegmentBacklog, count: int) -> i
 
 
 def _invisible_ahead(cursor: Cursor, entry: SegmentBacklog) -> Ranges:
+    """Return the offsets in the backlog that are aborted, or addressed to another subscription."""
     if not any(row.aborted for row in entry.cursors):
         return ()
     return get_storage().invisible_ranges(
@@ -515,6 +556,7 @@ def _invisible_ahead(cursor: Cursor, entry: SegmentBacklog) -> Ranges:
 
 
 def _skip_below(cursors: list[Cursor], entry: SegmentBacklog, end: int) -> dict[Cursor, Move]:
+    """Return a move to `end` for each cursor that is still below it. `cursors` names those of `entry`."""
     cursors_behind = (
         cursor for cursor, row in zip(cursors, entry.cursors, strict=True) if row.next_offset < end
     )
@@ -525,7 +567,7 @@ class _Oldest:
     """Finds the oldest `limit` unacknowledged messages of a divided segment, as far as a scan reaches.
 
     Attributes:
-        offsets: Those of the messages that it has found.
+        offsets: The offsets of the messages that it has found.
         is_all: Whether the segment has no others.
     """
 
@@ -538,6 +580,7 @@ class _Oldest:
 
         found_offsets: list[int] = []
         self._scanned_to = 0
+        """The offset up to which the messages were read."""
         if disputed:
             for batch, offsets in unread.read_messages(scan):
                 found_offsets += offsets
@@ -553,7 +596,10 @@ class _Oldest:
         self.offsets = merge_ranges(runs)
 
     def take(self, count: int) -> tuple[int, int]:
-        """Return the offset after up to `count` messages, and their number."""
+        """Return the offset just after the first `count` messages, and their number.
+
+        If fewer were found, return the offset at which the scan has ended, and that smaller number.
+        """
         position = 0
         taken_count = 0
         for first, end in self.offsets:
@@ -567,6 +613,7 @@ class _Oldest:
 
 
 def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:
+    """Describe each segment before and after a plan. A divided segment shows its lowest position."""
     targets: dict[int, int] = {}
     for cursor, move in plan.moves.items():
         segment_id = cursor.key.segment_id

@@ -21,6 +21,7 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import Cursor, SegmentKey
 
 REVOKE_CLAIMS = Move(0, forward_only=True)
+"""This move leaves the position as it is. Like any skip, it takes a queue's messages back from consumers."""
 
 
 def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, subject: Subject) -> None:
@@ -35,11 +36,14 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
         return
     _check_subscription(name, record, kind, subject)
 
+    # A queue has one cursor per segment, so a stream's key ranges are joined first. That can read messages,
+    # and so happens before the locks are taken.
     try:
         if kind is SubscriptionType.QUEUE:
             key_ranges.make_whole(record)
     except KeyRangesApart:
-        if key_ranges.list_divided(record.subscription_id):  # Otherwise another new consumer was faster.
+        # If nothing is divided any more, a concurrent request has joined the ranges first.
+        if key_ranges.list_divided(record.subscription_id):
             raise
 
     with transaction.atomic():
@@ -52,6 +56,8 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
         lock_cursors(before, topic.layout)
         _check_cursors(before)
 
+        # Whatever consumers have left unfinished becomes ordinary backlog: a stream's pending messages, which
+        # its key ranges have read past, and a queue's claimed messages.
         pending.restore_order(before)
         segment_ids = list(topic.layout.segments)
         cursors = [
@@ -60,6 +66,7 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
         move_cursors(dict.fromkeys(cursors, REVOKE_CLAIMS))
 
         after = subscriptions.write_type(before.subscription_id, kind)
+        # Forget which messages may have crashed a consumer, and give every segment a new generation.
         delete_suspects(after.subscription_id, segment_ids)
         reconcile_after_seek(after, segment_ids=segment_ids)
 
@@ -75,9 +82,11 @@ def change_type(*, name: TopicName, subscription: str, kind: SubscriptionType, s
 def _check_subscription(
     name: TopicName, subscription: SubscriptionRecord, kind: SubscriptionType, subject: Subject
 ) -> None:
+    """Raise an error if the subject may not change the type, or if the subscription's use forbids it."""
     roles.require(subject, name, subscription)
     if describe_clients(subscription.incarnation, subscription_id=subscription.subscription_id):
-        # Read it again, because those consumers may just have made the same change.
+        # A subscription with consumers keeps its type, so this normally raises SubscriptionTypeMismatch. The
+        # type is read again, because those consumers may just have made the same change.
         subscriptions.check_type(subscriptions.get(subscription.subscription_id), kind)
 
     if subscription.type is SubscriptionType.CHECKPOINT or subscription.name.startswith(REDRIVE_PREFIX):
@@ -95,6 +104,7 @@ def _check_subscription(
 
 
 def _check_cursors(locked: SubscriptionRecord) -> None:
+    """Raise an error if the cursors have state that the other type cannot take over."""
     if divided := key_ranges.list_divided(locked.subscription_id):
         raise KeyRangesApart(subscription=locked.name, segment_id=divided[0].segment_id)
 

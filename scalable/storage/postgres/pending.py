@@ -2,6 +2,15 @@
 
 A cursor *sets a message aside* when its key range passes the message without acknowledging it. The message
 then has a row with its key id, until its holder acknowledges it. The SQL functions are in `sql/pending.sql`.
+
+* Such a message is *pending*. It is *held* while a consumer, its *holder*, has it, and *waiting* otherwise.
+* A *key id* is the hash of the message's key, or an id of its own for a keyless or delayed message. The low
+  16 bits (`key_id & 65535`) are the *bucket hash*, which decides the key range and thus the cursor.
+* A cursor's *ordered position* is its first offset that is neither acknowledged nor pending.
+* A *location* is a segment id and an offset.
+
+In the statements, `at` is a cursor's current state. `OFFSET 0` keeps PostgreSQL from merging a subquery into
+the outer query, so that it remains an index lookup for each outer row.
 """
 
 from collections import defaultdict
@@ -29,6 +38,9 @@ _TOTAL = "SELECT segment_total_set_aside(%s::bigint, %s::text)"
 _RESTORE_ORDER = "SELECT segment_restore_order(%s::bigint, %s::text)"
 _COUNT = f"SELECT id, min(ARRAY[segment, at_offset]), count(*) FROM ({_LIST}) AS found GROUP BY 1"
 _CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at"
+# Counts the messages on one `side` of each key's `held_until`, which is a location. The CASE turns that into
+# an offset in the cursor's segment: all messages of an earlier segment are held, and none of a later one.
+# Only the index by key has `cursor_id + 0`, so that expression keeps the plan from scanning a whole cursor.
 _COUNT_HELD = f"""
 WITH cursors AS MATERIALIZED (
     SELECT l.segment_id, c.* FROM {_CURSORS}
@@ -44,6 +56,7 @@ SELECT count(*) FROM (
 _COUNT_UNDELAYED = (
     "SELECT segment_count_set_aside_below(%s::bigint, %s::text, %s::bigint, %s::bigint, %s::integer)"
 )
+# Takes each cursor's first due message, and of those the one that became deliverable earliest.
 _OLDEST = f"""
 SELECT p.key_id FROM {_CURSORS}, LATERAL (
     SELECT key_id, batch_offset, first_offset FROM segment_list_due(at, 1, only_set_aside => true)
@@ -65,6 +78,7 @@ SELECT c.hash_start, c.hash_end, segment_ordered_position(at), at.set_aside,
   FROM {_CURSORS}
  WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
+# Finds the pending messages among the wanted offsets, grouped by cursor.
 _LOCATE = """
 SELECT wanted.number, found.*
   FROM unnest(%(segment_ids)s::bigint[], %(offsets)s::text[])
@@ -81,7 +95,10 @@ SELECT wanted.number, found.*
 
 
 class PendingStore(PostgresBase):
-    """Missing stores and cursors are ignored. A writer must hold the subscription lock."""
+    """Reads and changes pending messages.
+
+    Missing segments and cursors are ignored. A writer must hold the subscription lock.
+    """
 
     def set_aside(
         self, *, incarnation: int, subscription: str, changes: Mapping[KeyRange, CursorChange]
@@ -118,7 +135,10 @@ class PendingStore(PostgresBase):
     def list_set_aside(
         self, *, incarnation: int, subscription: str, scans: Sequence[KeyScan]
     ) -> Mapping[int, list[PendingMessage]]:
-        """Return the messages by key id, oldest first. Keys without any are left out."""
+        """Return the pending messages that the `scans` select, by key id and oldest first.
+
+        Keys without any are left out.
+        """
         if not scans:
             return {}
         rows = prepared.execute(_LIST, [incarnation, subscription, to_json(scans)])
@@ -140,7 +160,7 @@ class PendingStore(PostgresBase):
     def count_key_messages(
         self, *, incarnation: int, subscription: str, keys: Sequence[PendingKey], held: bool, limit: int
     ) -> int:
-        """Count up to `limit` of these keys' `held` messages, or else of their waiting ones."""
+        """Count up to `limit` pending messages of these keys: held ones if `held`, or else waiting ones."""
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
@@ -158,6 +178,7 @@ class PendingStore(PostgresBase):
         self, *, incarnation: int, subscription: str, subscription_id: int, limit: int
     ) -> int:
         """Count up to `limit` pending messages, without examining the delayed ones."""
+        # The key id of a delayed message has the bit DELAYED, so all other ids are below that value.
         values = [incarnation, subscription, subscription_id, DELAYED, limit]
         return int(prepared.execute(_COUNT_UNDELAYED, values)[0][0])
 
@@ -169,10 +190,10 @@ class PendingStore(PostgresBase):
     def read_blocked_hashes(
         self, key: SegmentKey, *, subscription: str
     ) -> list[tuple[Hashes, int, dict[int, int]]]:
-        """Return each cursor's ordered position, and the first pending offset of each bucket hash.
+        """Return a row for each cursor: its hashes, its ordered position and its blocked bucket hashes.
 
-        Both come from one snapshot. Otherwise, a message that has returned to its range would seem
-        acknowledged.
+        The last maps each bucket hash with pending messages to the first offset of those. All values come
+        from one snapshot. Otherwise, a message that has returned to its range would seem acknowledged.
         """
         values = [key.incarnation, key.segment_id, subscription]
         rows = prepared.execute(_BLOCKED_HASHES, values, prepare=False)
@@ -181,9 +202,11 @@ class PendingStore(PostgresBase):
     def read_passed(
         self, key: SegmentKey, *, subscription: str, max_ranges: int
     ) -> list[tuple[Hashes, Ranges, int]]:
-        """Return each cursor's lowest acknowledged or pending offsets, and its number of pending messages.
+        """Return a row for each cursor: its hashes, its passed offsets and its number of pending messages.
 
-        Both come from one snapshot. Otherwise, a message that was just set aside would seem acknowledged.
+        An offset is *passed* if it is acknowledged or pending. Beyond the ordered position, only the first
+        `max_ranges` runs are listed. All values come from one snapshot. Otherwise, a message that was just
+        set aside would seem acknowledged.
         """
         values = {**key_parameters(key), "subscription": subscription, "max_ranges": max_ranges}
         rows = prepared.execute(_PASSED, values, prepare=False)
@@ -197,7 +220,11 @@ class PendingStore(PostgresBase):
     def plan_pending_reservations(
         self, wanted: Sequence[tuple[int, Ranges]], *, incarnation: int, subscription: str
     ) -> list[list[ReservationRequest]]:
-        """For each segment id with offsets, return a request per cursor that has set any of them aside."""
+        """Build the requests by which a transaction *reserves* pending messages, which its commit finishes.
+
+        `wanted` has pairs of a segment id and offsets. For each pair, the result has a list with one request
+        per cursor that has set any of those offsets aside. Offsets that are not pending are left out.
+        """
         if not wanted:
             return []
 
@@ -219,9 +246,11 @@ class PendingStore(PostgresBase):
                 subscription,
                 generation,
                 merge_ranges((offset, offset + 1) for offset in pending_offsets),
+                # Only these messages are acknowledged. Nothing is acknowledged cumulatively.
                 position=0,
                 acknowledged=0,
                 hashes=(first_hash, last_hash),
+                # The range has passed these messages, so an abort need not restart its delivery.
                 restarts=False,
             )
             plans[number - 1].append(request)
