@@ -281,7 +281,7 @@ def _backlog(
 
     # Open transactions have written to these segments, so they cannot finish and their descendants wait.
     pinned_ids = {
-        segment_id for segment_id, entry in segments.items() if entry.stable_offset < entry.end_offset
+        segment_id for segment_id, backlog in segments.items() if backlog.stable_offset < backlog.end_offset
     }
     held_back_ids = frozenset(
         child_id for parent_id in pinned_ids for child_id in layout.descendants(parent_id)
@@ -289,7 +289,7 @@ def _backlog(
 
     # A replication link's backlog also has the messages behind those transactions.
     if pinned_ids and is_reserved(subscription.name):
-        for segment_id, count in _count_held(subscription.incarnation, pinned_ids).items():
+        for segment_id, count in _count_behind_transactions(subscription.incarnation, pinned_ids).items():
             segments[segment_id] = replace(
                 segments[segment_id], messages=segments[segment_id].messages + count
             )
@@ -302,8 +302,8 @@ def _backlog(
         finished_ids = _find_finished(layout, segments) - pinned_ids
 
     undrained = [
-        entry.segment
-        for segment_id, entry in segments.items()
+        backlog.segment
+        for segment_id, backlog in segments.items()
         if segment_id not in recorded_ids or segment_id not in finished_ids
     ]
     return Backlog(segments, undrained, frozenset(segments) - finished_ids, held_back_ids)
@@ -311,9 +311,11 @@ def _backlog(
 
 def _find_finished(layout: Layout, segments: Mapping[int, SegmentBacklog]) -> frozenset[int]:
     """Return the ids of the sealed segments whose messages are all acknowledged or pending."""
-    unacknowledged = {segment_id: entry.messages for segment_id, entry in segments.items()}
+    unacknowledged = {segment_id: backlog.messages for segment_id, backlog in segments.items()}
     passed_ids = {
-        segment_id for segment_id, entry in segments.items() if all(part.is_drained for part in entry.ranges)
+        segment_id
+        for segment_id, backlog in segments.items()
+        if all(part.is_drained for part in backlog.ranges)
     }
     # The first set has the sealed segments without any backlog. The second adds those with pending messages.
     return drained_segments(layout, unacknowledged) | passed_ids
@@ -340,11 +342,11 @@ def count_backlogs(
             pinned_ids[subscription].add(segment_id)
 
     for subscription, segment_ids in pinned_ids.items():
-        counts[subscription] += sum(_count_held(incarnation, segment_ids).values())
+        counts[subscription] += sum(_count_behind_transactions(incarnation, segment_ids).values())
     return counts
 
 
-def _count_held(incarnation: int, segment_ids: Collection[int]) -> dict[int, int]:
+def _count_behind_transactions(incarnation: int, segment_ids: Collection[int]) -> dict[int, int]:
     """Count the messages behind open transactions that are neither aborted nor open themselves, by segment.
 
     No consumer can read these messages yet, so they are not part of a consumer's backlog. But they are part
@@ -398,12 +400,14 @@ def _segment_backlog(
         return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
 
     # Each cursor also counts the offsets of the other ranges, so the messages' keys must be read.
-    unread = Unacknowledged(incarnation, cursors, for_owner=True)
-    count = DividedCount(unread, scan)
+    unacknowledged = Unacknowledged(incarnation, cursors, for_owner=True)
+    count = DividedCount(unacknowledged, scan)
     ranges_without_pending = count.list_ranges()
     uncertain = count.at_most - sum(part.messages for part in ranges_without_pending)
 
-    ranges = tuple(part.add_set_aside(unread.set_aside[part.key.hashes]) for part in ranges_without_pending)
+    ranges = tuple(
+        part.add_set_aside(unacknowledged.set_aside[part.key.hashes]) for part in ranges_without_pending
+    )
     messages = sum(part.messages for part in ranges)
     return SegmentBacklog(segment, cursors, messages, ranges, count.exact, uncertain)
 
@@ -420,12 +424,12 @@ def count_divided(
     scan = Scan()
 
     # A count ends at the stable offset, so replacing that offset makes the count end where the caller wants.
-    cut_cursors = [
+    shortened_cursors = [
         replace(row, stable_offset=ends[row.segment_id]) for row in rows if not row.key_range.is_whole
     ]
     return {
-        key: DividedCount(Unacknowledged(incarnation, cursors), scan).messages
-        for key, cursors in index_backlogs(cut_cursors).items()
+        segment_and_name: DividedCount(Unacknowledged(incarnation, cursors), scan).messages
+        for segment_and_name, cursors in index_backlogs(shortened_cursors).items()
     }
 
 
@@ -441,7 +445,7 @@ def read_heads(incarnation: int, backlog: Backlog) -> dict[KeyRange, Head]:
                 positions[part.key] = (segment_id, part.position)
 
     heads = get_storage().find_heads(incarnation=incarnation, positions=set(positions.values()))
-    return {key: heads[position] for key, position in positions.items() if position in heads}
+    return {key_range: heads[position] for key_range, position in positions.items() if position in heads}
 
 
 @dataclass(frozen=True, slots=True)

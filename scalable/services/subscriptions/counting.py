@@ -113,7 +113,7 @@ class Unacknowledged:
         self.cursors = cursors
         self.store = SegmentKey(incarnation, cursors[0].segment_id)
         self.set_aside = {cursor.hashes: cursor.set_aside for cursor in cursors}
-        self._starts = [cursor.first_hash for cursor in cursors[1:]]
+        self._hash_boundaries = [cursor.first_hash for cursor in cursors[1:]]
         """The first bucket hash of each range but the first. Bisecting it gives a hash's cursor index."""
 
         # `next_offset` is a cursor's first unacknowledged message. `ordered_offset` also passes pending ones.
@@ -215,7 +215,7 @@ class Unacknowledged:
 
         The keys of a corrupt batch are unknown. It counts for the cursor that has acknowledged least of it.
         """
-        if not self._starts:
+        if not self._hash_boundaries:
             return [0] * batch.count
 
         try:
@@ -225,7 +225,7 @@ class Unacknowledged:
             unacknowledged_counts = [count_offsets(clip_ranges(runs, *span)) for runs in self.by_cursor]
             slowest_index = unacknowledged_counts.index(max(unacknowledged_counts))
             return [slowest_index] * batch.count
-        return [bisect_right(self._starts, hash16) for hash16 in hashes]
+        return [bisect_right(self._hash_boundaries, hash16) for hash16 in hashes]
 
     def has(self, index: int, offset: int) -> bool:
         """Return whether an offset is unacknowledged in the cursor with this index."""

@@ -53,18 +53,21 @@ def group_by_range(record: SubscriptionRecord, owned: Owned, keys: Sequence[Pend
 
 def count_messages(record: SubscriptionRecord, due: DueKeys) -> dict[KeyRange, Counter[int]]:
     """Count each range's pending messages by bucket hash. For a long backlog, the result is a lower bound."""
-    places: dict[int, tuple[KeyRange, int]] = {}
+    range_and_hash_by_key: dict[int, tuple[KeyRange, int]] = {}
     for key_range, keys in due.items():
         for key in keys:
-            places[key.key_id] = (key_range, bucket_hash(key.key_hash))
+            range_and_hash_by_key[key.key_id] = (key_range, bucket_hash(key.key_hash))
 
-    scans = [KeyScan(key_id, after=None, max_messages=COUNTED_MESSAGES // len(places)) for key_id in places]
+    scans = [
+        KeyScan(key_id, after=None, max_messages=COUNTED_MESSAGES // len(range_and_hash_by_key))
+        for key_id in range_and_hash_by_key
+    ]
     counts_by_key = get_storage().count_set_aside(
         incarnation=record.incarnation, subscription=record.name, scans=scans
     )
 
     counts = {key_range: Counter[int]() for key_range in due}
     for key_id, (_, count) in counts_by_key.items():
-        key_range, hash16 = places[key_id]
+        key_range, hash16 = range_and_hash_by_key[key_id]
         counts[key_range][hash16] += count
     return counts

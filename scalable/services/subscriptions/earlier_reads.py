@@ -28,12 +28,14 @@ def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[
     """Return an entry for each key range that a consumer owns, unless the segment has been pruned."""
     stored = subscriptions.current_ownerships(subscription.subscription_id)
     generations = {
-        key: ownership.generation for key, ownership in stored.owned.items() if ownership.owner == consumer
+        key_range: ownership.generation
+        for key_range, ownership in stored.owned.items()
+        if ownership.owner == consumer
     }
     if not generations:
         return []
 
-    segment_ids = {key.segment_id for key in generations}
+    segment_ids = {key_range.segment_id for key_range in generations}
     layout = subscriptions.read_layout(subscription.incarnation, segment_ids)
 
     # A division keeps the generation. So a range that is now only a part of its segment may have been
@@ -42,10 +44,10 @@ def list_earlier_reads(subscription: SubscriptionRecord, consumer: str) -> list[
 
     return [
         EarlierRead(
-            layout.get(key.segment_id),
+            layout.get(key_range.segment_id),
             generation,
-            is_shared=not key.is_whole and (key.segment_id, generation) not in read_whole,
+            is_shared=not key_range.is_whole and (key_range.segment_id, generation) not in read_whole,
         )
-        for key, generation in generations.items()
-        if key.segment_id in layout.segments
+        for key_range, generation in generations.items()
+        if key_range.segment_id in layout.segments
     ]

@@ -55,8 +55,8 @@ JOIN_CPU_SECONDS = 2.0
 def divide_locked(subscription: SubscriptionRecord, divisions: Mapping[KeyRange, Sequence[KeyRange]]) -> None:
     """Replace ranges of a locked subscription by their parts, unless it is exclusive or at its limit."""
     with change_assignment(subscription, everything=True) as plan:
-        for key, parts in divisions.items():
-            plan.divide(key, parts)
+        for key_range, parts in divisions.items():
+            plan.divide(key_range, parts)
 
 
 # Sampling
@@ -166,17 +166,17 @@ def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> 
     Raises KeyRangesApart if the parts' cursors differ by more messages or runs than a join can handle.
     """
     scan = _start_long_scan()
-    return [_plan_join(subscription, key, scan) for key in keys]
+    return [_plan_join(subscription, key_range, scan) for key_range in keys]
 
 
-def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> Join:
+def _plan_join(subscription: SubscriptionRecord, key_range: KeyRange, scan: Scan) -> Join:
     """Find the offsets that the joined cursor must leave unacknowledged.
 
     A cursor also passes the offsets of other ranges. If one half is at offset 4 and the other at 9, they
     agree on everything below 4 and from 9 on. The offsets between are *disputed*. Only those messages are
     read, and the cursor with a message's hash decides.
     """
-    cursors = _read_cursors(subscription, key)
+    cursors = _read_cursors(subscription, key_range)
     first_hashes = [cursor.hashes[0] for cursor in cursors]
     runs_by_cursor = [cursor.unacknowledged for cursor in cursors]
 
@@ -187,12 +187,12 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
     disputed = subtract_ranges(chain.from_iterable(runs_by_cursor), passed_by_none)
 
     unacknowledged_runs = list(passed_by_none)
-    store = SegmentKey(subscription.incarnation, key.segment_id)
+    store = SegmentKey(subscription.incarnation, key_range.segment_id)
     for (first, end), hashes in _read_hashes(store, disputed, scan):
         if not hashes:  # A corrupt batch stays unacknowledged.
             unacknowledged_runs.append((first, end))
         for offset, hash16 in enumerate(hashes, first):
-            if key.has_hash(hash16):
+            if key_range.has_hash(hash16):
                 cursor_index = bisect_right(first_hashes, hash16) - 1
                 if clip_ranges(runs_by_cursor[cursor_index], offset, offset + 1):
                     unacknowledged_runs.append((offset, offset + 1))
@@ -202,8 +202,8 @@ def _plan_join(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -> J
     # not have been read, and would wrongly count as acknowledged.
     is_fragmented = any(len(runs) > MAX_UNACKNOWLEDGED_RANGES for runs in [unacknowledged, *runs_by_cursor])
     if is_fragmented or (disputed and scan.is_spent):
-        raise KeyRangesApart(subscription=subscription.name, segment_id=key.segment_id)
-    return Join(key, cursors, unacknowledged)
+        raise KeyRangesApart(subscription=subscription.name, segment_id=key_range.segment_id)
+    return Join(key_range, cursors, unacknowledged)
 
 
 def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequence[CursorState]:
@@ -254,13 +254,13 @@ def apply_joins(subscription: SubscriptionRecord, joins: Sequence[Join]) -> None
     events.publish(events.AssignmentChanged(locked.subscription_id, locked.incarnation))
 
 
-def _is_partly_drained(stored: Ownerships, key: KeyRange) -> bool:
+def _is_partly_drained(stored: Ownerships, key_range: KeyRange) -> bool:
     """Return whether some parts of a range are drained, but not all.
 
     Joining such parts undoes their drain, which makes their descendants wait again.
     """
-    drained_size = sum(part.size for part in stored.drained_ranges if key.contains(part))
-    return 0 < drained_size < key.size
+    drained_size = sum(part.size for part in stored.drained_ranges if key_range.contains(part))
+    return 0 < drained_size < key_range.size
 
 
 def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> bool:
@@ -269,29 +269,30 @@ def _try_to_join(locked: SubscriptionRecord, stored: Ownerships, join: Join) -> 
     Returns whether that succeeded. It fails if a part has an owner or reserved messages, or if its cursor has
     moved since the plan was made. The caller must then roll back.
     """
-    key = join.key
+    key_range = join.key
     released_parts = {
         part: ownership
         for part, ownership in stored.owned.items()
-        if key.contains(part) and ownership.owner is None
+        if key_range.contains(part) and ownership.owner is None
     }
     # Parts never overlap, so their sizes add up to the whole only if every part is released.
-    if sum(part.size for part in released_parts) != key.size:
+    if sum(part.size for part in released_parts) != key_range.size:
         return False
-    if _read_cursors(locked, key) != join.cursors:
+    if _read_cursors(locked, key_range) != join.cursors:
         return False
 
     generation = max(ownership.generation for ownership in released_parts.values()) + 1
     is_drained = stored.drained_ranges.issuperset(released_parts)
-    joined_range = Ownerships({key: Ownership(generation=generation)}, frozenset([key] if is_drained else []))
-    subscriptions.delete_ownerships(locked.subscription_id, key)
+    drained_ranges = frozenset([key_range] if is_drained else [])
+    joined_range = Ownerships({key_range: Ownership(generation=generation)}, drained_ranges)
+    subscriptions.delete_ownerships(locked.subscription_id, key_range)
     subscriptions.write_ownerships({locked.subscription_id: joined_range})
 
     # This refuses cursors with reserved messages.
     return get_storage().join_cursors(
-        SegmentKey(locked.incarnation, key.segment_id),
+        SegmentKey(locked.incarnation, key_range.segment_id),
         subscription=locked.name,
-        hashes=key.hashes,
+        hashes=key_range.hashes,
         generation=generation,
         unacknowledged=join.unacknowledged,
     )
@@ -307,8 +308,8 @@ def list_divided(subscription_id: int) -> list[KeyRange]:
 
 def make_whole(subscription: SubscriptionRecord) -> None:
     """Join all ranges of a subscription without consumers. Hold no lock. Raises KeyRangesApart."""
-    if keys := list_divided(subscription.subscription_id):
-        apply_joins(subscription, plan_joins(subscription, keys))
+    if divided_segments := list_divided(subscription.subscription_id):
+        apply_joins(subscription, plan_joins(subscription, divided_segments))
 
 
 def set_exclusive(

@@ -490,17 +490,20 @@ def lost_segments(
     sorted_ranges = [] if generations.keys() <= owned.keys() else sorted(owned)
 
     errors: dict[KeyRange, GenerationSuperseded | SegmentNotOwned] = {}
-    for key, generation in generations.items():
-        part_ranges = [key] if key in owned else find_overlapping(sorted_ranges, key)
+    for key_range, generation in generations.items():
+        part_ranges = [key_range] if key_range in owned else find_overlapping(sorted_ranges, key_range)
         parts = {part: owned[part] for part in part_ranges}
         try:
-            find_owned_parts(parts, key, consumer=consumer, generation=generation)
+            find_owned_parts(parts, key_range, consumer=consumer, generation=generation)
         except (GenerationSuperseded, SegmentNotOwned) as error:
             # A drained range has no owner, but keeps its generation. Its last owner may still be reading up
             # to the end, and has not lost it.
             vacated = Ownership(generation=generation)
-            if not any(key.contains(part) and ownership == vacated for part, ownership in parts.items()):
-                errors[key] = error
+            has_drained_part = any(
+                key_range.contains(part) and ownership == vacated for part, ownership in parts.items()
+            )
+            if not has_drained_part:
+                errors[key_range] = error
     return errors
 
 

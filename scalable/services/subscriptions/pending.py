@@ -525,12 +525,12 @@ def release_consumers(locked: SubscriptionRecord, names: Collection[str], *, van
 
     if vanished:
         owned = subscriptions.current_ownerships(locked.subscription_id).owned
-        lost_ranges = {key for key, ownership in owned.items() if ownership.owner in names}
+        lost_ranges = {key_range for key_range, ownership in owned.items() if ownership.owner in names}
 
         cursors = get_storage().backlogs(
             incarnation=locked.incarnation,
             subscription=locked.name,
-            segment_ids={key.segment_id for key in lost_ranges},
+            segment_ids={key_range.segment_id for key_range in lost_ranges},
             # This saves counting aborted messages. Only counts become inexact, and this code uses offsets.
             exact=False,
         )
@@ -590,8 +590,8 @@ def _restart_delivery(locked: SubscriptionRecord, ranges_with_pending: set[KeyRa
         # These ranges have messages to read again, so their descendants must wait.
         plan.drained -= ranges_with_pending
         # A new generation makes each owner drop what it has received, and start again at the cursor.
-        for key, ownership in plan.owned.items():
-            plan.owned[key] = ownership.after_seek()
+        for key_range, ownership in plan.owned.items():
+            plan.owned[key_range] = ownership.after_seek()
 
 
 def end_retry_delays(locked: SubscriptionRecord, skipped: Mapping[int, Ranges]) -> None:

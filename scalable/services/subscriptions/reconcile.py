@@ -108,9 +108,9 @@ def reconcile_locked(
     """
     with change_assignment(subscription, named=ended) as plan:
         plan.drained.update(map(KeyRange, ended))
-        for key, ownership in plan.owned.items():
+        for key_range, ownership in plan.owned.items():
             if ownership.owner in replaced:
-                plan.owned[key] = ownership.restarted()
+                plan.owned[key_range] = ownership.restarted()
 
 
 def reconcile_after_seek(
@@ -126,9 +126,9 @@ def reconcile_after_seek(
     """
     segment_ids = set(segment_ids)
     with change_assignment(subscription, everything=True) as plan:
-        moved_ranges = [key for key in plan.owned if key.segment_id in segment_ids]
-        for key in moved_ranges:
-            plan.owned[key] = plan.owned[key].after_seek()
+        moved_ranges = [key_range for key_range in plan.owned if key_range.segment_id in segment_ids]
+        for key_range in moved_ranges:
+            plan.owned[key_range] = plan.owned[key_range].after_seek()
 
         plan.drained.difference_update(moved_ranges)
         plan.drained.update(map(KeyRange, ended))
@@ -139,9 +139,9 @@ def reconcile_after_abort(subscription: SubscriptionRecord, *, keys: Collection[
 
     The subscription must be locked.
     """
-    with change_assignment(subscription, named={key.segment_id for key in keys}) as plan:
-        for key in plan.owned.keys() & keys:
-            plan.owned[key] = plan.owned[key].restarted()
+    with change_assignment(subscription, named={key_range.segment_id for key_range in keys}) as plan:
+        for key_range in plan.owned.keys() & keys:
+            plan.owned[key_range] = plan.owned[key_range].restarted()
 
 
 def unowned(subscription: SubscriptionRecord) -> Ownership:
@@ -154,9 +154,11 @@ def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPl
     stored = window.stored
     consumers = window.consumers
     owned = {
-        key: ownership for key, ownership in stored.owned.items() if key.segment_id in window.segment_ids
+        key_range: ownership
+        for key_range, ownership in stored.owned.items()
+        if key_range.segment_id in window.segment_ids
     }
-    unassigned_ids = window.segment_ids - {key.segment_id for key in owned}
+    unassigned_ids = window.segment_ids - {key_range.segment_id for key_range in owned}
     owned |= dict.fromkeys(map(KeyRange, unassigned_ids), unowned(subscription))
 
     return AssignmentPlan(
@@ -247,9 +249,9 @@ class _TopicState:
 
         # A handover to NOBODY asks the owner to release a range. The rebalance may have divided an unreleased
         # range, so this applies to every range within one.
-        for key, ownership in plan.owned.items():
-            if any(unreleased.contains(key) for unreleased in unreleased_ranges):
-                plan.owned[key] = replace(ownership, next_owner=NOBODY)
+        for key_range, ownership in plan.owned.items():
+            if any(unreleased.contains(key_range) for unreleased in unreleased_ranges):
+                plan.owned[key_range] = replace(ownership, next_owner=NOBODY)
 
     def _drain_finished_ranges(
         self, subscription: SubscriptionRecord, plan: AssignmentPlan
@@ -278,11 +280,11 @@ class _TopicState:
     def _find_finished_ranges(self, subscription: SubscriptionRecord) -> dict[KeyRange, CursorBacklog]:
         """Return the drainable ranges whose cursors have reached the segment's end, with those cursors."""
         cursors_by_range = {}
-        for key in self._list_drainable(subscription):
-            for cursor in self._finished_cursors.get((subscription.name, key.segment_id), ()):
+        for key_range in self._list_drainable(subscription):
+            for cursor in self._finished_cursors.get((subscription.name, key_range.segment_id), ()):
                 # The plan may have divided the range, whereas its cursor is divided only at the end.
-                if cursor.key_range.contains(key):
-                    cursors_by_range[key] = cursor
+                if cursor.key_range.contains(key_range):
+                    cursors_by_range[key_range] = cursor
         return cursors_by_range
 
     def _list_drainable(self, subscription: SubscriptionRecord) -> list[KeyRange]:
@@ -294,7 +296,11 @@ class _TopicState:
         plan = self.plans[subscription]
         wall_ids = self._windows[subscription].walls
         undrained_ranges = plan.owned.keys() - plan.drained
-        return [key for key in undrained_ranges if plan.is_sealed(key) and key.segment_id not in wall_ids]
+        return [
+            key_range
+            for key_range in undrained_ranges
+            if plan.is_sealed(key_range) and key_range.segment_id not in wall_ids
+        ]
 
     @cached_property
     def _finished_cursors(self) -> Mapping[tuple[str, int], list[CursorBacklog]]:
@@ -304,7 +310,7 @@ class _TopicState:
         """
         segment_ids: set[int] = set()
         for subscription in self.plans:
-            segment_ids.update(key.segment_id for key in self._list_drainable(subscription))
+            segment_ids.update(key_range.segment_id for key_range in self._list_drainable(subscription))
 
         cursors = get_storage().backlogs(
             incarnation=self._incarnation,
@@ -329,20 +335,20 @@ class _TopicState:
         for subscription in changes:
             # A range leaves a plan only when its parts replace it.
             replaced_ranges = self._before[subscription].owned.keys() - self.plans[subscription].owned.keys()
-            divided_ranges += [(subscription, key) for key in replaced_ranges]
+            divided_ranges += [(subscription, key_range) for key_range in replaced_ranges]
         if not divided_ranges:
             return
 
         # The fences that follow write to other cursors too. Locking all at once keeps the lock order.
         storage = get_storage()
-        segment_ids = {key.segment_id for changed in changes.values() for key in changed.owned}
+        segment_ids = {key_range.segment_id for changed in changes.values() for key_range in changed.owned}
         storage.lock_cursors(
             incarnation=self._incarnation, segment_ids=list(segment_ids), subscription=self._name_filter
         )
 
-        for subscription, key in divided_ranges:
-            parts = sorted(part.hashes for part in changes[subscription].owned if key.contains(part))
-            store = SegmentKey(self._incarnation, key.segment_id)
+        for subscription, key_range in divided_ranges:
+            parts = sorted(part.hashes for part in changes[subscription].owned if key_range.contains(part))
+            store = SegmentKey(self._incarnation, key_range.segment_id)
             storage.divide_cursor(store, subscription=subscription.name, parts=parts)
 
     def _fence_former_owners(self, changes: Mapping[SubscriptionRecord, Ownerships]) -> None:
@@ -350,11 +356,11 @@ class _TopicState:
         new_generations = []
         for subscription, changed in changes.items():
             owned_before = self._before[subscription].owned
-            for key, ownership in changed.owned.items():
+            for key_range, ownership in changed.owned.items():
                 # The parts of a divided range have no earlier entry. They count from 0, so they are written.
-                generation_before = owned_before.get(key, Ownership()).generation
+                generation_before = owned_before.get(key_range, Ownership()).generation
                 if ownership.generation > generation_before:
-                    new_generations.append((key, subscription.name, ownership.generation))
+                    new_generations.append((key_range, subscription.name, ownership.generation))
 
         if new_generations:
             get_storage().advance_generations(incarnation=self._incarnation, generations=new_generations)
@@ -385,12 +391,12 @@ def _find_unreleased_ranges(
     at once, later messages of the same keys could overtake those. The owner must therefore release it first.
     """
     unreleased_ranges = set()
-    for key, cursor in finished_cursors.items():
-        ownership = plan.owned[key]
+    for key_range, cursor in finished_cursors.items():
+        ownership = plan.owned[key_range]
         # `skipped` shows an operator's skip. `missed_from` shows that a trim deleted unacknowledged messages.
         was_moved_for_owner = bool(ownership.skipped) or cursor.missed_from is not None
         if was_moved_for_owner and ownership.owner in plan.consumers:
-            unreleased_ranges.add(key)
+            unreleased_ranges.add(key_range)
 
     # A sole consumer gets the children too, so no other consumer can overtake it.
     if unreleased_ranges and subscription_metadata.sole_consumer(subscription.subscription_id):
@@ -402,9 +408,9 @@ def _find_changed_ranges(before: Ownerships, plan: AssignmentPlan) -> dict[KeyRa
     """Return the ranges that are new, have another ownership, or have become drained or undrained."""
     drain_changes = plan.drained.symmetric_difference(before.drained_ranges)
     return {
-        key: ownership
-        for key, ownership in plan.owned.items()
-        if ownership != before.owned.get(key) or key in drain_changes
+        key_range: ownership
+        for key_range, ownership in plan.owned.items()
+        if ownership != before.owned.get(key_range) or key_range in drain_changes
     }
 
 
@@ -441,6 +447,8 @@ def _start_handover(transfer: Transfer, generation: int) -> bool:
         if source_ranges:  # Unless retention has pruned the segment.
             # Take the range with the lowest generation, and among equals the last. A range that has moved
             # more often may have come to this consumer because of its backlog.
-            least_moved_range = max(source_ranges, key=lambda key: (-plan.owned[key].generation, key))
+            least_moved_range = max(
+                source_ranges, key=lambda key_range: (-plan.owned[key_range].generation, key_range)
+            )
             plan.move(least_moved_range, transfer.target)
     return bool(source_ranges)

@@ -271,8 +271,8 @@ def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range])
         # A pending message can be in a segment that has long been drained, so the plan needs every segment.
         with change_assignment(locked, everything=True) as plan:
             for cursor, offsets in skipped.items():
-                key = KeyRange(cursor.key.segment_id, cursor.hashes)
-                plan.owned[key] = plan.owned[key].after_skip(offsets)
+                key_range = KeyRange(cursor.key.segment_id, cursor.hashes)
+                plan.owned[key_range] = plan.owned[key_range].after_skip(offsets)
     else:
         _wake_queue(locked)
 

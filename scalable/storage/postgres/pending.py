@@ -41,7 +41,7 @@ _CURSORS = "segment_log l JOIN segment_cursor c USING (log_id), segment_current_
 # Counts the messages on one `side` of each key's `held_until`, which is a location. The CASE turns that into
 # an offset in the cursor's segment: all messages of an earlier segment are held, and none of a later one.
 # Only the index by key has `cursor_id + 0`, so that expression keeps the plan from scanning a whole cursor.
-_COUNT_HELD = f"""
+_COUNT_KEY_MESSAGES = f"""
 WITH cursors AS MATERIALIZED (
     SELECT l.segment_id, c.* FROM {_CURSORS}
      WHERE l.incarnation = %(incarnation)s AND c.subscription = %(subscription)s AND at.set_aside > 0)
@@ -117,7 +117,9 @@ class PendingStore(PostgresBase):
                 `MAX_PENDING_MESSAGES` unread ones. The caller must roll back, because other cursors may
                 already have changed.
         """
-        encoded_changes = to_json([_encode_change(key, change) for key, change in changes.items()])
+        encoded_changes = to_json(
+            [_encode_change(key_range, change) for key_range, change in changes.items()]
+        )
         rows = prepared.execute(
             _SET_ASIDE, [incarnation, subscription, encoded_changes, MAX_PENDING_MESSAGES]
         )
@@ -167,7 +169,7 @@ class PendingStore(PostgresBase):
             "keys": to_json(keys),
             "limit": limit,
         }
-        statement = _COUNT_HELD.format(side="<=" if held else ">")
+        statement = _COUNT_KEY_MESSAGES.format(side="<=" if held else ">")
         return int(prepared.execute(statement, parameters, prepare=False)[0][0])
 
     def total_set_aside(self, *, incarnation: int, subscription: str) -> int:
@@ -265,15 +267,15 @@ class PendingStore(PostgresBase):
         prepared.execute(_RESTORE_ORDER, [incarnation, subscription])
 
 
-def _encode_change(key: KeyRange, change: CursorChange) -> dict[str, object]:
+def _encode_change(key_range: KeyRange, change: CursorChange) -> dict[str, object]:
     """Return a change as a record for the SQL function `segment_set_aside`, which takes parallel arrays."""
     # The cursor first passes a new pending message like any other offset, and then adds a row for it.
     set_aside_runs = [(offset, offset + 1) for offset in change.set_aside]
     passed_runs = merge_ranges([*change.passed, *set_aside_runs])
 
     return {
-        "segment_id": key.segment_id,
-        "first_hash": key.hashes[0],
+        "segment_id": key_range.segment_id,
+        "first_hash": key_range.hashes[0],
         "passed": multirange(passed_runs),
         "offsets": list(change.set_aside),
         "key_ids": list(change.set_aside.values()),
@@ -285,8 +287,8 @@ def _encode_change(key: KeyRange, change: CursorChange) -> dict[str, object]:
 def _find_highest_offset(changes: Mapping[KeyRange, CursorChange], segment_id: int) -> int:
     """Return how far the changes reach in a segment."""
     offsets: list[int] = []
-    for key, change in changes.items():
-        if key.segment_id == segment_id:
+    for key_range, change in changes.items():
+        if key_range.segment_id == segment_id:
             offsets.extend(change.set_aside)
             offsets.extend(end for _, end in change.passed)
     return max(offsets)
