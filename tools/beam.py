@@ -1,4 +1,4 @@
-"""Install Beam and its Prism runner into the cache, for the extended tests and the benchmarks."""
+"""Install Beam and its Prism runner into the cache, for the extended tests."""
 
 import hashlib
 import re

@@ -1,4 +1,4 @@
-"""Build the Flink source and run jobs with it on a MiniCluster, for tests and benchmarks."""
+"""Build the Flink source and run jobs with it on a MiniCluster, for the tests."""
 
 import hashlib
 import json
@@ -98,7 +98,7 @@ class Cluster:
     def submit(
         self,
         *sources: Source,
-        kind: Literal["messages", "rows", "values", "windows", "count"] = "messages",
+        kind: Literal["messages", "rows", "values", "windows"] = "messages",
         readers: int = 1,
         restore: str | None = None,
         settings: Mapping[str, str] | None = None,

@@ -12,10 +12,9 @@ GROUPS = {
     "elasticity": ("elasticity", "ordered-delivery"),
     "pulsar": PULSAR,
     "growth": ("old-topics", "many-consumers", "waiting-jobs", "outages", "one-message", "write-capacity"),
-    "scaling": ("steady-state", "segments", "producers", "quiet-topic", "two-nodes", "idle"),
+    "scaling": ("steady-state", "segments", "producers"),
     "fleet": (
         "idle-consumers",
-        "joins",
         "fan-out",
         "single-jobs",
         "many-topics",

@@ -2,18 +2,14 @@
 
 import os
 import shutil
-import subprocess
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import TypeVar
-from urllib.parse import urlsplit
 
 import psutil
 from django.db import connection
 
-from launch.embedded import embedded_valkey
 from launch.processes.process import LaunchError, ManagedProcess
 from tools.bench.results import Comparison
 from tools.sandbox import LiveNode, ProcessFactory, Sandbox
@@ -46,7 +42,6 @@ class Bench:
         del environment["SCALABLE_RETENTION_SECONDS"]  # Measure the default.
         self.environment = environment
         self.database_url = environment["DATABASE_URL"]
-        self.redis_url = environment["REDIS_URL"]
         self.sandbox, self.directory = sandbox, sandbox.directory
         self.processes = ProcessFactory(sandbox, environment)
         self.quick = quick
@@ -74,20 +69,6 @@ class Bench:
         worker = self.processes.worker(concurrency=4, **environment)
         self.processes.beat(**environment)
         return worker
-
-    def second_installation(self) -> dict[str, str]:
-        """Create another database and Valkey, and return the environment of their nodes."""
-        execute("DROP DATABASE IF EXISTS scalable_bench_peer")
-        execute("CREATE DATABASE scalable_bench_peer")
-        valkey = embedded_valkey(directory=self.directory / "peer-valkey")
-        self.processes.run(valkey.spec)
-        environment = {
-            "DATABASE_URL": urlsplit(self.database_url)._replace(path="/scalable_bench_peer").geturl(),
-            "REDIS_URL": valkey.url,
-        }
-        prepare = [sys.executable, "-m", "scalable", "prepare", str(self.directory)]
-        subprocess.run(prepare, env={**os.environ, **environment}, stdout=subprocess.DEVNULL, check=True)
-        return environment
 
     def flush_disk(self) -> None:
         """Write out what earlier rounds left in memory, so that the next round does not pay for it."""

@@ -1,14 +1,10 @@
-"""Run producers and consumers on a topic, and verify the delivery."""
+"""Run producers and a consumer on a topic, and verify the delivery."""
 
 import asyncio
 import multiprocessing
-import os
-import socket
-import struct
 import threading
 import time
 from array import array
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import AsyncExitStack, ExitStack, contextmanager
@@ -16,20 +12,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import cycle
 from typing import Any, Literal, NamedTuple, Self
-from urllib.parse import urlsplit
 from uuid import uuid4
 
-import psutil
-
-from scalable.client import (
-    Admin,
-    AsyncProducer,
-    AsyncQueueConsumer,
-    AsyncStreamConsumer,
-    Producer,
-    QueueConsumer,
-    StreamConsumer,
-)
+from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, Producer, StreamConsumer
 from tools.bench.harness import Bench
 from tools.bench.messages import STAMP, MessageSource, Pair, verify
 from tools.sandbox import LiveNode
@@ -48,10 +33,10 @@ class Target(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Workload:
-    """The settings of the producers and consumers.
+    """The settings of the producers and of the stream consumer.
 
     Attributes:
-        method: The producer method. With `submit_batch`, the consumers call `receive_batch`.
+        method: The producer method. With `submit_batch`, the consumer calls `receive_batch`.
         shared_producer: The threads or tasks that `producers` counts share one producer.
         rate_per_second: The messages that each producer offers. `None` sends as fast as possible.
         chunk_messages: How many messages a producer creates at once, and the size of a submitted batch.
@@ -63,8 +48,6 @@ class Workload:
     segments: int = 1
     producers: int = 1
     shared_producer: bool = False
-    consumers: int = 1
-    kind: Literal["STREAM", "QUEUE"] = "STREAM"
     size_bytes: int = 100
     rate_per_second: float | None = None
     chunk_messages: int = 1
@@ -144,7 +127,7 @@ async def _send_async(workload: Workload, producer: AsyncProducer, source: Messa
     await producer.flush()
 
 
-# A consumer of a workload, which records what arrives and when
+# The consumer of a workload, which records what arrives and when
 
 SUBSCRIPTION = "bench"
 POLL_SECONDS = 0.1
@@ -162,7 +145,6 @@ class Recorder:
     def __init__(self, target: Target, workload: Workload, stop: threading.Event) -> None:
         self._arguments = target.url, target.topic, SUBSCRIPTION, target.token
         self._client = workload.client
-        self._stream = workload.kind == "STREAM"
         self._batched = workload.method == "submit_batch"
         self._stop = stop
         self.idle = threading.Event()
@@ -173,7 +155,7 @@ class Recorder:
         if self._client == "asyncio":
             asyncio.run(self._run_async())
             return
-        with (StreamConsumer if self._stream else QueueConsumer)(*self._arguments) as consumer:
+        with StreamConsumer(*self._arguments) as consumer:
             while not self._stop.is_set():
                 try:
                     if self._batched:
@@ -184,9 +166,7 @@ class Recorder:
                     self.idle.set()
 
     async def _run_async(self) -> None:
-        async with (AsyncStreamConsumer if self._stream else AsyncQueueConsumer)(
-            *self._arguments
-        ) as consumer:
+        async with AsyncStreamConsumer(*self._arguments) as consumer:
             while not self._stop.is_set():
                 try:
                     if self._batched:
@@ -201,7 +181,7 @@ class Recorder:
         for message in messages:
             self.arrivals.append(now)
             self.stamps.append(message.value[: STAMP.size])
-        if self._stream and self._batched:
+        if self._batched:
             consumer.acknowledge_all()
         else:
             for message in messages:
@@ -211,8 +191,6 @@ class Recorder:
 # Run a workload on a new topic and verify its delivery
 
 WAIT_SECONDS = 120
-TCP_BYTES_RECEIVED = struct.Struct("128xQ")
-"""The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
 
 
 @dataclass(frozen=True)
@@ -222,12 +200,10 @@ class Outcome:
     Attributes:
         rate_per_second: The messages, divided by the time from the first send to the last delivery.
         latencies_ms: The time from send to delivery of each message.
-        bytes_by_node: What the consumers' TCP connections received from each node.
     """
 
     rate_per_second: float
     latencies_ms: Sequence[float]
-    bytes_by_node: list[int]
 
 
 @contextmanager
@@ -251,11 +227,11 @@ def temporary_topic(
 
 
 class Driver:
-    """Starts nodes, then runs consumers in this process and producers in another."""
+    """Starts a node, then runs the consumer in this process and producers in another."""
 
-    def __init__(self, bench: Bench, *, nodes: int = 1, environment: Mapping[str, str] | None = None) -> None:
+    def __init__(self, bench: Bench, *, environment: Mapping[str, str] | None = None) -> None:
         self._bench = bench
-        self.nodes = [bench.node(**environment or {}) for _ in range(nodes)]
+        self.node = bench.node(**environment or {})
         self._producers = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
 
     def __enter__(self) -> Self:
@@ -280,47 +256,32 @@ class Driver:
     def run(self, workload: Workload) -> Outcome:
         stop = threading.Event()
         with (
-            temporary_topic(self.nodes[0], segments=workload.segments, kind=workload.kind) as target,
-            ThreadPoolExecutor(workload.consumers) as threads,
+            temporary_topic(self.node, segments=workload.segments) as target,
+            ThreadPoolExecutor(1) as thread,
         ):
-            recorders = [Recorder(target, workload, stop) for _ in range(workload.consumers)]
-            running = [threads.submit(recorder.run) for recorder in recorders]
+            recorder = Recorder(target, workload, stop)
+            consumer = thread.submit(recorder.run)
             try:
-                _wait_until(lambda: all(each.idle.is_set() for each in recorders), running, "connect")
+                _wait_until(recorder.idle.is_set, consumer, "connect")
                 sent = self._producers.submit(produce, target, workload).result()
-                _wait_until(
-                    lambda: sum(len(each.stamps) for each in recorders) >= sum(sent),
-                    running,
-                    "receive every message",
-                )
-                bytes_by_node = self._received_bytes()
+                _wait_until(lambda: len(recorder.stamps) >= sum(sent), consumer, "receive every message")
             finally:
                 stop.set()
-            for consumer in running:
-                consumer.result()
-        stamps = [stamp for recorder in recorders for stamp in recorder.stamps]
-        verify(stamps, sent, ordered=workload.kind == "STREAM")
-        sends = [STAMP.unpack(stamp)[-1] for stamp in stamps]
-        arrivals = [arrival for recorder in recorders for arrival in recorder.arrivals]
-        latencies_ms = array("d", ((end - start) * 1000 for start, end in zip(sends, arrivals, strict=True)))
-        return Outcome(len(stamps) / (max(arrivals) - min(sends)), latencies_ms, bytes_by_node)
+            consumer.result()
 
-    def _received_bytes(self) -> list[int]:
-        """Ask the kernel, so that the result does not depend on what the nodes choose to count."""
-        ports = [urlsplit(node.url).port for node in self.nodes]
-        received: Counter[int | None] = Counter()
-        for connection in psutil.Process().net_connections("tcp"):
-            if connection.raddr and connection.raddr.port in ports:
-                with socket.socket(fileno=os.dup(connection.fd)) as duplicate:
-                    info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_BYTES_RECEIVED.size)
-                received[connection.raddr.port] += TCP_BYTES_RECEIVED.unpack(info)[0]
-        return [received[port] for port in ports]
+        verify(recorder.stamps, sent)
+
+        send_times = [STAMP.unpack(stamp)[-1] for stamp in recorder.stamps]
+        journeys = zip(send_times, recorder.arrivals, strict=True)
+        latencies_ms = array("d", ((arrived_at - sent_at) * 1000 for sent_at, arrived_at in journeys))
+        elapsed_seconds = max(recorder.arrivals) - min(send_times)
+        return Outcome(len(send_times) / elapsed_seconds, latencies_ms)
 
 
-def _wait_until(condition: Callable[[], bool], consumers: Sequence[Future[None]], action: str) -> None:
+def _wait_until(condition: Callable[[], bool], consumer: Future[None], action: str) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not condition():
-        for failed in wait(consumers, timeout=0.02).done:
-            failed.result()
+        if wait([consumer], timeout=0.02).done:
+            consumer.result()
         if time.monotonic() > deadline:
-            raise TimeoutError(f"The consumers did not {action} within {WAIT_SECONDS} s.")
+            raise TimeoutError(f"The consumer did not {action} within {WAIT_SECONDS} s.")

@@ -4,12 +4,9 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-import pytest
-
 from tests.system.docs.pages import ROOT, rows
 from tools.bench import report, sizing
 from tools.bench.results import Comparison, Result
-from tools.bench.scenarios.replay_scaling import best_ratio, format_speedup_limits
 
 
 def test_documents_are_generated_from_recorded_results() -> None:
@@ -112,17 +109,3 @@ def test_capacity_guide_extrapolates_from_measured_costs() -> None:
     assert limits["MB written to PostgreSQL"] == ("330/s", "100/s")
     pipeline = {line[0]: line[-1] for line in sizing.installations(measured)}
     assert (pipeline["**Node CPU**"], pipeline["**Nodes to plan**"]) == ("9 cores", "20")
-
-
-def test_spark_note_reports_speedup_limits() -> None:
-    bounds = format_speedup_limits({8: 1.884, 16: 1.94})
-    assert "to 1.88x with 8, 1.94x with 16 tasks" in bounds
-    assert bounds.endswith("The job uses 8.")
-
-
-@pytest.mark.parametrize(
-    ("sizes", "bound"),
-    [([4], 1.0), ([2, 2], 2.0), ([1, 1, 2], 4 / 3), ([2, 1, 1], 2.0), ([8, 9, 9, 4, 8, 6, 9, 11], 64 / 34)],
-)
-def test_two_core_speedup_limit(sizes: list[int], bound: float) -> None:
-    assert best_ratio(sizes) == pytest.approx(bound)

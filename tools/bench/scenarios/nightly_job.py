@@ -33,9 +33,11 @@ from tools.bench.cpu_time import CpuMeter
 from tools.bench.harness import Bench
 from tools.bench.last_release import SIDES, start_versions
 from tools.bench.results import Comparison
-from tools.bench.spark_history import MINUTE_MS, MINUTES, SEGMENTS
 from tools.sandbox import LiveNode
 
+MINUTE_MS = 60_000
+MINUTES = 1_440
+SEGMENTS = 8
 OVERLOADED_EVERY = 5
 CALM_RATE, OVERLOADED_RATE = 3_000.0, 7_000.0
 """A segment's mean rate. Its peak is twice as high."""

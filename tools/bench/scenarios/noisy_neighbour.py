@@ -191,8 +191,8 @@ def throughput(bench: Bench) -> Comparison:
     )
     with Driver(bench, environment=UNLIMITED) as lifted, Driver(bench) as default:
         for driver in (lifted, default):  # Limits may not apply to a superuser.
-            (node,) = driver.nodes
-            driver.nodes = [replace(node, admin_token=grant(node, "public/default", role="application"))]
+            application_token = grant(driver.node, "public/default", role="application")
+            driver.node = replace(driver.node, admin_token=application_token)
         return bench.compare(
             "Ordinary throughput",
             unit="msg/s",

@@ -24,7 +24,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
 
         def peak_after(producers: int) -> float:
             driver.run(replace(workload, producers=producers, rate_per_second=capacity))
-            return peak_memory_mb(driver.nodes[0].process.pid)
+            return peak_memory_mb(driver.node.process.pid)
 
         (normal,) = bench.interleave("at capacity", lambda: peak_after(1), warm_up_rounds=0)
         (overloaded,) = bench.interleave("overloaded", lambda: peak_after(OVERLOAD), warm_up_rounds=0)

@@ -4,14 +4,12 @@ import com.google.gson.Gson;
 import com.google.gson.JsonObject;
 import java.io.FileOutputStream;
 import java.io.IOException;
-import java.lang.management.ManagementFactory;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.EnumSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Scanner;
-import java.util.concurrent.atomic.LongAdder;
 import org.apache.flink.api.common.JobID;
 import org.apache.flink.api.common.eventtime.SerializableTimestampAssigner;
 import org.apache.flink.api.common.eventtime.Watermark;
@@ -40,7 +38,6 @@ import scalable.flink.TopicMessage;
 /** Runs jobs on a MiniCluster for tools/flink.py. Each command and each answer is a line of JSON. */
 public final class JobRunner {
   private static final Gson JSON = new Gson();
-  private static final LongAdder COUNT = new LongAdder();
 
   /** A source maps the names of the builder's methods to their arguments. */
   record Command(
@@ -84,18 +81,9 @@ public final class JobRunner {
           cluster.cancelJob(job.getJobId());
           cluster.requestJobResult(job.getJobId()).get();
         }
-        COUNT.reset();
         yield "";
       }
       case "url" -> "http://127.0.0.1:" + cluster.getRestAddress().get().getPort();
-      case "count" -> COUNT.sum();
-      case "heap" -> {
-        System.gc();
-        yield ManagementFactory.getMemoryPoolMXBeans().stream()
-            .filter(pool -> pool.getCollectionUsage() != null)
-            .mapToLong(pool -> pool.getCollectionUsage().getUsed())
-            .sum();
-      }
       default -> throw new IllegalArgumentException(command.action);
     };
   }
@@ -120,7 +108,6 @@ public final class JobRunner {
         switch (command.kind) {
           case "messages" -> messages(environment, command).map(message -> JSON.toJson(message));
           case "windows" -> windows(messages(environment, command), command.windowMs);
-          case "count" -> messages(environment, command).flatMap((each, out) -> COUNT.increment(), Types.STRING);
           case "values" ->
               environment
                   .fromSource(first.build(new SimpleStringSchema()), WatermarkStrategy.noWatermarks(), "topic")
