@@ -47,11 +47,8 @@ def _on_receipt(future: object) -> None:
 
 
 class BlockingSide(_SdkSide):
-    def producer_url(self, topic: str) -> str:
-        return self._url
-
     def produce(self, topic: str, batches: Iterable[Batch]) -> float:
-        with Producer(self.producer_url(topic), topic, self._token) as producer:
+        with Producer(self._url, topic, self._token) as producer:
             started = perf_counter()
             for batch in batches:
                 if self._batched:
@@ -75,7 +72,7 @@ class BlockingSide(_SdkSide):
     def ping(self, topic: str, subscription: str, messages: Batch, gap_seconds: float) -> list[Ping]:
         with (
             StreamConsumer(self._url, topic, subscription, self._token) as consumer,
-            Producer(self.producer_url(topic), topic, self._token) as producer,
+            Producer(self._url, topic, self._token) as producer,
         ):
 
             def receive() -> tuple[float, bytes]:
