@@ -22,7 +22,7 @@ markdown_extensions:
   - toc:
       permalink: true
 
-hooks: [tools/docs.py]
+hooks: [tools/docs.py, tools/bench/charts.py]
 
 plugins:
   - search

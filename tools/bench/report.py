@@ -1,56 +1,27 @@
 """Present results in the terminal, the documentation and the README."""
 
 import re
-import statistics
-import textwrap
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-import matplotlib
-from matplotlib.figure import Figure
 from msgspec.structs import replace
 
 from tools.bench import catalog, sizing
-from tools.bench.results import Comparison, Result, format_value, load, results_before, rows_before, to_json
+from tools.bench.results import (
+    RESULTS,
+    ROOT,
+    Comparison,
+    Result,
+    as_count,
+    format_value,
+    results_before,
+    rows_before,
+    stored_results,
+    to_json,
+)
 from tools.bench.side_by_side.rounds import PRODUCT
 
-# Draw a scenario's results as an SVG bar chart
-
-BASELINE_COLOR, PRODUCT_COLOR, MISSED_COLOR = "#b0b7c3", "#3f51b5", "#d9730d"
-ROW_INCHES = 0.52
-
-
-def draw(rows: Sequence[Comparison], path: Path) -> None:
-    """Draw a pair of bars per measure. Each pair has its own scale, which starts at zero."""
-    figure = Figure(figsize=(9, ROW_INCHES * (len(rows) + 0.4)))
-    axes = figure.add_axes((0, 0, 1, 1), xlim=(-1.1, 1.95), ylim=(len(rows) - 0.3, -0.7))
-    axes.set_axis_off()
-    for position, row in enumerate(rows):
-        axes.text(-0.03, position, textwrap.fill(row.label, 46), ha="right", va="center", size=9)
-        scale = max(*row.baseline, *row.product) or 1
-        for y, name, values, color in (
-            (position - 0.19, row.sides[0], row.baseline, BASELINE_COLOR),
-            (
-                position + 0.19,
-                row.sides[1],
-                row.product,
-                MISSED_COLOR if row.misses(row.required) else PRODUCT_COLOR,
-            ),
-        ):
-            median, lowest, highest = statistics.median(values), min(values) / scale, max(values) / scale
-            axes.barh(y, median / scale, height=0.34, color=color)
-            axes.hlines(y, lowest, highest, color="black", linewidth=0.8)
-            axes.text(highest + 0.02, y, f"{name}: {format_value(median, row.unit)}", va="center", size=8.5)
-    # With a fixed salt and no date, the same results give the same file.
-    with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "bench"}):
-        figure.savefig(path, metadata={"Date": None})
-
-
-# Report
-
-ROOT = Path(__file__).resolve().parents[2]
-RESULTS = Path("docs/benchmarks")
 PAGE = Path("docs/reference/benchmarks.md")
 DETAILS = Path("docs/development/benchmarks.md")
 README = Path("README.md")
@@ -73,8 +44,6 @@ LEVEL_RATIO = 1.15
 """A smaller difference from a peer has changed its direction between machines."""
 GROWTH = (*catalog.GROUPS["growth"], "segments", "producers", "release-control")
 """The scenarios of the section "How costs grow"."""
-COUNT_BASELINES = ("Ideal", "Allowed")
-"""A baseline with such a name is an expected count, not a measurement."""
 TARGETS = ("Required", "Goal", "Status")
 UNKNOWN_CAUSE = "The cause has not been analyzed."
 GENERATED = re.compile(
@@ -83,19 +52,16 @@ GENERATED = re.compile(
 
 
 def publish(results: Sequence[Result], root: Path = ROOT) -> None:
-    """Store the results, then regenerate the charts and documents from everything that is stored."""
+    """Store the results, then regenerate the documents from everything that is stored."""
     for result in results:
         (root / RESULTS / f"{result.scenario}.json").write_text(to_json(result))
-    for name, result in _stored_results(root).items():
-        if rows := _with_baseline(result):
-            draw(rows, root / RESULTS / f"{name}.svg")
     for path, text in documents(root).items():
         path.write_text(text)
 
 
 def documents(root: Path = ROOT) -> dict[Path, str]:
     """Return the text that the benchmark pages, the README and the capacity guide should have."""
-    results = _stored_results(root)
+    results = stored_results(root)
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     sections = [block for name, result in results.items() for block in _section(result, causes.get(name, {}))]
     generated = {
@@ -110,7 +76,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
 
 def plain_text(result: Result) -> str:
     lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
-    for row in map(_as_count, result.comparisons):
+    for row in map(as_count, result.comparisons):
         is_judged = row.required and (row.correctness or not result.quick)
         verdict = f" (required {row.required}: {_status(row)})" if is_judged else ""
         lines.append(f"  {row.label}: {_figure(row)}{verdict}")
@@ -120,35 +86,10 @@ def plain_text(result: Result) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _stored_results(root: Path) -> dict[str, Result]:
-    paths = {name: root / RESULTS / f"{name}.json" for name in catalog.names()}
-    stored = {name: load(path) for name, path in paths.items() if path.exists()}
-    return {
-        name: replace(each, comparisons=list(map(_as_count, each.comparisons)))
-        for name, each in stored.items()
-    }
-
-
-def _as_count(row: Comparison) -> Comparison:
-    """Turn a ratio to an expected count into the count: `>= 0.875` of 16 consumers becomes `>= 14`."""
-    if row.sides[0] not in COUNT_BASELINES:
-        return row
-
-    def scale(condition: str) -> str:
-        sign, _, limit = condition.partition(" ")
-        return condition and f"{sign} {float(limit) * row.baseline_median:g}"
-
-    return replace(row, baseline=(), required=scale(row.required), goal=scale(row.goal))
-
-
 def _insert(parts: Iterable[Iterable[str]], document: str) -> str:
     """Fill each generated part of the document with its blocks."""
     texts = ("\n" + "".join(f"{block}\n\n" for block in blocks if block) for blocks in parts)
     return GENERATED.sub(lambda match: match[1] + next(texts), document)
-
-
-def _with_baseline(result: Result) -> list[Comparison]:
-    return [row for row in result.comparisons if row.baseline]
 
 
 def _many_clients(results: Mapping[str, Result]) -> Iterator[str]:
@@ -175,8 +116,8 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
     name = result.scenario
     yield f"## {name}"
     yield result.method
-    if compared := _with_baseline(result):
-        yield f"![Bar chart of the results below](../benchmarks/{name}.svg)"
+    if compared := result.rows_with_baseline:
+        yield f"<!-- chart: {name} -->"  # charts.py replaces it when the documentation is built.
     for sides in dict.fromkeys(row.sides for row in compared):
         rows = (row for row in compared if row.sides == sides)
         yield _table(
@@ -322,11 +263,11 @@ def _growth(results: Mapping[str, Result]) -> Iterator[str]:
 
 def _growth_rows(result: Result) -> list[Comparison]:
     """Leave the counts of statements and rows, which have no unit, to the detailed page."""
-    return [row for row in _with_baseline(result) if row.unit]
+    return [row for row in result.rows_with_baseline if row.unit]
 
 
 def _peer_rows(result: Result) -> list[Comparison]:
-    return [row for row in _with_baseline(result) if row.sides[1] == PRODUCT]
+    return [row for row in result.rows_with_baseline if row.sides[1] == PRODUCT]
 
 
 def _catch_up_times(result: Result) -> list[Comparison]:

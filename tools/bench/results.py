@@ -8,9 +8,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
+
+from tools.bench import catalog
 
 MIN_P99_SAMPLES = 500
-BEFORE = Path(__file__).resolve().parents[2] / "docs/benchmarks/before.json"
+COUNT_BASELINES = ("Ideal", "Allowed")
+"""A baseline with such a name is an expected count, not a measurement."""
+ROOT = Path(__file__).resolve().parents[2]
+RESULTS = Path("docs/benchmarks")
+BEFORE = ROOT / RESULTS / "before.json"
 """Earlier results, in the format of `--json`. Each `method` says where they come from."""
 
 
@@ -87,6 +94,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     quick: bool = False
     comparisons: list[Comparison]
 
+    @property
+    def rows_with_baseline(self) -> list[Comparison]:
+        return [row for row in self.comparisons if row.baseline]
+
 
 def machine() -> str:
     python = platform.python_version()
@@ -104,8 +115,29 @@ def to_json(value: Result | list[Result]) -> str:
     return msgspec.json.format(msgspec.json.encode(value, enc_hook=float), indent=1).decode() + "\n"
 
 
-def load(path: Path) -> Result:
-    return msgspec.json.decode(path.read_bytes(), type=Result)
+def stored_results(root: Path = ROOT) -> dict[str, Result]:
+    """Return the published result of each scenario that has one, in the order of the documentation."""
+    results = {}
+    for name in catalog.names():
+        path = root / RESULTS / f"{name}.json"
+        if path.exists():
+            result = msgspec.json.decode(path.read_bytes(), type=Result)
+            results[name] = replace(result, comparisons=[as_count(row) for row in result.comparisons])
+    return results
+
+
+def as_count(row: Comparison) -> Comparison:
+    """Turn a ratio to an expected count into the count: `>= 0.875` of 16 consumers becomes `>= 14`."""
+    if row.sides[0] not in COUNT_BASELINES:
+        return row
+
+    def scale(condition: str) -> str:
+        if not condition:
+            return ""
+        sign, limit = condition.split()
+        return f"{sign} {float(limit) * row.baseline_median:g}"
+
+    return replace(row, baseline=(), required=scale(row.required), goal=scale(row.goal))
 
 
 def results_before() -> list[Result]:
@@ -120,9 +152,7 @@ def over_before(row: Comparison, required: str, goal: str) -> Comparison:
     """Compare a cost with its earlier value, if that has been recorded."""
     if (before := rows_before().get(row.label)) is None:
         return row
-    return msgspec.structs.replace(
-        row, baseline=before.product, sides=("Before", "Now"), required=required, goal=goal
-    )
+    return replace(row, baseline=before.product, sides=("Before", "Now"), required=required, goal=goal)
 
 
 def format_value(value: float, unit: str = "") -> str:

@@ -1,12 +1,17 @@
 """The benchmarks page matches the recorded results."""
 
+import re
 import shutil
 from functools import partial
 from pathlib import Path
+from xml.etree import ElementTree
+
+from mkdocs.config import load_config
+from mkdocs.structure.files import Files
 
 from tests.system.docs.pages import ROOT, rows
-from tools.bench import report, sizing
-from tools.bench.results import Comparison, Result
+from tools.bench import charts, report, sizing
+from tools.bench.results import RESULTS, Comparison, Result
 
 
 def test_documents_are_generated_from_recorded_results() -> None:
@@ -15,13 +20,11 @@ def test_documents_are_generated_from_recorded_results() -> None:
 
 
 def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
-    (tmp_path / report.RESULTS).mkdir(parents=True)
+    (tmp_path / RESULTS).mkdir(parents=True)
     for path in (report.PAGE, report.DETAILS, report.README):
         (tmp_path / path).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / path, tmp_path / path)
-    (tmp_path / report.RESULTS / "causes.toml").write_text(
-        '[latency]\nLatency = "A timer."\nREST = "Obsolete."'
-    )
+    (tmp_path / RESULTS / "causes.toml").write_text('[latency]\nLatency = "A timer."\nREST = "Obsolete."')
     row = partial(Comparison, baseline=[1, 2, 90], product=[6, 6, 6], sides=("Theirs", "Scalable Topics"))
     comparisons = [
         row(label="REST split", unit="ms", required="<= 1", product=[1, 1, 1]),
@@ -96,7 +99,27 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     assert "| A count |  | 21 | ≤ 20 |  | missed |" in page
     assert "Obsolete." not in page
     assert "As it was." in page
-    assert "Scalable Topics: 6 ms" in (tmp_path / report.RESULTS / "latency.svg").read_text()
+    assert "<!-- chart: latency -->" in page
+
+
+def test_built_page_shows_each_generated_chart() -> None:
+    config = load_config(str(ROOT / "mkdocs.yml"))
+    files = config.plugins.run_event("files", Files([]), config=config)
+
+    page = charts.on_page_markdown((ROOT / report.DETAILS).read_text())
+
+    images = re.findall(r"^!\[.+\]\(\.\./(.+)\)$", page, re.MULTILINE)
+    assert "benchmarks/latency.svg" in images
+    assert set(images) == {path for path in files.src_uris if path.startswith("benchmarks/")}
+
+
+def test_chart_shows_medians_and_marks_a_miss() -> None:
+    row = Comparison(label="Size < 1 kB", unit="ms", baseline=[1, 2, 9], product=[6], required="<= 1")
+
+    chart = ElementTree.fromstring(charts.draw([row]))
+
+    assert [shape.text for shape in chart if shape.text] == ["Size < 1 kB", "Baseline: 2 ms", "Result: 6 ms"]
+    assert charts.MISSED_COLOR in {shape.get("stroke") for shape in chart}
 
 
 def test_capacity_guide_extrapolates_from_measured_costs() -> None:
