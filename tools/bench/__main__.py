@@ -25,16 +25,19 @@ def parse(argv: Sequence[str]) -> argparse.Namespace:
         choices=catalog.ORDERED_DELIVERY_PARTS,
         help="run only these parts of `ordered-delivery`",
     )
+
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--list", action="store_true", help="list the scenarios")
     mode.add_argument("--quick", action="store_true", help="run one small round without warm-up")
     mode.add_argument("--publish", action="store_true", help="store the results in the docs and the README")
     mode.add_argument("--render", action="store_true", help="only regenerate the docs from stored results")
+
     options = parser.parse_intermixed_args(argv)
     try:
         options.names = catalog.select(options.names or ["scaling"])
     except ValueError as error:
         parser.error(str(error))
+
     if options.part and (options.publish or options.names != ["ordered-delivery"]):
         parser.error("--part is only for `ordered-delivery`, and cannot be published")
     return options
@@ -44,6 +47,7 @@ def measure(name: str, options: argparse.Namespace) -> Result | None:
     """Run and report one scenario. Return None if it fails, so that the others still run."""
     log(f"{name}: {catalog.summary(name)}")
     started = time.monotonic()
+
     try:
         result = run_scenario(name, quick=options.quick, parts=options.part)
     except LaunchError as error:
@@ -52,6 +56,7 @@ def measure(name: str, options: argparse.Namespace) -> Result | None:
     except Exception:
         traceback.print_exc()
         return None
+
     log(f"{name}: finished in {time.monotonic() - started:.0f} s")
     if not options.json:
         print(report.plain_text(result), flush=True)
@@ -62,6 +67,7 @@ def measure(name: str, options: argparse.Namespace) -> Result | None:
 
 def main(argv: Sequence[str]) -> int:
     options = parse(argv)
+
     if options.list:
         for name in catalog.names():
             print(f"{name:22}{catalog.summary(name)}")
@@ -70,12 +76,15 @@ def main(argv: Sequence[str]) -> int:
             print(f"`{group}` runs {', '.join(names)}.")
         print("`all` runs everything.")
         return 0
+
     if options.render:
         report.publish([])
         return 0
+
     results = [result for name in options.names if (result := measure(name, options))]
     if options.json:
         print(to_json(results), end="")
+
     failures = [
         f"{each.scenario}: {row.label}" for each in results for row in each.comparisons if row.is_failure
     ]

@@ -40,14 +40,17 @@ class Bench:
     ) -> None:
         environment = sandbox.environment() | sandbox.postgres_settings
         del environment["SCALABLE_RETENTION_SECONDS"]  # Measure the default.
+
         self.environment = environment
         self.database_url = environment["DATABASE_URL"]
         self.sandbox, self.directory = sandbox, sandbox.directory
         self.processes = ProcessFactory(sandbox, environment)
+
         self.quick = quick
         self.rounds = self.size(ROUNDS, quick=1)
         self.round_seconds = self.size(ROUND_SECONDS, quick=0.3)
         self.report = report
+
         self._parts = parts
         self._started = perf_counter()
 
@@ -76,6 +79,7 @@ class Bench:
             raise LaunchError(
                 f"{self.directory} has less than {MIN_FREE_BYTES / 1e9:.0f} GB free", "free some space"
             )
+
         execute("CHECKPOINT")
         os.sync()
 
@@ -139,6 +143,7 @@ class CostMeter:
         statements, rows = count_statements(), _sum_statements("rows")
         before, started = self._counters(), perf_counter()
         yield costs
+
         costs["seconds"] = (perf_counter() - started) / units
         costs |= {name: (value - before[name]) / units for name, value in self._counters().items()}
         costs["statements"] = (count_statements() - statements) / units

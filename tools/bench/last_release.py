@@ -49,8 +49,10 @@ class Versions:
 def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
     directory = bench.directory / commit
     _check_out(commit, directory)
+
     environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
     environment["PYTHONPATH"] = str(directory)
+
     ours, theirs = multiprocessing.Pipe()
     argv = [sys.executable, "-m", __name__, str(theirs.fileno())]
     with subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[theirs.fileno()]), ours:
@@ -77,6 +79,7 @@ def _serve(scenario: Connection) -> None:
     with open_bench(quick=scenario.recv()) as bench, suppress(EOFError):
         node = _start_node(bench)
         gc.freeze()  # As in the scenario's process.
+
         while True:
             measure = scenario.recv()
             scenario.send(measure(bench, node))

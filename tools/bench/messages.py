@@ -54,11 +54,13 @@ def verify(values: Iterable[bytes], sent: Sequence[int], *, ordered: bool = True
     """
     received: list[list[int]] = [[] for _ in sent]
     latest: list[dict[int, int]] = [{} for _ in sent]
+
     for producer, key, number, _ in map(STAMP.unpack_from, values):
         if ordered and number < latest[producer].get(key, 0):
             raise DeliveryError(f"Message {number} of producer {producer} arrived out of order.")
         latest[producer][key] = number
         received[producer].append(number)
+
     for count, numbers in zip(sent, received, strict=True):
         if sorted(numbers) != list(range(count)):
             unique = len(set(numbers))

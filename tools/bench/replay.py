@@ -18,13 +18,16 @@ def compare_rules(
     """Yield violations against the better baseline, segments against PIP-483 and actions against Pravega."""
     load = load_named(trace, config)
     load = load[: bench.size(len(load), quick=360)]
+
     results = {
         name: replay(trace, load, rule, config=config, keys=traces.parse_keys(spread))[0]
         for name, rule in RULES.items()
     }
+
     for name, result in results.items():
         cell = f"{result.violation_percent:.2f} / {result.segments_over_clairvoyant:.2f}x / {result.actions}"
         bench.report(f"{label}, {name}: {cell}")
+
     safest = min("PIP-483", "Pravega", key=lambda name: results[name].violation_percent)
     for measure, field, unit, baseline in (
         ("violations", "violation_percent", "%", safest),

@@ -55,6 +55,7 @@ def publish(results: Sequence[Result], root: Path = ROOT) -> None:
     """Store the results, then regenerate the documents from everything that is stored."""
     for result in results:
         (root / RESULTS / f"{result.scenario}.json").write_text(to_json(result))
+
     for path, text in documents(root).items():
         path.write_text(text)
 
@@ -64,6 +65,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     results = stored_results(root)
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
     sections = [block for name, result in results.items() for block in _section(result, causes.get(name, {}))]
+
     generated = {
         PAGE: [[*_summary(results)], [*_peers(results)], [*_growth(results)]],
         DETAILS: [[*_many_clients(results), *sections]],
@@ -71,6 +73,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     }
     if results.keys() >= set(sizing.SCENARIOS):
         generated[CAPACITY_GUIDE] = _capacity([results[name] for name in sizing.SCENARIOS])
+
     return {root / path: _insert(parts, (root / path).read_text()) for path, parts in generated.items()}
 
 
@@ -101,6 +104,7 @@ def _many_clients(results: Mapping[str, Result]) -> Iterator[str]:
                 cells = _in_full(before[row.label]), _in_full(row), *_targets(row)
                 lines.append((f"[{row.label}](#{name})", row.sides[0] if row.baseline else "", *cells))
     yield _table(("Measure", "Ratio to", "Before", "Now", *TARGETS), lines)
+
     sources: dict[str, list[str]] = {}
     for result in results_before():
         sources.setdefault(result.method, []).append(f"`{result.scenario}`")
@@ -116,6 +120,7 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
     name = result.scenario
     yield f"## {name}"
     yield result.method
+
     if compared := result.rows_with_baseline:
         yield f"<!-- chart: {name} -->"  # charts.py replaces it when the documentation is built.
     for sides in dict.fromkeys(row.sides for row in compared):
@@ -124,8 +129,10 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
             ("Measure", *sides, "Ratio", *TARGETS),
             ((row.label, *_values(row), _figure(row), *_targets(row)) for row in rows),
         )
+
     if costs := [row for row in result.comparisons if not row.baseline]:
         yield _cost_table(costs)
+
     yield "\n".join(f"* {row.label}: {row.note}" for row in result.comparisons if row.note)
     yield "\n".join(_explanations(result.comparisons, causes))
     yield f"Measured on {result.date} ({result.machine}). [All rounds](../benchmarks/{name}.json)."
@@ -140,6 +147,7 @@ def _explanations(rows: Sequence[Comparison], causes: Mapping[str, str]) -> Iter
             labels.setdefault(cause or UNKNOWN_CAUSE, []).append(f"**Missed: {row.label}.**")
         elif cause and row.misses(row.goal):
             labels.setdefault(cause, []).append(f"Short of the goal: {row.label}.")
+
     return (f"* {' '.join(explained)} {cause}" for cause, explained in labels.items())
 
 
@@ -178,11 +186,13 @@ def _status(row: Comparison) -> str:
 def _elasticity(results: Mapping[str, Result]) -> Iterator[str]:
     if (result := results.get("elasticity")) is None:
         return
+
     yield (
         "In `./run bench elasticity`, one consumer falls behind on a topic with default settings, and 15 more"
         " join it.\nThe load is 500 messages a second on 1,000 keys, and each message takes 20 ms."
     )
     yield _difference_table("Baseline", filter(_is_repeated, _catch_up_times(result)))
+
     failures = " ".join(f"**Missed: {row.label}.**" for row in result.comparisons if row.is_failure)
     verdict = failures or "No message was repeated or reordered."
     yield f"{verdict} See the [method and all results]({DETAILS.as_posix()}#elasticity)."
@@ -195,9 +205,11 @@ def _headlines(results: Mapping[str, Result]) -> list[str]:
     rows.sort(key=lambda row: row.speedup)
     if not rows:
         return []
+
     shown = [(title, row) for label, title in HEADLINES.items() for row in rows if row.label == label]
     if _is_loss(rows[0]) and all(row is not rows[0] for _, row in shown):
         shown.append((rows[0].label, rows[0]))
+
     wins, level, losses = _tally(rows)
     return [
         "The next table compares one node with a peer on the same machine. Both sync to disk, and each serves"
@@ -216,19 +228,23 @@ def _summary(results: Mapping[str, Result]) -> Iterator[str]:
     for result in results.values():
         for row in _peer_rows(result):
             peers.setdefault(row.sides[0], []).append(row)
+
     yield (
         "The table counts the comparisons in which Scalable Topics is faster or slower than a peer."
         f' A difference below {LEVEL_RATIO}x is "about level", because it can reverse on another machine.'
     )
+
     lines = []
     for peer, rows in peers.items():
         rows.sort(key=lambda row: row.speedup)
         extremes = (f"{_title(row)}: {_difference(row)}" for row in (rows[-1], rows[0]))
         lines.append((peer, *map(str, _tally(rows)), *extremes))
     yield _table(("Peer", "Faster", "About level", "Slower", "Best result", "Worst result"), lines)
+
     if "elasticity" in results:
         yield f"When consumers join a backlog on a topic with default settings ({_link('elasticity')}):"
         yield _difference_table("Baseline", _catch_up_times(results["elasticity"]))
+
     yield "The least favourable result of each [growth scenario](#how-costs-grow):"
     worst = {
         name: min(_growth_rows(results[name]), key=lambda row: row.speedup)
@@ -239,6 +255,7 @@ def _summary(results: Mapping[str, Result]) -> Iterator[str]:
         ("Scenario", "Measure", "From", "To", "Ratio"),
         ((_link(name), _title(row), *row.sides, _change(row)) for name, row in worst.items()),
     )
+
     yield _measured([each for name, each in results.items() if name in GROWTH or _peer_rows(each)])
 
 

@@ -37,10 +37,12 @@ def open_bench(*, quick: bool, parts: Sequence[str] = ()) -> Iterator[Bench]:
     try:
         sandbox.start()
         bench = Bench(sandbox, quick=quick, report=log, parts=parts)
+
         os.environ.update(bench.environment)
         django.setup()
         logging.disable(logging.INFO)  # A line per request or split would bury the progress.
         call_command("migrate", verbosity=0)
+
         yield bench
     finally:
         sandbox.stop()
@@ -51,6 +53,7 @@ def _run(name: str, quick: bool, parts: Sequence[str]) -> Result:
         scenario = importlib.import_module(f"tools.bench.scenarios.{catalog.module_name(name)}")
         gc.freeze()  # The measured clients should not pay for scanning Django's objects.
         comparisons = list(scenario.run(bench))
+
     return Result(
         scenario=name,
         method=catalog.description(name),

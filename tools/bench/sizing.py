@@ -82,6 +82,7 @@ def installations(rows: Rows) -> Iterator[Sequence[str]]:
     for work in Work:
         if any(work in load for load in loads):
             yield work.title, *(f"{load[work]:,}" if work in load else "" for load in loads)
+
     totals = [_total(load, rows) for load in loads]
     yield "**Node CPU**", *(_round(each.node_ms / CORE_MS, "cores") for each in totals)
     yield "**PostgreSQL CPU**", *(_round(each.postgres_ms / CORE_MS, "cores") for each in totals)

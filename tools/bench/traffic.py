@@ -66,6 +66,7 @@ def produce(target: Target, workload: Workload) -> list[int]:
     """Connect all producers, run them and return how many messages each one sent."""
     if workload.client == "asyncio":
         return asyncio.run(run_producers(target, workload))
+
     sources = _make_sources(workload)
     with ExitStack() as stack, ThreadPoolExecutor(len(sources)) as threads:
         producers = [stack.enter_context(Producer(*target)) for _ in range(workload.instances)]
@@ -147,6 +148,7 @@ class Recorder:
         self._client = workload.client
         self._batched = workload.method == "submit_batch"
         self._stop = stop
+
         self.idle = threading.Event()
         self.stamps: list[bytes] = []
         self.arrivals: list[float] = []
@@ -155,6 +157,7 @@ class Recorder:
         if self._client == "asyncio":
             asyncio.run(self._run_async())
             return
+
         with StreamConsumer(*self._arguments) as consumer:
             while not self._stop.is_set():
                 try:
@@ -181,6 +184,7 @@ class Recorder:
         for message in messages:
             self.arrivals.append(now)
             self.stamps.append(message.value[: STAMP.size])
+
         if self._batched:
             consumer.acknowledge_all()
         else:
@@ -221,7 +225,9 @@ def temporary_topic(
         admin.set_policy(target.topic, {"enabled": False})
         for subscription in subscriptions:
             admin.create_subscription(target.topic, subscription, kind=kind)
+
     yield target
+
     with Admin(target.url, target.token) as admin:
         admin.delete_topic(target.topic, force=True)
 
@@ -249,6 +255,7 @@ class Driver:
         seconds = self._bench.round_seconds
         for workload in workloads:
             self.run(replace(workload, duration_seconds=seconds / 10))
+
         full = (replace(workload, duration_seconds=seconds) for workload in workloads)
         outcomes = self.interleave(label, *full, warm_up_rounds=0)
         return [[each.rate_per_second for each in rounds] for rounds in outcomes]
