@@ -65,32 +65,40 @@ def measure(name: str, options: argparse.Namespace) -> Result | None:
     return result
 
 
+def print_scenarios() -> None:
+    for name in catalog.names():
+        print(f"{name:22}{catalog.summary(name)}")
+    print()
+
+    for group, names in catalog.GROUPS.items():
+        print(f"`{group}` runs {', '.join(names)}.")
+    print("`all` runs everything.")
+
+
 def main(argv: Sequence[str]) -> int:
     options = parse(argv)
 
     if options.list:
-        for name in catalog.names():
-            print(f"{name:22}{catalog.summary(name)}")
-        print()
-        for group, names in catalog.GROUPS.items():
-            print(f"`{group}` runs {', '.join(names)}.")
-        print("`all` runs everything.")
+        print_scenarios()
         return 0
 
     if options.render:
         report.publish([])
         return 0
 
-    results = [result for name in options.names if (result := measure(name, options))]
+    outcomes = [measure(name, options) for name in options.names]
+    results = [result for result in outcomes if result is not None]
     if options.json:
         print(to_json(results), end="")
 
-    failures = [
-        f"{each.scenario}: {row.label}" for each in results for row in each.comparisons if row.is_failure
-    ]
+    failures = []
+    for result in results:
+        failures += [f"{result.scenario}: {row.label}" for row in result.comparisons if row.is_failure]
     for failure in failures:
         log(f"error: missed a correctness target in {failure}")
-    return 0 if len(results) == len(options.names) and not failures else 1
+
+    have_all_finished = len(results) == len(options.names)
+    return 0 if have_all_finished and not failures else 1
 
 
 if __name__ == "__main__":

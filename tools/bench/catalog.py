@@ -27,8 +27,8 @@ GROUPS = {
 
 def names() -> list[str]:
     """Return all scenario names in the order of the documentation."""
-    found = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
-    first = (
+    alphabetical = sorted(path.stem.replace("_", "-") for path in DIRECTORY.glob("[!_]*.py"))
+    leading = (
         *GROUPS["elasticity"],
         *SIDE_BY_SIDE,
         "distance",
@@ -37,15 +37,20 @@ def names() -> list[str]:
         *GROUPS["fleet"],
         *GROUPS["scaling"],
     )
-    return list(dict.fromkeys([*first, *found]))
+    return list(dict.fromkeys([*leading, *alphabetical]))
 
 
 def select(words: Sequence[str]) -> list[str]:
     """Expand the groups and `all`. Raise ValueError for an unknown name."""
-    known = {**{name: [name] for name in names()}, **GROUPS, "all": names()}
-    if unknown := [word for word in words if word not in known]:
-        raise ValueError(f"unknown scenario {unknown[0]!r}; choose from {', '.join(known)}")
-    return list(dict.fromkeys(name for word in words for name in known[word]))
+    choices: dict[str, Sequence[str]] = {name: [name] for name in names()}
+    choices |= {**GROUPS, "all": names()}
+
+    selected: list[str] = []
+    for word in words:
+        if word not in choices:
+            raise ValueError(f"unknown scenario {word!r}; choose from {', '.join(choices)}")
+        selected += choices[word]
+    return list(dict.fromkeys(selected))
 
 
 def module_name(name: str) -> str:

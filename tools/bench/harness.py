@@ -43,7 +43,8 @@ class Bench:
 
         self.environment = environment
         self.database_url = environment["DATABASE_URL"]
-        self.sandbox, self.directory = sandbox, sandbox.directory
+        self.sandbox = sandbox
+        self.directory = sandbox.directory
         self.processes = ProcessFactory(sandbox, environment)
 
         self.quick = quick
@@ -56,7 +57,8 @@ class Bench:
 
     def begin(self, part: str) -> bool:
         """Return whether a part of the scenario is selected, and announce it if so."""
-        if is_selected := not self._parts or part in self._parts:
+        is_selected = not self._parts or part in self._parts
+        if is_selected:
             self.report(f"  [{perf_counter() - self._started:3.0f} s] {part}")
         return is_selected
 
@@ -85,15 +87,18 @@ class Bench:
 
     def interleave(self, label: str, *sides: Callable[[], T], warm_up_rounds: int = 1) -> list[list[T]]:
         """Call every side once per round, and return each side's values without those of the warm-up."""
-        values: list[list[T]] = [[] for _ in sides]
-        turns = list(zip(sides, values, strict=True))
-        for number in range(-self.size(warm_up_rounds, quick=0), self.rounds):
+        values_by_side: list[list[T]] = [[] for _ in sides]
+        turns = list(zip(sides, values_by_side, strict=True))
+
+        first_number = -self.size(warm_up_rounds, quick=0)
+        for number in range(first_number, self.rounds):
             step = "warm-up" if number < 0 else f"round {number + 1}/{self.rounds}"
             self.report(f"  [{perf_counter() - self._started:3.0f} s] {label}: {step}")
-            for side, found in turns:
-                found.append(side())
+            for side, values in turns:
+                values.append(side())
             turns.reverse()  # A side can leave background work that slows down the next one.
-        return [found[-self.rounds :] for found in values]
+
+        return [values[-self.rounds :] for values in values_by_side]
 
     def compare(
         self,
@@ -109,12 +114,14 @@ class Bench:
         warm_up_rounds: int = 1,
     ) -> Comparison:
         """Interleave two functions that each measure one round. See `Comparison` for the arguments."""
-        theirs, ours = self.interleave(label, baseline, product, warm_up_rounds=warm_up_rounds)
+        baseline_values, product_values = self.interleave(
+            label, baseline, product, warm_up_rounds=warm_up_rounds
+        )
         return Comparison(
             label=label,
             unit=unit,
-            baseline=theirs,
-            product=ours,
+            baseline=baseline_values,
+            product=product_values,
             required=required,
             goal=goal,
             sides=sides,
@@ -140,15 +147,18 @@ class CostMeter:
         `<name>_mb` is a process's resident memory at the end.
         """
         costs: dict[str, float] = {}
-        statements, rows = count_statements(), _sum_statements("rows")
-        before, started = self._counters(), perf_counter()
+        statements_before = count_statements()
+        rows_before = _sum_statements("rows")
+        counters_before = self._counters()
+        started = perf_counter()
+
         yield costs
 
         costs["seconds"] = (perf_counter() - started) / units
-        costs |= {name: (value - before[name]) / units for name, value in self._counters().items()}
-        costs["statements"] = (count_statements() - statements) / units
-        costs["rows"] = (_sum_statements("rows") - rows) / units
-        costs |= {f"{name}_mb": each.memory_info().rss / 1e6 for name, each in self._processes.items()}
+        costs |= {name: (value - counters_before[name]) / units for name, value in self._counters().items()}
+        costs["statements"] = (count_statements() - statements_before) / units
+        costs["rows"] = (_sum_statements("rows") - rows_before) / units
+        costs |= {f"{name}_mb": process.memory_info().rss / 1e6 for name, process in self._processes.items()}
 
     def _counters(self) -> dict[str, float]:
         cpu_ms = {f"{name}_ms": cpu_seconds(process) * 1000 for name, process in self._processes.items()}

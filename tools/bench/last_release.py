@@ -29,7 +29,9 @@ ROOT = Path(__file__).resolve().parents[2]
 
 class Versions:
     def __init__(self, bench: Bench, release: Connection) -> None:
-        self._bench, self._release, self._node = bench, release, _start_node(bench)
+        self._bench = bench
+        self._release = release
+        self._node = _start_node(bench)
 
     def interleave(
         self, label: str, measure: Callable[[Bench, LiveNode], T], *, warm_up_rounds: int = 1
@@ -53,12 +55,15 @@ def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
     environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
     environment["PYTHONPATH"] = str(directory)
 
-    ours, theirs = multiprocessing.Pipe()
-    argv = [sys.executable, "-m", __name__, str(theirs.fileno())]
-    with subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[theirs.fileno()]), ours:
-        theirs.close()
-        ours.send(bench.quick)
-        yield Versions(bench, ours)
+    scenario_end, release_end = multiprocessing.Pipe()
+    argv = [sys.executable, "-m", __name__, str(release_end.fileno())]
+    with (
+        subprocess.Popen(argv, cwd=directory, env=environment, pass_fds=[release_end.fileno()]),
+        scenario_end,
+    ):
+        release_end.close()
+        scenario_end.send(bench.quick)
+        yield Versions(bench, scenario_end)
 
 
 def _check_out(commit: str, directory: Path) -> None:

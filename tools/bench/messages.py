@@ -31,12 +31,15 @@ class MessageSource:
     def __init__(self, *, producer: int = 0, size_bytes: int = 100) -> None:
         self.count = 0
         self._producer = producer
-        self._noise, self._padding_bytes = _noise(), size_bytes - STAMP.size
+        self._noise = _noise()
+        self._padding_bytes = size_bytes - STAMP.size
         self._position = random.randrange(NOISE_BYTES)
 
     def one(self, key_index: int, sent_at: float = 0) -> Pair:
         self.count += 1
-        start = self._position = (self._position + self._padding_bytes) % (NOISE_BYTES - self._padding_bytes)
+        start = (self._position + self._padding_bytes) % (NOISE_BYTES - self._padding_bytes)
+        self._position = start
+
         stamp = STAMP.pack(self._producer, key_index, self.count - 1, sent_at)
         return KEYS[key_index], stamp + self._noise[start : start + self._padding_bytes]
 
@@ -52,18 +55,18 @@ def verify(values: Iterable[bytes], sent: Sequence[int], *, ordered: bool = True
         values: The received values, or only their stamps.
         sent: The number of messages that each producer sent.
     """
-    received: list[list[int]] = [[] for _ in sent]
-    latest: list[dict[int, int]] = [{} for _ in sent]
+    received_numbers: list[list[int]] = [[] for _ in sent]
+    latest_number_by_key: list[dict[int, int]] = [{} for _ in sent]
 
     for producer, key, number, _ in map(STAMP.unpack_from, values):
-        if ordered and number < latest[producer].get(key, 0):
+        if ordered and number < latest_number_by_key[producer].get(key, 0):
             raise DeliveryError(f"Message {number} of producer {producer} arrived out of order.")
-        latest[producer][key] = number
-        received[producer].append(number)
+        latest_number_by_key[producer][key] = number
+        received_numbers[producer].append(number)
 
-    for count, numbers in zip(sent, received, strict=True):
+    for count, numbers in zip(sent, received_numbers, strict=True):
         if sorted(numbers) != list(range(count)):
-            unique = len(set(numbers))
+            unique_count = len(set(numbers))
             raise DeliveryError(
-                f"{count - unique} lost and {len(numbers) - unique} duplicated of {count} messages."
+                f"{count - unique_count} lost and {len(numbers) - unique_count} duplicated of {count} messages."
             )

@@ -28,9 +28,9 @@ def compare_rules(
         cell = f"{result.violation_percent:.2f} / {result.segments_over_clairvoyant:.2f}x / {result.actions}"
         bench.report(f"{label}, {name}: {cell}")
 
-    safest = min("PIP-483", "Pravega", key=lambda name: results[name].violation_percent)
+    safest_rule = min("PIP-483", "Pravega", key=lambda name: results[name].violation_percent)
     for measure, field, unit, baseline in (
-        ("violations", "violation_percent", "%", safest),
+        ("violations", "violation_percent", "%", safest_rule),
         ("segments", "segments_over_clairvoyant", "x ideal", "PIP-483"),
         ("actions", "actions", "", "Pravega"),
     ):

@@ -64,7 +64,9 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     """Return the text that the benchmark pages, the README and the capacity guide should have."""
     results = stored_results(root)
     causes = tomllib.loads((root / RESULTS / "causes.toml").read_text())
-    sections = [block for name, result in results.items() for block in _section(result, causes.get(name, {}))]
+    sections: list[str] = []
+    for name, result in results.items():
+        sections += _section(result, causes.get(name, {}))
 
     generated = {
         PAGE: [[*_summary(results)], [*_peers(results)], [*_growth(results)]],
@@ -78,7 +80,9 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
 
 
 def plain_text(result: Result) -> str:
-    lines = [f"\n{result.scenario}" + (" (quick run: the values are not reliable)" if result.quick else "")]
+    caveat = " (quick run: the values are not reliable)" if result.quick else ""
+    lines = [f"\n{result.scenario}{caveat}"]
+
     for row in map(as_count, result.comparisons):
         is_judged = row.required and (row.correctness or not result.quick)
         verdict = f" (required {row.required}: {_status(row)})" if is_judged else ""
@@ -91,25 +95,33 @@ def plain_text(result: Result) -> str:
 
 def _insert(parts: Iterable[Iterable[str]], document: str) -> str:
     """Fill each generated part of the document with its blocks."""
-    texts = ("\n" + "".join(f"{block}\n\n" for block in blocks if block) for blocks in parts)
-    return GENERATED.sub(lambda match: match[1] + next(texts), document)
+    texts = []
+    for blocks in parts:
+        texts.append("\n" + "".join(f"{block}\n\n" for block in blocks if block))
+
+    remaining_texts = iter(texts)
+    return GENERATED.sub(lambda match: match[1] + next(remaining_texts), document)
 
 
 def _many_clients(results: Mapping[str, Result]) -> Iterator[str]:
     """Summarize the targets of the `fleet` group."""
-    before, lines = rows_before(), []
-    for name in filter(results.__contains__, catalog.GROUPS["fleet"]):
+    earlier_rows = rows_before()
+    measured_names = [name for name in catalog.GROUPS["fleet"] if name in results]
+
+    lines = []
+    for name in measured_names:
         for row in results[name].comparisons:
-            if row.required and row.label in before:
-                cells = _in_full(before[row.label]), _in_full(row), *_targets(row)
-                lines.append((f"[{row.label}](#{name})", row.sides[0] if row.baseline else "", *cells))
+            if row.required and row.label in earlier_rows:
+                baseline_name = row.sides[0] if row.baseline else ""
+                values = _in_full(earlier_rows[row.label]), _in_full(row)
+                lines.append((f"[{row.label}](#{name})", baseline_name, *values, *_targets(row)))
     yield _table(("Measure", "Ratio to", "Before", "Now", *TARGETS), lines)
 
-    sources: dict[str, list[str]] = {}
+    scenarios_by_source: dict[str, list[str]] = {}
     for result in results_before():
-        sources.setdefault(result.method, []).append(f"`{result.scenario}`")
+        scenarios_by_source.setdefault(result.method, []).append(f"`{result.scenario}`")
     yield "The [earlier values](../benchmarks/before.json) have these sources:"
-    yield "\n".join(f"* {', '.join(names)}: {source}" for source, names in sources.items())
+    yield "\n".join(f"* {', '.join(names)}: {source}" for source, names in scenarios_by_source.items())
 
 
 def _in_full(row: Comparison) -> str:
@@ -121,10 +133,10 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
     yield f"## {name}"
     yield result.method
 
-    if compared := result.rows_with_baseline:
+    if compared_rows := result.rows_with_baseline:
         yield f"<!-- chart: {name} -->"  # charts.py replaces it when the documentation is built.
-    for sides in dict.fromkeys(row.sides for row in compared):
-        rows = (row for row in compared if row.sides == sides)
+    for sides in dict.fromkeys(row.sides for row in compared_rows):
+        rows = (row for row in compared_rows if row.sides == sides)
         yield _table(
             ("Measure", *sides, "Ratio", *TARGETS),
             ((row.label, *_values(row), _figure(row), *_targets(row)) for row in rows),
@@ -140,15 +152,15 @@ def _section(result: Result, causes: Mapping[str, str]) -> Iterable[str]:
 
 def _explanations(rows: Sequence[Comparison], causes: Mapping[str, str]) -> Iterable[str]:
     """State each cause once, after the labels of all measures that it explains."""
-    labels: dict[str, list[str]] = {}
+    labels_by_cause: dict[str, list[str]] = {}
     for row in rows:
         cause = next((text for prefix, text in causes.items() if row.label.startswith(prefix)), "")
         if row.misses(row.required):
-            labels.setdefault(cause or UNKNOWN_CAUSE, []).append(f"**Missed: {row.label}.**")
+            labels_by_cause.setdefault(cause or UNKNOWN_CAUSE, []).append(f"**Missed: {row.label}.**")
         elif cause and row.misses(row.goal):
-            labels.setdefault(cause, []).append(f"Short of the goal: {row.label}.")
+            labels_by_cause.setdefault(cause, []).append(f"Short of the goal: {row.label}.")
 
-    return (f"* {' '.join(explained)} {cause}" for cause, explained in labels.items())
+    return (f"* {' '.join(explained)} {cause}" for cause, explained in labels_by_cause.items())
 
 
 def _cost_table(rows: Sequence[Comparison]) -> str:
@@ -162,7 +174,8 @@ def _cost_table(rows: Sequence[Comparison]) -> str:
 
 
 def _targets(row: Comparison) -> Sequence[str]:
-    return *(each.replace("<=", "≤").replace(">=", "≥") for each in (row.required, row.goal)), _status(row)
+    conditions = [text.replace("<=", "≤").replace(">=", "≥") for text in (row.required, row.goal)]
+    return *conditions, _status(row)
 
 
 def _figure(row: Comparison) -> str:
@@ -200,15 +213,21 @@ def _elasticity(results: Mapping[str, Result]) -> Iterator[str]:
 
 def _headlines(results: Mapping[str, Result]) -> list[str]:
     """Show the `HEADLINES` that have been measured, and the largest loss against any peer."""
-    compared = [result for result in results.values() if _peer_rows(result)]
-    rows = [row for result in compared for row in _peer_rows(result) if _is_repeated(row)]
+    compared_results = [result for result in results.values() if _peer_rows(result)]
+    rows: list[Comparison] = []
+    for result in compared_results:
+        rows += filter(_is_repeated, _peer_rows(result))
     rows.sort(key=lambda row: row.speedup)
     if not rows:
         return []
 
-    shown = [(title, row) for label, title in HEADLINES.items() for row in rows if row.label == label]
-    if _is_loss(rows[0]) and all(row is not rows[0] for _, row in shown):
-        shown.append((rows[0].label, rows[0]))
+    shown = []
+    for label, title in HEADLINES.items():
+        shown += [(title, row) for row in rows if row.label == label]
+
+    worst_row = rows[0]
+    if _is_loss(worst_row) and all(row is not worst_row for _, row in shown):
+        shown.append((worst_row.label, worst_row))
 
     wins, level, losses = _tally(rows)
     return [
@@ -217,17 +236,17 @@ def _headlines(results: Mapping[str, Result]) -> list[str]:
         " standalone with its default journal wait of 1 ms.\nThe difference in median latency"
         " from that Pulsar has reversed on another machine.",
         _difference_table("Peer", (replace(row, label=title) for title, row in shown)),
-        f"{_measured(compared)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar, pgmq and"
+        f"{_measured(compared_results)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar, pgmq and"
         f" NATS that have several rounds, Scalable Topics is faster in {wins}, about level in {level} and"
         f" slower in {losses}." + (" The table includes the largest loss." if losses else ""),
     ]
 
 
 def _summary(results: Mapping[str, Result]) -> Iterator[str]:
-    peers: dict[str, list[Comparison]] = {}
+    rows_by_peer: dict[str, list[Comparison]] = {}
     for result in results.values():
         for row in _peer_rows(result):
-            peers.setdefault(row.sides[0], []).append(row)
+            rows_by_peer.setdefault(row.sides[0], []).append(row)
 
     yield (
         "The table counts the comparisons in which Scalable Topics is faster or slower than a peer."
@@ -235,9 +254,10 @@ def _summary(results: Mapping[str, Result]) -> Iterator[str]:
     )
 
     lines = []
-    for peer, rows in peers.items():
+    for peer, rows in rows_by_peer.items():
         rows.sort(key=lambda row: row.speedup)
-        extremes = (f"{_title(row)}: {_difference(row)}" for row in (rows[-1], rows[0]))
+        best_row, worst_row = rows[-1], rows[0]
+        extremes = (f"{_title(row)}: {_difference(row)}" for row in (best_row, worst_row))
         lines.append((peer, *map(str, _tally(rows)), *extremes))
     yield _table(("Peer", "Faster", "About level", "Slower", "Best result", "Worst result"), lines)
 
@@ -246,17 +266,17 @@ def _summary(results: Mapping[str, Result]) -> Iterator[str]:
         yield _difference_table("Baseline", _catch_up_times(results["elasticity"]))
 
     yield "The least favourable result of each [growth scenario](#how-costs-grow):"
-    worst = {
+    worst_rows = {
         name: min(_growth_rows(results[name]), key=lambda row: row.speedup)
         for name in GROWTH
         if name in results
     }
     yield _table(
         ("Scenario", "Measure", "From", "To", "Ratio"),
-        ((_link(name), _title(row), *row.sides, _change(row)) for name, row in worst.items()),
+        ((_link(name), _title(row), *row.sides, _change(row)) for name, row in worst_rows.items()),
     )
 
-    yield _measured([each for name, each in results.items() if name in GROWTH or _peer_rows(each)])
+    yield _measured([result for name, result in results.items() if name in GROWTH or _peer_rows(result)])
 
 
 def _peers(results: Mapping[str, Result]) -> Iterator[str]:
@@ -300,9 +320,9 @@ def _link(scenario: str) -> str:
     return f"[{scenario}](../development/benchmarks.md#{scenario})"
 
 
-def _difference_table(other: str, rows: Iterable[Comparison]) -> str:
+def _difference_table(baseline_title: str, rows: Iterable[Comparison]) -> str:
     return _table(
-        ("Measure", other, f"{other}'s result", PRODUCT, "Difference"),
+        ("Measure", baseline_title, f"{baseline_title}'s result", PRODUCT, "Difference"),
         ((_title(row), row.sides[0], *_values(row), _difference(row)) for row in rows),
     )
 
@@ -325,7 +345,8 @@ def _is_loss(row: Comparison) -> bool:
 
 def _tally(rows: Sequence[Comparison]) -> tuple[int, int, int]:
     """Count the wins, the level results and the losses."""
-    level, losses = sum(map(_is_level, rows)), sum(map(_is_loss, rows))
+    level = sum(map(_is_level, rows))
+    losses = sum(map(_is_loss, rows))
     return len(rows) - level - losses, level, losses
 
 
@@ -342,14 +363,16 @@ def _change(row: Comparison) -> str:
 
 
 def _measured(results: Sequence[Result]) -> str:
-    first, *later = sorted({result.date for result in results})
-    dates = f"from {first} to {later[-1]}" if later else f"on {first}"
-    return f"Measured {dates} ({'; '.join(sorted({result.machine for result in results}))})."
+    dates = sorted({result.date for result in results})
+    period = f"from {dates[0]} to {dates[-1]}" if len(dates) > 1 else f"on {dates[0]}"
+    machines = sorted({result.machine for result in results})
+    return f"Measured {period} ({'; '.join(machines)})."
 
 
 def _capacity(results: Sequence[Result]) -> list[list[str]]:
     rows = {row.label: row for result in results for row in result.comparisons}
-    costs, installations = sizing.costs(rows), sizing.installations(rows)
+    costs = sizing.costs(rows)
+    installations = sizing.installations(rows)
     return [
         [_table(next(costs), costs), _measured(results)],
         [_table(next(installations), installations)],
@@ -359,5 +382,9 @@ def _capacity(results: Sequence[Result]) -> list[list[str]]:
 
 
 def _table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [header, ["---", *["--:"] * (len(header) - 1)], *rows]
-    return "\n".join("| " + " | ".join(cell.replace("|", r"\|") for cell in line) + " |" for line in lines)
+    alignments = ["---"] + ["--:"] * (len(header) - 1)
+    lines = []
+    for cells in (header, alignments, *rows):
+        escaped_cells = [cell.replace("|", r"\|") for cell in cells]
+        lines.append(f"| {' | '.join(escaped_cells)} |")
+    return "\n".join(lines)

@@ -1,6 +1,7 @@
 """The results of a scenario, as stored in JSON."""
 
 import math
+import operator
 import os
 import platform
 import statistics
@@ -80,8 +81,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return whether the figure violates a condition. An empty condition always holds."""
         if not condition:
             return False
+
         sign, limit = condition.split()
-        return not {"<=": self.figure <= float(limit), ">=": self.figure >= float(limit)}[sign]
+        compare = {"<=": operator.le, ">=": operator.ge}[sign]
+        return not compare(self.figure, float(limit))
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):

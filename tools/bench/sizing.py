@@ -42,7 +42,9 @@ class Work(Enum):
     PULSAR_READ = "MB read from Pulsar", "MB read, Pulsar storage"
 
     def __init__(self, title: str, measure: str, units: int = 1) -> None:
-        self.title, self.measure, self.units = title, measure, units
+        self.title = title
+        self.measure = measure
+        self.units = units
 
     def cost(self, rows: Rows) -> Cost:
         labels = (f"{name} per {self.measure}" for name in ("Node CPU", "PostgreSQL CPU", "WAL"))
@@ -69,10 +71,18 @@ def costs(rows: Rows) -> Iterator[Sequence[str]]:
     yield "Unit of work", "Node CPU", "PostgreSQL CPU", "WAL", "Limit of a node", "Limit of the database"
     for work in Work:
         cost = work.cost(rows)
-        node, *database = (used / budget for used, budget in zip(cost, BUDGET_PER_SECOND, strict=True))
-        # Idle consumers reach the limits on sockets first.
-        limits = ("" if work is Work.IDLE else f"{_round(1 / share)}/s" for share in (node, max(database)))
-        yield work.title, *map(_round, cost, ("ms", "ms", "B")), *limits
+        node_share = cost.node_ms / BUDGET_PER_SECOND.node_ms
+        database_share = max(
+            cost.postgres_ms / BUDGET_PER_SECOND.postgres_ms, cost.wal_bytes / BUDGET_PER_SECOND.wal_bytes
+        )
+
+        if work is Work.IDLE:
+            limits = ["", ""]  # Idle consumers reach the limits on sockets first.
+        else:
+            limits = [f"{_round(1 / share)}/s" for share in (node_share, database_share)]
+
+        cpu_times = _round(cost.node_ms, "ms"), _round(cost.postgres_ms, "ms")
+        yield work.title, *cpu_times, _round(cost.wal_bytes, "B"), *limits
 
 
 def installations(rows: Rows) -> Iterator[Sequence[str]]:
@@ -84,11 +94,11 @@ def installations(rows: Rows) -> Iterator[Sequence[str]]:
             yield work.title, *(f"{load[work]:,}" if work in load else "" for load in loads)
 
     totals = [_total(load, rows) for load in loads]
-    yield "**Node CPU**", *(_round(each.node_ms / CORE_MS, "cores") for each in totals)
-    yield "**PostgreSQL CPU**", *(_round(each.postgres_ms / CORE_MS, "cores") for each in totals)
-    yield "**WAL**", *(_round(each.wal_bytes / 1e6, "MB/s") for each in totals)
-    yield "**Nodes to plan**", *(_cores_to_plan(each.node_ms) for each in totals)
-    yield "**PostgreSQL cores to plan**", *(_cores_to_plan(each.postgres_ms) for each in totals)
+    yield "**Node CPU**", *(_round(total.node_ms / CORE_MS, "cores") for total in totals)
+    yield "**PostgreSQL CPU**", *(_round(total.postgres_ms / CORE_MS, "cores") for total in totals)
+    yield "**WAL**", *(_round(total.wal_bytes / 1e6, "MB/s") for total in totals)
+    yield "**Nodes to plan**", *(_cores_to_plan(total.node_ms) for total in totals)
+    yield "**PostgreSQL cores to plan**", *(_cores_to_plan(total.postgres_ms) for total in totals)
 
 
 def connections(rows: Rows) -> str:
@@ -113,8 +123,12 @@ def polling(rows: Rows) -> str:
 
 
 def _total(load: Mapping[Work, int], rows: Rows) -> Cost:
-    parts = ([rate * each for each in work.cost(rows)] for work, rate in load.items())
-    return Cost(*map(sum, zip(*parts, strict=True)))
+    rates_and_costs = [(rate, work.cost(rows)) for work, rate in load.items()]
+    return Cost(
+        node_ms=sum(rate * cost.node_ms for rate, cost in rates_and_costs),
+        postgres_ms=sum(rate * cost.postgres_ms for rate, cost in rates_and_costs),
+        wal_bytes=sum(rate * cost.wal_bytes for rate, cost in rates_and_costs),
+    )
 
 
 def _cores_to_plan(ms_per_second: float) -> str:

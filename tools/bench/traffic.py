@@ -75,7 +75,9 @@ def produce(target: Target, workload: Workload) -> list[int]:
 
 
 def _make_sources(workload: Workload) -> list[MessageSource]:
-    return [MessageSource(producer=n, size_bytes=workload.size_bytes) for n in range(workload.producers)]
+    return [
+        MessageSource(producer=number, size_bytes=workload.size_bytes) for number in range(workload.producers)
+    ]
 
 
 async def run_producers(target: Target, workload: Workload) -> list[int]:
@@ -95,9 +97,10 @@ def _schedule(workload: Workload, source: MessageSource) -> Iterator[tuple[float
     Messages carry the time at which they are due, so a producer that falls behind adds to their latency.
     """
     started = time.monotonic()
-    while (
-        now := time.monotonic()
-    ) < started + workload.duration_seconds and source.count < workload.max_messages:
+    deadline = started + workload.duration_seconds
+    while (now := time.monotonic()) < deadline:
+        if source.count >= workload.max_messages:
+            return
         due = started + source.count / workload.rate_per_second if workload.rate_per_second else now
         yield due - now, source.take(workload.chunk_messages, due)
 
@@ -256,9 +259,9 @@ class Driver:
         for workload in workloads:
             self.run(replace(workload, duration_seconds=seconds / 10))
 
-        full = (replace(workload, duration_seconds=seconds) for workload in workloads)
-        outcomes = self.interleave(label, *full, warm_up_rounds=0)
-        return [[each.rate_per_second for each in rounds] for rounds in outcomes]
+        full_workloads = (replace(workload, duration_seconds=seconds) for workload in workloads)
+        outcomes = self.interleave(label, *full_workloads, warm_up_rounds=0)
+        return [[outcome.rate_per_second for outcome in rounds] for rounds in outcomes]
 
     def run(self, workload: Workload) -> Outcome:
         stop = threading.Event()
