@@ -88,6 +88,7 @@ class Attacker:
             max_size=None,
             proxy=None,
         )
+
         try:
             await exchange(socket, type="hello", protocol=3, **hello)
             yield socket
@@ -228,9 +229,11 @@ async def flood_reads(attacker: Attacker) -> None:
             attach = {"type": "attach", "segment_id": 0, "generation": unit["generation"], "permits": 1_000}
             async with socket(f"consume/{path}") as consumer:
                 await consumer.send(json.dumps(attach))
+
                 if number % 2:
                     consumer.transport.pause_reading()
                     await asyncio.Event().wait()
+
                 while True:
                     for _ in range(messages):
                         await consumer.recv()
@@ -329,6 +332,7 @@ async def read_bombs(attacker: Attacker) -> None:
     for name, batch in valid_bombs().items():
         topic = f"{attacker.namespace}/{name}"
         await _store_behind_one_range(attacker, topic, batch, batches=8)
+
         paths = (
             "stats",
             "messages?maxValueBytes=33554432&count=1000",
@@ -336,6 +340,7 @@ async def read_bombs(attacker: Attacker) -> None:
             "subscriptions/s/peek",
         )
         requests += [Request("GET", f"{topic}/{path}", attacker.token) for path in paths]
+
     await attacker.keep_requesting(cycle(requests).__next__, connections=16)
 
 
@@ -343,18 +348,22 @@ async def _store_behind_one_range(attacker: Attacker, topic: str, batch: bytes, 
     """Move one key range of a subscription to the end, so that counting must decode."""
     with Admin(attacker.url, attacker.token) as admin:
         admin.create_topic(topic, initial_segments=1)
+
     socket = partial(attacker.socket, token=attacker.token, consumer="c", session_id="x")
     async with socket(f"controller/{topic}/s") as controller:
         unit = (await exchange(controller, type="register"))["segments"][0]
+
         async with attacker.socket(f"produce/{topic}", attacker.token) as producer:
             for _ in range(batches):
                 await producer.send(encode_publish(Publish(1, 0, True, batch)))
                 _require(_outcome(await producer.recv()), "receipts")
+
         async with socket(f"consume/{topic}/s") as consumer:
             owned = {"segment_id": 0, "generation": unit["generation"]}
             await consumer.send(json.dumps({"type": "isolate", "stuck": [0], **owned}))
             while len(json.loads(await controller.recv()).get("segments", ())) < 2:
                 pass
+
             position = batches * peek_count(batch)
             response = await exchange(consumer, type="ack", position=position, hashes=[0, 0], **owned)
             _require(response["type"], "confirmations")

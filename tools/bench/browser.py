@@ -22,6 +22,7 @@ def open_console(url: str, username: str, password: str) -> Iterator[BrowserCont
         playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"]) as browser,
     ):
         context = browser.new_context(viewport={"width": 1440, "height": 1160})
+
         with context.new_page() as page:
             page.goto(f"{url}/login")
             page.fill("[name=username]", username)

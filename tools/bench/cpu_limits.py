@@ -22,6 +22,7 @@ def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
         quota, unlimited = ROOT / name / "cpu.max", "max"
     else:
         quota, unlimited = ROOT / "cpu" / name / "cpu.cfs_quota_us", "-1"
+
     with ExitStack() as stack:
         try:
             quota.parent.mkdir()
@@ -33,6 +34,7 @@ def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
                 f"run this scenario as root on Linux, with a writable {ROOT}. "
                 "With cgroup v2, its cgroup.subtree_control must list `cpu`",
             ) from error
+
         node = bench.node()
         stack.callback(node.process.stop)
         stack.callback(quota.write_text, unlimited)

@@ -42,8 +42,10 @@ class Fleet:
     def __init__(self) -> None:
         _, highest = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (highest, highest))
+
         self.received: list[list[bytes]] = []
         self._tasks: dict[Consumer, asyncio.Task[None]] = {}
+
         self._loop = asyncio.new_event_loop()
         self._thread = Thread(target=self._loop.run_forever, daemon=True)
 
@@ -73,6 +75,7 @@ class Fleet:
             if time.monotonic() > deadline:
                 raise DeliveryError(f"{arrived} of {count} messages arrived within {TIMEOUT_SECONDS} s.")
             time.sleep(0.01)
+
         taken, self.received = self.received, [[] for _ in self.received]
         return taken
 
@@ -115,6 +118,7 @@ def run_jobs(meter: CostMeter, producer: Producer, fleet: Fleet, jobs: Sequence[
         producer.submit_batch(jobs)
         producer.flush()
         received = fleet.wait_for(len(jobs))
+
     verify((value for values in received for value in values), [len(jobs)], ordered=False)
     return costs
 

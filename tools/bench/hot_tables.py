@@ -89,6 +89,7 @@ class HotTables:
         self._connection = psycopg.connect(url, autocommit=True)
         self._connection.execute("CREATE TABLE bench_counter (id integer PRIMARY KEY, next_offset bigint)")
         self._connection.execute("INSERT INTO bench_counter VALUES (0, 0)")
+
         self._storage.create(
             incarnation=KEY.incarnation, stores=[NewStore(KEY.segment_id, FULL_RANGE, ["s"])]
         )
@@ -104,11 +105,13 @@ class HotTables:
         appends: list[float] = []
         acknowledgements: list[float] = []
         updates: list[float] = []
+
         while time.perf_counter() < until or not acknowledgements:
             _timed(self._append, appends)
             _timed(self._update_counter, updates)
             if len(appends) % APPENDS_PER_ACKNOWLEDGEMENT == 0:
                 _timed(self._acknowledge, acknowledgements)
+
         return Sample(
             seconds=round(time.perf_counter() - began, 1),
             appends=len(appends),
@@ -170,6 +173,7 @@ def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.bench.hot_tables", description=__doc__)
     parser.add_argument("--seconds", type=float, default=600)
     seconds = parser.parse_args(argv).seconds
+
     sandbox = Sandbox(durable=True)
     environment = sandbox.environment()
     try:
@@ -177,6 +181,7 @@ def main(argv: list[str]) -> int:
         sandbox.start()
         django.setup()
         call_command("migrate", verbosity=0)
+
         tables = HotTables(environment["DATABASE_URL"])
         with _old_snapshot(environment["DATABASE_URL"]):
             samples = []
@@ -185,6 +190,7 @@ def main(argv: list[str]) -> int:
                 print(json.dumps(asdict(sample)), flush=True)
     finally:
         sandbox.stop()
+
     RESULTS.write_text(render(samples))
     return 0
 

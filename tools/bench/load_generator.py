@@ -70,9 +70,11 @@ class LoadGenerator:
         self._report = report
         self._checkpoint = directory / CHECKPOINT
         self._status_file = directory / "reporter" / "status.json"
+
         name = TopicName("system", "load", "benchmark")
         self._topic = topics.create_topic(name=name, initial_segments=NODES, actor="bench")
         self._node = node = processes.node()
+
         (directory / "token").write_text(node.system_token)
         argv = (
             *(sys.executable, "-m", "spark.streaming.load_report", "--url", node.url, "--topic", str(name)),
@@ -80,9 +82,11 @@ class LoadGenerator:
         )
         environment = {**java_environment(), "SCALABLE_SPARK_STORAGE": str(directory)}
         self._job = processes.run(ProcessSpec(name="spark", argv=argv, environment=environment))
+
         created = _insert_topics(max_segments // SEGMENTS_PER_TOPIC)
         self._variants = [list(_samples(created, seed)) for seed in range(VARIANTS)]
         self._sequences = [0] * NODES
+
         self._driver_bytes = 0
         # Sample time starts in the past, so that the warm-up can run faster than real time.
         self._at_ms = start_ms or (int(time.time()) // 60 - 10) * 60_000
@@ -106,8 +110,10 @@ class LoadGenerator:
             time.sleep(max(0.0, started + number * INTERVAL_MS / 1000 - time.monotonic()))
             self._publish(segments)
         loads_seconds = time.monotonic() - started
+
         self._wait(lambda: self._rollups_ms() >= self._at_ms)
         rollups_seconds = time.monotonic() - started - ROLLUP_GRACE_SECONDS
+
         speed = min(1.0, intervals * INTERVAL_MS / 1000 / max(loads_seconds, rollups_seconds))
         return segments * speed
 

@@ -103,8 +103,10 @@ class Application:
         self._system, self._topic, self._load = system, topic, load
         self._source = MessageSource()
         self._handler_seconds = HANDLER_SECONDS
+
         self._calls: list[Call] = []
         self._handled: set[int] = set()
+
         self._threads = ThreadPoolExecutor(CONSUMERS + 1)
         self._futures: list[Future[None]] = []
 
@@ -125,9 +127,11 @@ class Application:
                     )
                     seconds = perf_counter() - joined_at
                 self._wait(SHRUNK_SECONDS)
+
             self._handler_seconds = 0  # Otherwise the check for missing messages would take minutes.
             while self._backlog and self._wait_for_progress():
                 pass
+
         faults = count_faults(self._calls, self._source.count)
         return Outcome(self._calls, joined_at, seconds, has_caught_up, faults)
 
@@ -136,10 +140,12 @@ class Application:
         stopping = Event()
         futures = [self._threads.submit(client, stopping) for client in clients]
         self._futures += futures
+
         try:
             yield
         finally:
             stopping.set()
+
         for future in futures:
             future.result()
 
@@ -161,6 +167,7 @@ class Application:
     def _produce(self, send: Send, stopping: Event) -> None:
         chance, keys = random.Random(0), range(KEY_COUNT)
         weights = list(accumulate((key + 1) ** -self._load.skew for key in keys))
+
         started = perf_counter()
         while not stopping.wait(SEND_INTERVAL_SECONDS):
             due = round((perf_counter() - started) * MESSAGES_PER_SECOND)

@@ -74,12 +74,14 @@ class KeyShared:
                 pulsar.ConsumerType.KeyShared,
                 initial_position=pulsar.InitialPosition.Earliest,
             )
+
             handled, committed_at = [], time.monotonic()
             while not stopping.is_set():
                 with suppress(pulsar.Timeout):
                     message = consumer.receive(RECEIVE_TIMEOUT_MS)
                     handle(message.data())
                     handled.append(message)
+
                 if time.monotonic() >= committed_at + self.commit_seconds:
                     for message in handled:
                         consumer.acknowledge(message)

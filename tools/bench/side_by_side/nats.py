@@ -40,6 +40,7 @@ def _build_server(report: Callable[[str], None]) -> str:
     if not program.exists():
         if shutil.which("go") is None:
             raise LaunchError("building the NATS server needs Go", "install a recent Go")
+
         report(f"  building {MODULE} (first run only)")
         environment = {**os.environ, "GOBIN": str(program.parent)}
         subprocess.run(
@@ -59,6 +60,7 @@ class NatsSide:
         configuration.write_text(
             f"listen: {address}\nhttp: {monitor}\njetstream {{ store_dir: nats, sync_interval: always }}\n"
         )
+
         spec = ProcessSpec(
             name="nats",
             argv=(_build_server(bench.report), "--config", str(configuration)),

@@ -105,9 +105,11 @@ class PgmqSide:
                 )
                 for _ in range(consumers)
             ]
+
             for connection in connections:  # Load the functions, as a long-lived connection would have.
                 await connection.execute(READ, [topic, 0])
                 await connection.execute("SELECT pgmq.delete(%s, 0::bigint)", [topic])
+
             started = perf_counter()
             await asyncio.gather(*map(work, connections))
             return perf_counter() - started, stamps

@@ -106,6 +106,7 @@ class PulsarSide(_ClientSide):
         )
         bench.report("  starting Apache Pulsar")
         bench.processes.run(server.spec)
+
         self.api = RestApi(server.admin_url, {})
         version = self.api.call("GET", "brokers/version").decode().strip('"')
         self.name = f"Pulsar {version}" + ("" if journal_wait else " without its journal wait")

@@ -132,6 +132,7 @@ def measure_rates(bench: Bench, side: Side, size_bytes: int, seconds: float) -> 
         passes = [read(side, topic, count)]
         while (remaining := seconds - sum(each.seconds for each in passes)) > 0:
             passes.append(read(side, topic, count, remaining))
+
     consumed = sum(each.received for each in passes) / sum(each.seconds for each in passes)
     bench.report(f"      {side.name}: {produced:,.0f} msg/s in, {consumed:,.0f} msg/s out")
     return {"Produce": produced, "Consume": consumed}
@@ -143,6 +144,7 @@ def throughput(bench: Bench, sides: Sequence[Side], size: str) -> list[dict[str,
         bench.report(f"  throughput, {size}: warm-up")
         for side in sides:
             measure_rates(bench, side, SIZES[size], bench.round_seconds / 3)
+
     measures = (partial(measure_rates, bench, side, SIZES[size], bench.round_seconds) for side in sides)
     results = bench.interleave(f"throughput, {size}", *measures, warm_up_rounds=0)
     return [{action: [each[action] for each in rounds] for action in rounds[0]} for rounds in results]
@@ -158,6 +160,7 @@ def latencies_ms(side: Side, count: int, gap_seconds: float = PING_GAP_SECONDS, 
     """Time `count` messages. The `skip` messages before them may wait for the clients to connect."""
     with side.topic() as topic:
         pings = side.ping(topic, side.subscribe(topic), MessageSource().take(skip + count), gap_seconds)
+
     verify([ping.value for ping in pings], [len(pings)])
     return {
         "Publish": [(ping.confirmed - ping.started) * 1000 for ping in pings[skip:]],
@@ -170,6 +173,7 @@ def latency(bench: Bench, sides: Sequence[Side]) -> list[list[Samples]]:
     bench.report("  latency: warm-up")
     for side in sides:  # A JVM needs thousands of messages to compile this path.
         latencies_ms(side, bench.size(5_000, quick=0), gap_seconds=0)
+
     count = bench.size(MIN_P99_SAMPLES, quick=30)
     return bench.interleave(
         "latency", *(partial(latencies_ms, side, count) for side in sides), warm_up_rounds=0
