@@ -23,8 +23,8 @@ def batches(*, minutes: int, every_minutes: int, late_seconds: int = 0, seed: in
     load = np.full(minutes * STEPS_PER_MINUTE, 3_000.0)
     random = np.random.default_rng(seed)
     for minute in range(10, minutes, every_minutes):
-        first = minute * STEPS_PER_MINUTE + random.integers(late_seconds // 10 + 1)
-        load[first : first + 5 * STEPS_PER_MINUTE] = 60_000
+        first_step = minute * STEPS_PER_MINUTE + random.integers(late_seconds // 10 + 1)
+        load[first_step : first_step + 5 * STEPS_PER_MINUTE] = 60_000
     return load
 
 

@@ -124,11 +124,13 @@ class Attacker:
 
     async def dribble(self, transport: asyncio.WriteTransport, size_bytes: int) -> None:
         """Send almost all of `size_bytes`, and hold the connection until the node ends it."""
-        chunk, chunks = bytes(64 * 1024), size_bytes // (64 * 1024) - 1
+        chunk = bytes(64 * 1024)
+        remaining_chunks = size_bytes // len(chunk) - 1
+
         while not transport.is_closing():
-            if chunks and not transport.get_write_buffer_size():
+            if remaining_chunks and not transport.get_write_buffer_size():
                 transport.write(chunk)
-                chunks -= 1
+                remaining_chunks -= 1
                 self.outcomes["chunks of 64 KiB"] += 1
             else:
                 await asyncio.sleep(0.05)
@@ -176,10 +178,10 @@ async def flood_sockets(attacker: Attacker, *, has_grant: bool) -> None:
         {"type": "end_transaction", "request_id": 1, "transaction_id": str(uuid4()), "commit": False}
     )
 
+    token = attacker.token if has_grant else attacker.nobody
+
     async def flood() -> None:
-        async with attacker.socket(
-            "transactions", attacker.token if has_grant else attacker.nobody
-        ) as socket:
+        async with attacker.socket("transactions", token) as socket:
             for _ in range(32):
                 await socket.send(request)
             async for response in socket:
@@ -215,7 +217,8 @@ async def flood_large_messages(attacker: Attacker) -> None:
 
 async def flood_reads(attacker: Attacker) -> None:
     """Read 16 MiB again and again on each of 20 subscriptions. The consumers of 20 others never read."""
-    messages, frame = 16, _large_publish()
+    messages = 16
+    frame = _large_publish()
     async with attacker.socket(f"produce/{attacker.topic}", attacker.token) as producer:
         for _ in range(messages):
             await producer.send(frame)
@@ -230,7 +233,8 @@ async def flood_reads(attacker: Attacker) -> None:
             async with socket(f"consume/{path}") as consumer:
                 await consumer.send(json.dumps(attach))
 
-                if number % 2:
+                never_reads = number % 2 == 1
+                if never_reads:
                     consumer.transport.pause_reading()
                     await asyncio.Event().wait()
 
@@ -276,8 +280,8 @@ async def create_resources(attacker: Attacker) -> None:
 
     def next_request() -> Request:
         topic, step = divmod(next(numbers), 50)
-        steps = "?numInitialSegments=4096", "?numInitialSegments=64"
-        suffix = steps[step] if step < len(steps) else f"/subscriptions/s{step}"
+        creations = "?numInitialSegments=4096", "?numInitialSegments=64"
+        suffix = creations[step] if step < len(creations) else f"/subscriptions/s{step}"
         return Request("PUT", f"{attacker.namespace}/wide-{topic}{suffix}", attacker.token)
 
     await attacker.keep_requesting(next_request, connections=8)
@@ -288,11 +292,13 @@ async def create_resources(attacker: Attacker) -> None:
 
 def valid_bombs() -> dict[str, bytes]:
     encode = partial(encode_batch, published_at_ms=1, codec=Codec.ZSTD)
-    shared = dict.fromkeys(map(str, range(999)), "")
+    shared_properties = dict.fromkeys(map(str, range(999)), "")
     return {
         "zeros": encode([Record("k", bytes(5_000_000))]),
         "records": encode([Record("k", b"")] * MAX_RECORDS),
-        "properties": encode([Record("k", b"", properties={**shared, "n": str(n)}) for n in range(55)]),
+        "properties": encode(
+            [Record("k", b"", properties={**shared_properties, "n": str(n)}) for n in range(55)]
+        ),
     }
 
 
@@ -321,9 +327,8 @@ async def publish_bombs(attacker: Attacker) -> None:
                 await socket.send(encode_publish(Publish(1, 0, True, batch)))
                 attacker.outcomes[_outcome(await socket.recv())] += 1
 
-    await attacker.keep_connecting(
-        [partial(publish, each) for each in (*valid_bombs().values(), invalid_bomb())] * 4
-    )
+    bombs = [*valid_bombs().values(), invalid_bomb()]
+    await attacker.keep_connecting([partial(publish, bomb) for bomb in bombs] * 4)
 
 
 async def read_bombs(attacker: Attacker) -> None:
@@ -359,13 +364,13 @@ async def _store_behind_one_range(attacker: Attacker, topic: str, batch: bytes, 
                 _require(_outcome(await producer.recv()), "receipts")
 
         async with socket(f"consume/{topic}/s") as consumer:
-            owned = {"segment_id": 0, "generation": unit["generation"]}
-            await consumer.send(json.dumps({"type": "isolate", "stuck": [0], **owned}))
+            ownership = {"segment_id": 0, "generation": unit["generation"]}
+            await consumer.send(json.dumps({"type": "isolate", "stuck": [0], **ownership}))
             while len(json.loads(await controller.recv()).get("segments", ())) < 2:
                 pass
 
             position = batches * peek_count(batch)
-            response = await exchange(consumer, type="ack", position=position, hashes=[0, 0], **owned)
+            response = await exchange(consumer, type="ack", position=position, hashes=[0, 0], **ownership)
             _require(response["type"], "confirmations")
 
 
@@ -382,21 +387,21 @@ async def send_incomplete_frames(attacker: Attacker) -> None:
 
     async def send(path: str, token: str, size_bytes: int) -> None:
         async with attacker.socket(path, token) as socket:
-            socket.transport.write(
-                struct.pack(">BBQI", 0x82, 0xFF, size_bytes, 0)
-            )  # Binary, with a zero mask.
+            header = struct.pack(">BBQI", 0x82, 0xFF, size_bytes, 0)  # Binary, with a zero mask.
+            socket.transport.write(header)
             await attacker.dribble(socket.transport, size_bytes)
 
     sockets = ("transactions", attacker.nobody), (f"produce/{attacker.topic}", attacker.token)
-    kinds = [
-        partial(send, *each, size_bytes) for each in sockets for size_bytes in (16 * MIB, 8 * MIB - 1_024)
-    ]
-    await attacker.keep_connecting(kinds * 25)
+    senders = []
+    for path, token in sockets:
+        senders += [partial(send, path, token, size_bytes) for size_bytes in (16 * MIB, 8 * MIB - 1_024)]
+    await attacker.keep_connecting(senders * 25)
 
 
 async def send_partial_bodies(attacker: Attacker) -> None:
     """Leave 200 request bodies of 2.4 MB unfinished without a token, for the login page and the REST API."""
-    address, size_bytes = urlsplit(attacker.url), 2_400_000
+    address = urlsplit(attacker.url)
+    size_bytes = 2_400_000
 
     async def send(path: str, content_type: str) -> None:
         transport, _ = await asyncio.get_running_loop().create_connection(

@@ -19,15 +19,17 @@ def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
     """Start a node, and limit it once it is ready. Stop it and remove its group afterwards."""
     name = f"scalable-bench-{uuid4().hex[:12]}"
     if (ROOT / "cgroup.controllers").exists():  # Version 2
-        quota, unlimited = ROOT / name / "cpu.max", "max"
+        quota_file = ROOT / name / "cpu.max"
+        unlimited = "max"
     else:
-        quota, unlimited = ROOT / "cpu" / name / "cpu.cfs_quota_us", "-1"
+        quota_file = ROOT / "cpu" / name / "cpu.cfs_quota_us"
+        unlimited = "-1"
 
     with ExitStack() as stack:
         try:
-            quota.parent.mkdir()
-            stack.callback(quota.parent.rmdir)
-            quota.write_text(str(round(cores * PERIOD_US)))
+            quota_file.parent.mkdir()
+            stack.callback(quota_file.parent.rmdir)
+            quota_file.write_text(str(round(cores * PERIOD_US)))
         except OSError as error:
             raise LaunchError(
                 f"cannot limit the CPU time of a node: {error}",
@@ -37,6 +39,6 @@ def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
 
         node = bench.node()
         stack.callback(node.process.stop)
-        stack.callback(quota.write_text, unlimited)
-        quota.with_name("cgroup.procs").write_text(str(node.process.pid))
+        stack.callback(quota_file.write_text, unlimited)
+        quota_file.with_name("cgroup.procs").write_text(str(node.process.pid))
         yield node

@@ -64,7 +64,8 @@ class Fleet:
 
     def leave(self) -> None:
         self._in_turn(map(self._leave, self._tasks))
-        self._tasks, self.received = {}, []
+        self._tasks = {}
+        self.received = []
 
     def wait_for(self, count: int) -> list[list[bytes]]:
         """Wait for `count` messages in all, and take them out of `received`. Raise any consumer's error."""
@@ -76,16 +77,19 @@ class Fleet:
                 raise DeliveryError(f"{arrived} of {count} messages arrived within {TIMEOUT_SECONDS} s.")
             time.sleep(0.01)
 
-        taken, self.received = self.received, [[] for _ in self.received]
-        return taken
+        values_by_consumer, self.received = self.received, [[] for _ in self.received]
+        return values_by_consumer
 
     def _in_turn(self, steps: Iterator[Coroutine[Any, Any, None]]) -> None:
+        """Run all steps on the consumers' loop, `SET_UP_CONCURRENCY` at a time, and wait for them."""
+
         async def work() -> None:
             for step in steps:
                 await step
 
-        for each in [asyncio.run_coroutine_threadsafe(work(), self._loop) for _ in range(SET_UP_CONCURRENCY)]:
-            each.result()
+        workers = [asyncio.run_coroutine_threadsafe(work(), self._loop) for _ in range(SET_UP_CONCURRENCY)]
+        for worker in workers:
+            worker.result()
 
     async def _join(self, consumer: Consumer) -> None:
         await consumer.start()
@@ -138,5 +142,5 @@ def cost_rows(
         if cost in rounds[0]:
             required, goal = targets.get(cost, ("", ""))
             label = f"{name}, {size}" if cost == "node_mb" else f"{name} per {per}, {size}"
-            values = [each[cost] for each in rounds]
+            values = [costs[cost] for costs in rounds]
             yield Comparison(label=label, unit=unit, product=values, required=required, goal=goal)

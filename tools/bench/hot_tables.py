@@ -149,11 +149,12 @@ def render(samples: Sequence[Sample]) -> str:
     """Render the results page as Markdown."""
     today = datetime.now(tz=UTC).date().isoformat()
     head = HEAD.format(every=APPENDS_PER_ACKNOWLEDGEMENT, machine=machine(), date=today)
-    return head + "".join(map(_line, [0.0, *(sample.seconds for sample in samples)], samples)) + FOOT
+    start_seconds = [0.0, *(sample.seconds for sample in samples)]
+    return head + "".join(map(_line, start_seconds, samples)) + FOOT
 
 
 def _line(began: float, sample: Sample) -> str:
-    dead = sample.dead_rows
+    dead_rows = sample.dead_rows
     cells = [
         f"{sample.seconds:,.0f}",
         f"{sample.appends / (sample.seconds - began):,.0f}",
@@ -162,8 +163,8 @@ def _line(began: float, sample: Sample) -> str:
         f"{sample.acknowledge_p50_ms:.2f}",
         f"{sample.counter_update_p50_ms:.2f}",
         f"{sample.append_p50_ms / sample.counter_update_p50_ms:.2f}",
-        f"{sum(dead.get(table, 0) for table in LOG_TABLES):,}",
-        f"{dead.get('segment_position', 0):,}",
+        f"{sum(dead_rows.get(table, 0) for table in LOG_TABLES):,}",
+        f"{dead_rows.get('segment_position', 0):,}",
     ]
     return "| " + " | ".join(cells) + " |\n"
 

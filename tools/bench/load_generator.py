@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import numpy as np
@@ -73,7 +72,8 @@ class LoadGenerator:
 
         name = TopicName("system", "load", "benchmark")
         self._topic = topics.create_topic(name=name, initial_segments=NODES, actor="bench")
-        self._node = node = processes.node()
+        node = processes.node()
+        self._node = node
 
         (directory / "token").write_text(node.system_token)
         argv = (
@@ -83,8 +83,8 @@ class LoadGenerator:
         environment = {**java_environment(), "SCALABLE_SPARK_STORAGE": str(directory)}
         self._job = processes.run(ProcessSpec(name="spark", argv=argv, environment=environment))
 
-        created = _insert_topics(max_segments // SEGMENTS_PER_TOPIC)
-        self._variants = [list(_samples(created, seed)) for seed in range(VARIANTS)]
+        load_topics = _insert_topics(max_segments // SEGMENTS_PER_TOPIC)
+        self._variants = [list(_samples(load_topics, seed)) for seed in range(VARIANTS)]
         self._sequences = [0] * NODES
 
         self._driver_bytes = 0
@@ -138,21 +138,20 @@ class LoadGenerator:
         """Raise RuntimeError unless PostgreSQL has a load, and a rollup if asked, for this many segments."""
         tables = ["scalable_segmentload", "scalable_loadrollup"] if with_rollups else ["scalable_segmentload"]
         for table in tables:
-            found = _scalar(f"SELECT count(DISTINCT (topic_id, segment_id)) FROM {table}")
-            if found != segments:
-                raise RuntimeError(f"{table} covers {found} of {segments} segments.")
+            covered_segments = _scalar(f"SELECT count(DISTINCT (topic_id, segment_id)) FROM {table}")
+            if covered_segments != segments:
+                raise RuntimeError(f"{table} covers {covered_segments} of {segments} segments.")
 
     def _publish(self, segments: int) -> None:
         """Publish one interval and wait until its loads are stored."""
         started = time.monotonic()
         self._append(segments, codec=Codec.NONE)
         self._wait(lambda: _watermark_ms(self._status_file) >= self._at_ms)
-        behind = (
-            f"{(self._at_ms - self._rollups_ms()) // 1000} s behind" if self._rollups_ms() else "starting"
-        )
-        self._report(
-            f"  {segments:,} segments: loads after {time.monotonic() - started:.1f} s, rollups {behind}"
-        )
+
+        loads_seconds = time.monotonic() - started
+        rollups_ms = self._rollups_ms()
+        progress = f"{(self._at_ms - rollups_ms) // 1000} s behind" if rollups_ms else "starting"
+        self._report(f"  {segments:,} segments: loads after {loads_seconds:.1f} s, rollups {progress}")
 
     def _append(self, segments: int, *, codec: Codec) -> None:
         """Store the next interval. Nodes compress, which would take CPU time from a running job."""
@@ -200,7 +199,9 @@ def _wait(process: ManagedProcess, condition: Callable[[], bool]) -> None:
 
 
 def _watermark_ms(status_file: Path) -> int:
-    return int(json.loads(status_file.read_text())["watermarkMs"] or 0) if status_file.exists() else 0
+    if not status_file.exists():
+        return 0
+    return int(json.loads(status_file.read_text())["watermarkMs"] or 0)
 
 
 def _scalar(query: str) -> int:
@@ -224,18 +225,27 @@ def _samples(created: Sequence[tuple[int, str]], seed: int) -> Iterator[msgspec.
     """Yield one sample per segment: Poisson traffic of 320 messages per second, with eight hot keys."""
     random = np.random.default_rng(seed)
     for incarnation, name in created:
-        for segment_id, parts in enumerate(random.poisson(100, (SEGMENTS_PER_TOPIC, 32)).tolist()):
+        messages_by_part = random.poisson(100, (SEGMENTS_PER_TOPIC, 32)).tolist()
+        for segment_id, parts in enumerate(messages_by_part):
             messages = sum(parts)
-            keys = {f"key-{segment_id}-{rank + seed}": parts[rank] // 10 for rank in range(8)}
-            sample: dict[str, Any] = {"topic": f"topic://public/default/{name}", "incarnation": incarnation}
-            sample |= {"segmentId": segment_id, "activeSegments": SEGMENTS_PER_TOPIC, "createdAtMs": 1}
-            sample |= {"hashStart": segment_id * _WIDTH, "hashEnd": (segment_id + 1) * _WIDTH - 1}
-            sample |= {"intervalMs": INTERVAL_MS, "everyMs": INTERVAL_MS, "windowMs": WINDOW_MS}
-            sample |= {
+            hot_key_counts = {f"key-{segment_id}-{rank + seed}": parts[rank] // 10 for rank in range(8)}
+
+            sample = {
+                "topic": f"topic://public/default/{name}",
+                "incarnation": incarnation,
+                "segmentId": segment_id,
+                "activeSegments": SEGMENTS_PER_TOPIC,
+                "createdAtMs": 1,
+                "hashStart": segment_id * _WIDTH,
+                "hashEnd": (segment_id + 1) * _WIDTH - 1,
+                "intervalMs": INTERVAL_MS,
+                "everyMs": INTERVAL_MS,
+                "windowMs": WINDOW_MS,
                 "msgIn": messages,
                 "bytesIn": messages * 100,
                 "msgOut": messages,
                 "bytesOut": messages * 100,
+                "parts": parts,
+                "hotKeys": {"seen": 200, "error": 2, "counts": hot_key_counts},
             }
-            sample |= {"parts": parts, "hotKeys": {"seen": 200, "error": 2, "counts": keys}}
             yield msgspec.Raw(msgspec.json.encode(sample))

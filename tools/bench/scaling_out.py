@@ -18,7 +18,8 @@ KEY_COUNT = 1_000
 MESSAGES_PER_SECOND = 500
 HANDLER_SECONDS = 0.02
 CAUGHT_UP_MESSAGES = 2_000
-CONSUMERS, REMAINING_CONSUMERS = 16, 2
+CONSUMERS = 16
+REMAINING_CONSUMERS = 2
 SEND_INTERVAL_SECONDS = 0.02
 POLL_SECONDS = 0.05
 SHRUNK_SECONDS = 2.0
@@ -72,14 +73,16 @@ class Faults(NamedTuple):
 
 
 def count_faults(calls: Sequence[Call], sent: int) -> Faults:
-    latest: dict[int, Call] = {}
+    latest_call_by_key: dict[int, Call] = {}
     reordered = 0
     for call in sorted(calls):
-        if previous := latest.get(call.key):
-            reordered += call.number < previous.number or call.started < previous.ended
-        latest[call.key] = call
-    unique = len({call.number for call in calls})
-    return Faults(sent - unique, len(calls) - unique, reordered)
+        previous = latest_call_by_key.get(call.key)
+        if previous is not None and (call.number < previous.number or call.started < previous.ended):
+            reordered += 1
+        latest_call_by_key[call.key] = call
+
+    unique_count = len({call.number for call in calls})
+    return Faults(missing=sent - unique_count, repeated=len(calls) - unique_count, reordered=reordered)
 
 
 @dataclass(frozen=True)
@@ -100,7 +103,9 @@ class Application:
     """A thread for the producer and for each consumer. The backlog is what was sent and not yet handled."""
 
     def __init__(self, system: System, topic: str, load: Load) -> None:
-        self._system, self._topic, self._load = system, topic, load
+        self._system = system
+        self._topic = topic
+        self._load = load
         self._source = MessageSource()
         self._handler_seconds = HANDLER_SECONDS
 
@@ -120,12 +125,15 @@ class Application:
             with self._system.producer(self._topic) as send, self._running(partial(self._produce, send)):
                 self._wait(load.alone_seconds)
                 joined_at = perf_counter()
-                remaining.enter_context(self._running(*map(self._consumer, range(1, REMAINING_CONSUMERS))))
-                with self._running(*map(self._consumer, range(REMAINING_CONSUMERS, CONSUMERS))):
+
+                lasting_consumers = map(self._consumer, range(1, REMAINING_CONSUMERS))
+                temporary_consumers = map(self._consumer, range(REMAINING_CONSUMERS, CONSUMERS))
+                remaining.enter_context(self._running(*lasting_consumers))
+                with self._running(*temporary_consumers):
                     has_caught_up = self._wait(
                         load.limit_seconds, until=lambda: self._backlog < CAUGHT_UP_MESSAGES
                     )
-                    seconds = perf_counter() - joined_at
+                    catch_up_seconds = perf_counter() - joined_at
                 self._wait(SHRUNK_SECONDS)
 
             self._handler_seconds = 0  # Otherwise the check for missing messages would take minutes.
@@ -133,7 +141,7 @@ class Application:
                 pass
 
         faults = count_faults(self._calls, self._source.count)
-        return Outcome(self._calls, joined_at, seconds, has_caught_up, faults)
+        return Outcome(self._calls, joined_at, catch_up_seconds, has_caught_up, faults)
 
     @contextmanager
     def _running(self, *clients: Callable[[Event], None]) -> Iterator[None]:
@@ -161,22 +169,24 @@ class Application:
         return True
 
     def _wait_for_progress(self) -> bool:
-        before = max(self._backlog, 1)
-        return self._wait(STALL_SECONDS, until=lambda: self._backlog < before)
+        backlog_before = max(self._backlog, 1)
+        return self._wait(STALL_SECONDS, until=lambda: self._backlog < backlog_before)
 
     def _produce(self, send: Send, stopping: Event) -> None:
-        chance, keys = random.Random(0), range(KEY_COUNT)
+        chance = random.Random(0)
+        keys = range(KEY_COUNT)
         weights = list(accumulate((key + 1) ** -self._load.skew for key in keys))
 
         started = perf_counter()
         while not stopping.wait(SEND_INTERVAL_SECONDS):
-            due = round((perf_counter() - started) * MESSAGES_PER_SECOND)
-            for key in chance.choices(keys, cum_weights=weights, k=due - self._source.count):
+            due_count = round((perf_counter() - started) * MESSAGES_PER_SECOND)
+            for key in chance.choices(keys, cum_weights=weights, k=due_count - self._source.count):
                 send(*self._source.one(key))
 
     def _consumer(self, index: int) -> Callable[[Event], None]:
         def handle(value: bytes) -> None:
-            started, (_, key, number, _) = perf_counter(), STAMP.unpack_from(value)
+            started = perf_counter()
+            _, key, number, _ = STAMP.unpack_from(value)
             time.sleep(self._handler_seconds)
             self._calls.append(Call(started, perf_counter(), index, key, number))
             self._handled.add(number)

@@ -40,7 +40,8 @@ class Sdk:
             yield producer.submit
 
     def consume(self, topic: str, handle: Handler, stopping: Event) -> None:
-        url, token = self.node.url, self.node.admin_token
+        url = self.node.url
+        token = self.node.admin_token
         with StreamConsumer(url, topic, SUBSCRIPTION, token, initial_position="earliest") as consumer:
             while not stopping.is_set():
                 with suppress(TimeoutError):
@@ -75,22 +76,24 @@ class KeyShared:
                 initial_position=pulsar.InitialPosition.Earliest,
             )
 
-            handled, committed_at = [], time.monotonic()
+            unacknowledged = []
+            committed_at = time.monotonic()
             while not stopping.is_set():
                 with suppress(pulsar.Timeout):
                     message = consumer.receive(RECEIVE_TIMEOUT_MS)
                     handle(message.data())
-                    handled.append(message)
+                    unacknowledged.append(message)
 
                 if time.monotonic() >= committed_at + self.commit_seconds:
-                    for message in handled:
+                    for message in unacknowledged:
                         consumer.acknowledge(message)
-                    handled, committed_at = [], time.monotonic()
+                    unacknowledged = []
+                    committed_at = time.monotonic()
             consumer.close()
 
 
 def start_key_shared(bench: Bench, node: LiveNode) -> tuple[KeyShared, KeyShared]:
     """Start Apache Pulsar. Return its Key_Shared system and that of the node."""
     apache = PulsarSide(bench)
-    ours = KeyShared(PRODUCT, ListenerSide(node).connect, Sdk(PRODUCT, node).topic)
-    return KeyShared(apache.name, apache.connect, apache.topic), ours
+    node_system = KeyShared(PRODUCT, ListenerSide(node).connect, Sdk(PRODUCT, node).topic)
+    return KeyShared(apache.name, apache.connect, apache.topic), node_system

@@ -55,7 +55,8 @@ class NatsSide:
     name = f"NATS JetStream {VERSION}"
 
     def __init__(self, bench: Bench) -> None:
-        address, monitor = f"{HOST}:{free_port()}", f"{HOST}:{free_port()}"
+        address = f"{HOST}:{free_port()}"
+        monitor = f"{HOST}:{free_port()}"
         configuration = bench.directory / "nats.conf"
         configuration.write_text(
             f"listen: {address}\nhttp: {monitor}\njetstream {{ store_dir: nats, sync_interval: always }}\n"
@@ -118,12 +119,13 @@ class NatsSide:
 
     def ping(self, topic: str, subscription: str, messages: Batch, gap_seconds: float) -> list[Ping]:
         async def work(streams: Any) -> list[Ping]:
-            async with self._connect() as other:
+            async with self._connect() as consumer_streams:
                 # A push consumer saves the request that a pull consumer makes for each message.
-                consumer = await other.subscribe(topic, durable=f"{subscription}-push")
+                consumer = await consumer_streams.subscribe(topic, durable=f"{subscription}-push")
 
                 async def receive() -> tuple[float, bytes]:
-                    message, arrived = await consumer.next_msg(WAIT_SECONDS), perf_counter()
+                    message = await consumer.next_msg(WAIT_SECONDS)
+                    arrived = perf_counter()
                     await message.ack()
                     return arrived, message.data
 

@@ -50,7 +50,10 @@ class PgmqSide:
 
     @contextmanager
     def topic(self) -> Iterator[str]:
-        name, self._sent, self._consumed = unique_name(), [], False
+        name = unique_name()
+        self._sent = []
+        self._consumed = False
+
         with self._connect() as connection:
             connection.execute("SELECT pgmq.create(%s)", [name])
             yield name
@@ -95,16 +98,15 @@ class PgmqSide:
         async def work(connection: psycopg.AsyncConnection[Any]) -> None:
             cursor = connection.cursor()
             while row := await (await cursor.execute(READ, [topic, 1])).fetchone():
-                await cursor.execute("SELECT pgmq.delete(%s, %s::bigint)", [topic, row[0]])
-                stamps.append(_stamp(row[1]))
+                message_id, text = row
+                await cursor.execute("SELECT pgmq.delete(%s, %s::bigint)", [topic, message_id])
+                stamps.append(_stamp(text))
 
         async with AsyncExitStack() as stack:
-            connections = [
-                await stack.enter_async_context(
-                    await psycopg.AsyncConnection.connect(self._url, autocommit=True)
-                )
-                for _ in range(consumers)
-            ]
+            connections = []
+            for _ in range(consumers):
+                connection = await psycopg.AsyncConnection.connect(self._url, autocommit=True)
+                connections.append(await stack.enter_async_context(connection))
 
             for connection in connections:  # Load the functions, as a long-lived connection would have.
                 await connection.execute(READ, [topic, 0])
@@ -125,8 +127,9 @@ class PgmqSide:
 
             def receive() -> tuple[float, bytes]:
                 list(reader.notifies(timeout=WAIT_SECONDS, stop_after=1))
-                ((number, text),), arrived = reader.execute(READ, [topic, 1]).fetchall(), perf_counter()
-                reader.execute(DELETE, [topic, [number]])
+                ((message_id, text),) = reader.execute(READ, [topic, 1]).fetchall()
+                arrived = perf_counter()
+                reader.execute(DELETE, [topic, [message_id]])
                 return arrived, _stamp(text)
 
             return ping_blocking(messages, gap_seconds, send, receive)

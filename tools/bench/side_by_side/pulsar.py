@@ -51,7 +51,9 @@ class _ClientSide:
     """Without `batched`, every message has its own receive call, and every send has a callback."""
 
     def __init__(self, service_url: str, authentication: object = None, *, batched: bool = True) -> None:
-        self._service_url, self._authentication, self._batched = service_url, authentication, batched
+        self._service_url = service_url
+        self._authentication = authentication
+        self._batched = batched
         self.send_options: Mapping[str, object] = BATCH_SEND
 
     def connect(self) -> closing[Any]:
@@ -83,10 +85,12 @@ class _ClientSide:
 
     def ping(self, topic: str, subscription: str, messages: Batch, gap_seconds: float) -> list[Ping]:
         with self.connect() as client:
-            producer, consumer = client.create_producer(topic), client.subscribe(topic, subscription)
+            producer = client.create_producer(topic)
+            consumer = client.subscribe(topic, subscription)
 
             def receive() -> tuple[float, bytes]:
-                message, arrived = consumer.receive(WAIT_MS), perf_counter()
+                message = consumer.receive(WAIT_MS)
+                arrived = perf_counter()
                 consumer.acknowledge_cumulative(message)
                 return arrived, message.data()
 

@@ -70,7 +70,8 @@ class Reading:
     """Times and checks one pass over `count` prepared messages, which ends early after `seconds`."""
 
     def __init__(self, count: int, seconds: float = float("inf")) -> None:
-        self._count, self._max_seconds = count, seconds
+        self._count = count
+        self._max_seconds = seconds
         self._stamps = bytearray()
         self._started = perf_counter()
         self.received = 0
@@ -101,7 +102,8 @@ def _prepared_stamps() -> bytes:
 
 def produce_for(side: Side, topic: str, *, size_bytes: int, seconds: float) -> tuple[int, float]:
     """Send as fast as possible. Return the number of messages and their rate per second."""
-    prepared, count = prepared_batches(size_bytes), 0
+    prepared = prepared_batches(size_bytes)
+    count = 0
 
     def batches() -> Iterator[Batch]:
         nonlocal count
@@ -112,8 +114,8 @@ def produce_for(side: Side, topic: str, *, size_bytes: int, seconds: float) -> t
             if perf_counter() >= deadline:
                 return
 
-    elapsed = side.produce(topic, batches())
-    return count, count / elapsed
+    elapsed_seconds = side.produce(topic, batches())
+    return count, count / elapsed_seconds
 
 
 def read(side: Side, topic: str, count: int, seconds: float = float("inf")) -> Reading:
@@ -128,14 +130,14 @@ def read(side: Side, topic: str, count: int, seconds: float = float("inf")) -> R
 def measure_rates(bench: Bench, side: Side, size_bytes: int, seconds: float) -> dict[str, float]:
     bench.flush_disk()
     with side.topic() as topic:
-        count, produced = produce_for(side, topic, size_bytes=size_bytes, seconds=seconds)
+        count, produce_rate = produce_for(side, topic, size_bytes=size_bytes, seconds=seconds)
         passes = [read(side, topic, count)]
-        while (remaining := seconds - sum(each.seconds for each in passes)) > 0:
-            passes.append(read(side, topic, count, remaining))
+        while (remaining_seconds := seconds - sum(reading.seconds for reading in passes)) > 0:
+            passes.append(read(side, topic, count, remaining_seconds))
 
-    consumed = sum(each.received for each in passes) / sum(each.seconds for each in passes)
-    bench.report(f"      {side.name}: {produced:,.0f} msg/s in, {consumed:,.0f} msg/s out")
-    return {"Produce": produced, "Consume": consumed}
+    consume_rate = sum(reading.received for reading in passes) / sum(reading.seconds for reading in passes)
+    bench.report(f"      {side.name}: {produce_rate:,.0f} msg/s in, {consume_rate:,.0f} msg/s out")
+    return {"Produce": produce_rate, "Consume": consume_rate}
 
 
 def throughput(bench: Bench, sides: Sequence[Side], size: str) -> list[dict[str, list[float]]]:
@@ -147,7 +149,7 @@ def throughput(bench: Bench, sides: Sequence[Side], size: str) -> list[dict[str,
 
     measures = (partial(measure_rates, bench, side, SIZES[size], bench.round_seconds) for side in sides)
     results = bench.interleave(f"throughput, {size}", *measures, warm_up_rounds=0)
-    return [{action: [each[action] for each in rounds] for action in rounds[0]} for rounds in results]
+    return [{action: [rates[action] for rates in rounds] for action in rounds[0]} for rounds in results]
 
 
 # Latency
@@ -181,7 +183,7 @@ def latency(bench: Bench, sides: Sequence[Side]) -> list[list[Samples]]:
 
 
 def medians(rounds: Sequence[Samples], kind: str) -> list[float]:
-    return [median(each[kind]) for each in rounds]
+    return [median(samples[kind]) for samples in rounds]
 
 
 def ping_blocking(

@@ -27,7 +27,9 @@ class _SdkSide:
     name = PRODUCT
 
     def __init__(self, node: LiveNode, *, batched: bool = True) -> None:
-        self._node, self._url, self._token = node, node.url, node.admin_token
+        self._node = node
+        self._url = node.url
+        self._token = node.admin_token
         self._batched = batched
 
     @contextmanager
@@ -76,7 +78,8 @@ class BlockingSide(_SdkSide):
         ):
 
             def receive() -> tuple[float, bytes]:
-                message, arrived = consumer.receive(WAIT_SECONDS), perf_counter()
+                message = consumer.receive(WAIT_SECONDS)
+                arrived = perf_counter()
                 consumer.acknowledge(message)
                 return arrived, message.value
 
@@ -124,7 +127,8 @@ class AsyncioSide(_SdkSide):
         ):
 
             async def receive() -> tuple[float, bytes]:
-                message, arrived = await consumer.receive(WAIT_SECONDS), perf_counter()
+                message = await consumer.receive(WAIT_SECONDS)
+                arrived = perf_counter()
                 consumer.acknowledge(message)
                 return arrived, message.value
 
