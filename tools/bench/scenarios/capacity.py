@@ -35,8 +35,8 @@ def single_messages(bench: Bench) -> Iterator[Comparison]:
     with temporary_topic(node, segments=SEGMENTS) as unread, temporary_topic(node) as read, Fleet() as fleet:
         fleet.join([AsyncStreamConsumer(read.url, read.topic, SUBSCRIPTION, read.token)])
         sides = {
-            "1 waiting producer": partial(send, meter, unread, producers=1, each=400),
-            "50 waiting producers": partial(send, meter, unread, producers=50, each=150),
+            "1 waiting producer": partial(send, meter, unread, producers=1, per_producer=400),
+            "50 waiting producers": partial(send, meter, unread, producers=50, per_producer=150),
             "1 pipelining producer": partial(pipeline, meter, unread, count=10_000),
             "alone, end to end": partial(deliver, meter, read, fleet, count=200),
         }
@@ -45,9 +45,11 @@ def single_messages(bench: Bench) -> Iterator[Comparison]:
     node.process.stop()
 
 
-def send(meter: CostMeter, target: Target, *, producers: int, each: int) -> dict[str, float]:
-    workload = Workload(method="send", producers=producers, max_messages=each, duration_seconds=float("inf"))
-    with meter.measure(producers * each) as costs:
+def send(meter: CostMeter, target: Target, *, producers: int, per_producer: int) -> dict[str, float]:
+    workload = Workload(
+        method="send", producers=producers, max_messages=per_producer, duration_seconds=float("inf")
+    )
+    with meter.measure(producers * per_producer) as costs:
         produce(target, workload)
     return costs
 
@@ -79,8 +81,9 @@ def full_batches(bench: Bench) -> Iterator[Comparison]:
             "Pulsar storage": Backend(stack, node, "pulsar", message_bytes=1_000),
         }
         sides = (
-            partial(each.measure, batches=bench.size(250, quick=80), appends=1) for each in backends.values()
+            partial(backend.measure, batches=bench.size(250, quick=80), appends=1)
+            for backend in backends.values()
         )
         for name, rounds in zip(backends, bench.interleave("full batches", *sides), strict=True):
             for work in ("MB written", "MB read"):
-                yield from cost_rows(work, name, [each[work] for each in rounds])
+                yield from cost_rows(work, name, [costs[work] for costs in rounds])

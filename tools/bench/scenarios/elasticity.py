@@ -59,8 +59,8 @@ def compare(
         label=f"Time to catch up, {case}",
         unit="s",
         sides=(systems[0].name, systems[1].name),
-        baseline=[each.catch_up_seconds for each in theirs],
-        product=[each.catch_up_seconds for each in ours],
+        baseline=[outcome.catch_up_seconds for outcome in theirs],
+        product=[outcome.catch_up_seconds for outcome in ours],
         required="<= 1.5",
         goal=goal,
         note=_describe_baseline(theirs),
@@ -70,14 +70,14 @@ def compare(
         yield count(
             label=f"Consumers at work after {seconds} s, {case}",
             baseline=[CONSUMERS],
-            product=[min(each.count_busy(seconds) for each in ours)],
+            product=[min(outcome.count_busy(seconds) for outcome in ours)],
             required=required,
             correctness=bool(required),
             goal=">= 1",
         )
     for label, total in (
-        ("Rounds given up", sum(not each.has_caught_up for each in ours)),
-        ("Messages missing, repeated or reordered", sum(sum(each.faults) for each in ours)),
+        ("Rounds given up", sum(not outcome.has_caught_up for outcome in ours)),
+        ("Messages missing, repeated or reordered", sum(sum(outcome.faults) for outcome in ours)),
     ):
         yield count(
             label=f"{label}, {case}", baseline=[0], product=[total], required="<= 1", correctness=True
@@ -86,9 +86,9 @@ def compare(
 
 def _describe_baseline(rounds: Sequence[Outcome]) -> str:
     notes = []
-    if given_up := sum(not each.has_caught_up for each in rounds):
+    if given_up := sum(not outcome.has_caught_up for outcome in rounds):
         notes.append(f"The baseline did not catch up in {given_up} of {len(rounds)} rounds.")
-    if faults := sum(sum(each.faults) for each in rounds):
+    if faults := sum(sum(outcome.faults) for outcome in rounds):
         notes.append(f"The baseline missed, repeated or reordered {faults:,} messages.")
     return " ".join(notes)
 
@@ -127,7 +127,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     bench.start_background_tasks()
     load = bench.size(Load(), quick=QUICK_LOAD)
     prepared, default = Sdk(f"Created with {CONSUMERS} segments", node, CONSUMERS), Sdk("Default topic", node)
-    reads = (partial(read_backlog, bench, node, segments=each.segments) for each in (prepared, default))
+    reads = (partial(read_backlog, bench, node, segments=system.segments) for system in (prepared, default))
     whole, shared = bench.interleave("CPU", *reads, warm_up_rounds=0)
 
     bench.rounds = bench.size(ROUNDS, quick=1)

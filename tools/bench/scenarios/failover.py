@@ -73,11 +73,11 @@ def run(bench: Bench) -> Iterator[Comparison]:
         yield Comparison(
             label=label,
             unit="s",
-            baseline=[each[label] for each in killed],
-            product=[each[label] for each in frozen],
+            baseline=[pauses[label] for pauses in killed],
+            product=[pauses[label] for pauses in frozen],
             sides=("First host killed", "First host frozen"),
             required=REQUIRED.get(label, ""),
             goal="<= 1" if label in REQUIRED else "",
         )
     for label in switchovers[0]:
-        yield Comparison(label=label, unit="s", product=[each[label] for each in switchovers])
+        yield Comparison(label=label, unit="s", product=[pauses[label] for pauses in switchovers])

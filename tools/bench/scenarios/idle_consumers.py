@@ -65,7 +65,7 @@ def measure(bench: Bench) -> Iterator[Comparison]:
         for count, repeats in ((many, bench.size(3, quick=1)), (few, 1)):
             bench.report(f"  restarting under {count:,} consumers")
             rounds = [restart(node, (small, rest), topics[:count]) for _ in range(repeats)]
-            seconds = [each["seconds"] for each in rounds]
+            seconds = [costs["seconds"] for costs in rounds]
             yield Comparison(label=f"Time to resume, {count:,} consumers", unit="s", product=seconds)
             targets = {"statements": ("<= 5000", "<= 500")} if count == many else {}
             yield from cost_rows("restart", f"{count:,} consumers", rounds, **targets)

@@ -50,8 +50,8 @@ def run(bench: Bench) -> Iterator[Comparison]:
             if not bench.quick:
                 yield row(
                     label=f"{kind} latency, p99 ({client})",
-                    baseline=[p99(each[kind]) for each in with_wait],
-                    product=[p99(each[kind]) for each in samples],
+                    baseline=[p99(latencies[kind]) for latencies in with_wait],
+                    product=[p99(latencies[kind]) for latencies in samples],
                 )
     sides = (partial(first_batch_ms, side, bench.size(15, quick=2)) for side in (default, blocking))
     theirs, first = bench.interleave("first batch", *sides, warm_up_rounds=3)

@@ -59,7 +59,7 @@ def store_backlog(name: TopicName, messages: int) -> None:
     with transaction.atomic():
         for _ in range(messages // APPEND_BATCHES):
             records = [Record(uuid4().hex, os.urandom(MESSAGE_BYTES)) for _ in range(APPEND_BATCHES)]
-            batches = validate_batches(0, [encode_batch([each], published_at_ms=1) for each in records])
+            batches = validate_batches(0, [encode_batch([record], published_at_ms=1) for record in records])
             request = AppendRequest(incarnation, batches, None, "idle")
             (outcome,) = get_storage().append_group([request], wait="fully")
             if isinstance(outcome, Exception):
@@ -73,7 +73,7 @@ async def measure(bench: Bench, node: LiveNode, name: TopicName, size: int) -> d
     group, used = Group(node, name, size), partial(cpu_seconds, psutil.Process(node.process.pid))
     producer = AsyncProducer(node.url, name, node.admin_token)
     async with asyncio.timeout(TIMEOUT_SECONDS), producer, asyncio.TaskGroup() as tasks:
-        consuming = [tasks.create_task(group.consume(each)) for each in group.consumers]
+        consuming = [tasks.create_task(group.consume(consumer)) for consumer in group.consumers]
         while group.unserved:
             for _ in range(4 * size):
                 await producer.submit(uuid4().hex, b"warm-up")

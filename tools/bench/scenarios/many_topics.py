@@ -35,8 +35,8 @@ def run(bench: Bench) -> Iterator[Comparison]:
         sides=(f"{FEW} topics", f"{count:,} topics"),
         required="<= 1.3",
         goal="<= 1",
-        baseline=[each["node_ms"] for each in few],
-        product=[each["node_ms"] for each in many],
+        baseline=[costs["node_ms"] for costs in few],
+        product=[costs["node_ms"] for costs in many],
     )
     yield from cost_rows("message", f"{FEW} topics", few)
     yield from cost_rows("message", f"{count:,} topics", many, wal_bytes=("<= 6000", "<= 1500"))

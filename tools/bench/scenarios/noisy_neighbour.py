@@ -137,8 +137,8 @@ def measure(
             report = process.submit(run_attack, attack, attacker).result()
         finally:
             neighbour.stop.set()
-    for each in running:
-        each.result()
+    for future in running:
+        future.result()
     peak_mb = peak_memory_mb(node.process.pid)
     with Admin(node.url, node.admin_token) as admin:  # Its periodic work must not count for the next attack.
         for topic in admin.list_topics(namespace):

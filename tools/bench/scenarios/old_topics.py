@@ -143,7 +143,7 @@ class Side:
         with self.read(kind) as reader:
             reader.seek(self._replay_from_ms)
             received = [reader.take() for _ in self.old.records]
-        missing = {(each.key, each.value) for each in self.old.records} - set(received)
+        missing = {(record.key, record.value) for record in self.old.records} - set(received)
         seen, reordered = Counter[str](), 0
         for key, value in received:
             reordered += kind not in UNORDERED and int(value) != seen[key]
@@ -152,7 +152,9 @@ class Side:
 
     def replay(self) -> Costs:
         """Read a stretch from the middle of the history, or all of a short one."""
-        sealed = [key for key, each in sorted(self.old.topic.layout.segments.items()) if not each.is_active]
+        sealed = [
+            key for key, segment in sorted(self.old.topic.layout.segments.items()) if not segment.is_active
+        ]
         segments = min(REPLAYED_SEGMENTS, len(sealed))
         skipped = dict.fromkeys(sealed[: (len(sealed) - segments) // 2], MESSAGES_PER_SEGMENT)
         start = Checkpoint(self.old.topic.incarnation, skipped)
@@ -217,7 +219,7 @@ class Side:
         with self.subscribe("a"), self.subscribe("b"), self.subscribe("c"):
             for name in "abc":
                 self.consume_one(name)
-            parents = [each.segment_id for each in topics.read(self.name).layout.active[:2]]
+            parents = [segment.segment_id for segment in topics.read(self.name).layout.active[:2]]
             with self.meter.measure(len(parents)) as costs:
                 for parent in parents:
                     self.admin.split(self.name, parent)

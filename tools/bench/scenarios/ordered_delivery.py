@@ -131,13 +131,13 @@ class Trial:
 
     async def _count_ranges(self) -> None:
         ranges = (await self._admin.get_subscription(self._topic, SUBSCRIPTION))["keyRanges"]
-        most = max(Counter(each["segmentId"] for each in ranges).values(), default=1)
+        most = max(Counter(key_range["segmentId"] for key_range in ranges).values(), default=1)
         self.most_ranges = max(self.most_ranges, most / len(self.clients))
 
     async def reshape(self) -> None:
         """Split the only segment, or merge all."""
         segments = (await self._admin.get_topic(self._topic))["segments"].values()
-        ids = [each["segmentId"] for each in segments if each["state"] == "ACTIVE"]
+        ids = [segment["segmentId"] for segment in segments if segment["state"] == "ACTIVE"]
         await (self._admin.merge(self._topic, ids) if ids[1:] else self._admin.split(self._topic, ids[0]))
 
     async def wait_for(self, count: int) -> None:
@@ -173,8 +173,8 @@ async def open_trial(node: LiveNode) -> AsyncIterator[Trial]:
 
 
 def check_order(case: str, trials: Iterable[Trial]) -> Comparison:
-    faults = [count_faults(each.calls, len(each.sent)) for each in trials]
-    total = sum(each.repeated + each.reordered for each in faults)
+    faults = [count_faults(trial.calls, len(trial.sent)) for trial in trials]
+    total = sum(trial_faults.repeated + trial_faults.reordered for trial_faults in faults)
     label = f"Messages repeated or reordered, {case}"
     return Comparison(label=label, unit="", product=[total], required="<= 0", correctness=True)
 
@@ -209,7 +209,7 @@ def _percent_handled(trial: Trial) -> float:
 
 async def measure_failures(bench: Bench, node: LiveNode) -> list[Comparison]:
     styles = "failing keys", "timed commits", "pauses"
-    control, *trials = await asyncio.gather(*(_disturb(bench, node, each) for each in ("healthy", *styles)))
+    control, *trials = await asyncio.gather(*(_disturb(bench, node, style) for style in ("healthy", *styles)))
     p99_seconds = trials[0].p99_seconds
     return [
         Comparison(
@@ -381,14 +381,16 @@ def measure_key_shared(bench: Bench, systems: tuple[KeyShared, KeyShared]) -> It
             return threads.submit(clear_with_joiners, system, topic, count, handler_seconds)
 
         cases = {
-            "2 s handlers": [start(each, slow, 2) for each in systems],
-            "timed commits": [start(replace(each, commit_seconds=10), batching, 0.02) for each in systems],
+            "2 s handlers": [start(system, slow, 2) for system in systems],
+            "timed commits": [
+                start(replace(system, commit_seconds=10), batching, 0.02) for system in systems
+            ],
         }
     for case, futures in cases.items():
         seconds = [future.result() for future in futures]
         given_up = [
-            each.name
-            for each, taken in zip(systems, seconds, strict=True)
+            system.name
+            for system, taken in zip(systems, seconds, strict=True)
             if taken == KEY_SHARED_LIMIT_SECONDS
         ]
         yield Comparison(

@@ -61,14 +61,14 @@ async def _send_through_outage(node: LiveNode, seconds: int, *, is_failing: bool
 async def measure_healthy(bench: Bench, node: LiveNode) -> list[Comparison]:
     seconds = bench.size(60, quick=8)
     control, trial = await asyncio.gather(
-        *(_send_through_outage(node, seconds, is_failing=each) for each in (False, True))
+        *(_send_through_outage(node, seconds, is_failing=is_failing) for is_failing in (False, True))
     )
     waits = trial.list_healthy_waits()
     return [
         Comparison(
             label=f"Healthy keys' messages started within {GRACE_SECONDS} s, while others fail and recover",
             unit="%",
-            product=[100 * sum(each <= GRACE_SECONDS for each in waits) / len(waits)],
+            product=[100 * sum(wait_seconds <= GRACE_SECONDS for wait_seconds in waits) / len(waits)],
             required=">= 100",
             correctness=True,
         ),
@@ -102,8 +102,10 @@ async def _clear(node: LiveNode, messages_per_key: int, *, is_failing: bool) -> 
 
 async def measure_sharing(bench: Bench, node: LiveNode) -> list[Comparison]:
     size = bench.size(28, quick=14)
-    trials = await asyncio.gather(*(_clear(node, size, is_failing=each) for each in (False, True)))
-    seconds = [each.calls[-1].ended - each.calls[0].started for each in trials]
+    trials = await asyncio.gather(
+        *(_clear(node, size, is_failing=is_failing) for is_failing in (False, True))
+    )
+    seconds = [trial.calls[-1].ended - trial.calls[0].started for trial in trials]
     return [
         Comparison(
             label=f"Time to clear a backlog with {WORKERS} workers",

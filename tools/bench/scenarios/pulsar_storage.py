@@ -61,8 +61,8 @@ def compare_backends(postgres: list[Costs], pulsar: list[Costs]) -> Iterator[Com
             label=f"{label} throughput",
             unit="MB/s",
             required=required,
-            baseline=[1 / each[work]["seconds"] for each in postgres],
-            product=[1 / each[work]["seconds"] for each in pulsar],
+            baseline=[1 / costs[work]["seconds"] for costs in postgres],
+            product=[1 / costs[work]["seconds"] for costs in pulsar],
         )
     for label, cost, unit, works in (
         ("WAL", "wal_bytes", "B", ("MB written", "append")),
@@ -74,8 +74,8 @@ def compare_backends(postgres: list[Costs], pulsar: list[Costs]) -> Iterator[Com
                 label=f"{label} per {work}",
                 unit=unit,
                 required="<= 0.01" if (label, work) == ("WAL", "MB written") else "",
-                baseline=[each[work][cost] for each in postgres],
-                product=[each[work][cost] for each in pulsar],
+                baseline=[costs[work][cost] for costs in postgres],
+                product=[costs[work][cost] for costs in pulsar],
             )
 
 
@@ -158,7 +158,7 @@ def measure_polling(bench: Bench, admin_url: str) -> Iterator[Comparison]:
         label="Poll of an attached topic",
         unit="ms",
         sides=("Elapsed", "PostgreSQL CPU"),
-        baseline=[each["seconds"] * 1000 for each in rounds],
-        product=[each["postgres_ms"] for each in rounds],
+        baseline=[costs["seconds"] * 1000 for costs in rounds],
+        product=[costs["postgres_ms"] for costs in rounds],
         note=f"Each topic has {ATTACHED_SEGMENTS} segments.",
     )

@@ -40,6 +40,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
             sides=(pulsar.name, PRODUCT),
             required=required,
             goal=goal,
-            baseline=[each[step] for each in theirs],
-            product=[each[step] for each in ours],
+            baseline=[durations_ms[step] for durations_ms in theirs],
+            product=[durations_ms[step] for durations_ms in ours],
         )

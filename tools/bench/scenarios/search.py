@@ -96,7 +96,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     incarnation, node = fill(count), bench.node()
     with Admin(node.url, node.admin_token) as searcher, Admin(node.url, node.admin_token) as other:
         other.create_topic(OTHER)
-        searches = {label: partial(time_search, searcher, count, each) for label, each in SEARCHES.items()}
+        searches = {label: partial(time_search, searcher, count, query) for label, query in SEARCHES.items()}
         decoding, *searching = bench.interleave(
             "Searches", partial(time_decoding, incarnation), *searches.values(), warm_up_rounds=0
         )

@@ -41,15 +41,15 @@ def latency(driver: Driver, client: Client, *, seconds: int) -> Iterator[Compari
         sides=SIDES,
         required="<= 1.8",
         goal="<= 1.2",
-        baseline=[median(each.latencies_ms) for each in one],
-        product=[median(each.latencies_ms) for each in many],
+        baseline=[median(outcome.latencies_ms) for outcome in one],
+        product=[median(outcome.latencies_ms) for outcome in many],
     )
     yield Comparison(
         label=f"p99 {label}",
         unit="ms",
         sides=SIDES,
-        baseline=[p99(each.latencies_ms) for each in one],
-        product=[p99(each.latencies_ms) for each in many],
+        baseline=[p99(outcome.latencies_ms) for outcome in one],
+        product=[p99(outcome.latencies_ms) for outcome in many],
     )
 
 

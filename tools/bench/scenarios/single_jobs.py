@@ -41,8 +41,8 @@ def run(bench: Bench) -> Iterator[Comparison]:
             sides=(pgmq.name, PRODUCT),
             required=required,
             goal=goal,
-            baseline=[1 / each["seconds"] for each in theirs],
-            product=[1 / each["seconds"] for each in ours],
+            baseline=[1 / costs["seconds"] for costs in theirs],
+            product=[1 / costs["seconds"] for costs in ours],
         )
         yield from cost_rows("job", size, ours)
 

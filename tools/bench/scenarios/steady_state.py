@@ -63,10 +63,10 @@ def run(bench: Bench) -> Iterator[Comparison]:
         sides=("First seconds", "Steady state"),
         required=">= 0.9",
         goal=">= 1",
-        baseline=[each.first_rate for each in rounds],
-        product=[each.steady_rate for each in rounds],
-        note=f"At the end of a round, {median(each.trimmed_share for each in rounds):.0%} of the messages had"
-        f" been deleted, and the database had {median(each.database_mb for each in rounds):,.0f} MB.",
+        baseline=[outcome.first_rate for outcome in rounds],
+        product=[outcome.steady_rate for outcome in rounds],
+        note=f"At the end of a round, {median(outcome.trimmed_share for outcome in rounds):.0%} of the messages had"
+        f" been deleted, and the database had {median(outcome.database_mb for outcome in rounds):,.0f} MB.",
     )
     yield Comparison(
         label="WAL over a message's life",

@@ -57,7 +57,7 @@ def _measure(node: LiveNode, kind: Kind, steps: int, *, transactional: bool) -> 
         times_ms = asyncio.run(_run_steps(source, target, kind, steps, transactional=transactional))
         for topic, expected in ((source.topic, 0), (target.topic, steps)):
             segments = admin.get_subscription(topic, SUBSCRIPTION)["segments"].values()
-            if (backlogs := [each["msgBacklog"] for each in segments]) != [expected] * SEGMENTS:
+            if (backlogs := [segment["msgBacklog"] for segment in segments]) != [expected] * SEGMENTS:
                 raise RuntimeError(f"Expected a backlog of {expected} in each segment, got {backlogs}.")
     return median(times_ms)
 

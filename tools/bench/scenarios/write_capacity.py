@@ -88,7 +88,7 @@ class Load:
         machine_percent = psutil.cpu_percent(seconds)
         after, elapsed = read_counters(), time.perf_counter() - started
         written, read, *cores = ((end - start) / elapsed for start, end in zip(before, after, strict=True))
-        return Phase(written, read, [100 * each / NODE_CORES for each in cores], machine_percent)
+        return Phase(written, read, [100 * used_cores / NODE_CORES for used_cores in cores], machine_percent)
 
 
 @contextmanager
@@ -117,7 +117,7 @@ def run_load(target: Target, *, classic_consumer_on: LiveNode | None) -> Iterato
 
 def split_under_load(nodes: Sequence[LiveNode], seconds: float, *, classic: bool) -> tuple[Phase, Phase]:
     def find_nodes(*segment_ids: int) -> list[LiveNode]:
-        urls = {admin.get_segment_stats(target.topic, each)["nodeUrl"] for each in segment_ids}
+        urls = {admin.get_segment_stats(target.topic, segment_id)["nodeUrl"] for segment_id in segment_ids}
         if len(urls) < len(segment_ids):
             raise RuntimeError(f"{len(segment_ids)} segments are on only {len(urls)} nodes.")
         return [node for node in nodes if node.url in urls]
