@@ -67,6 +67,6 @@ def verify(values: Iterable[bytes], sent: Sequence[int], *, ordered: bool = True
     for count, numbers in zip(sent, received_numbers, strict=True):
         if sorted(numbers) != list(range(count)):
             unique_count = len(set(numbers))
-            raise DeliveryError(
-                f"{count - unique_count} lost and {len(numbers) - unique_count} duplicated of {count} messages."
-            )
+            lost = count - unique_count
+            duplicated = len(numbers) - unique_count
+            raise DeliveryError(f"{lost} lost and {duplicated} duplicated of {count} messages.")

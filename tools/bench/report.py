@@ -95,12 +95,12 @@ def plain_text(result: Result) -> str:
 
 def _insert(parts: Iterable[Iterable[str]], document: str) -> str:
     """Fill each generated part of the document with its blocks."""
-    texts = []
-    for blocks in parts:
-        texts.append("\n" + "".join(f"{block}\n\n" for block in blocks if block))
+    texts = map(_join_blocks, parts)
+    return GENERATED.sub(lambda match: match[1] + next(texts), document)
 
-    remaining_texts = iter(texts)
-    return GENERATED.sub(lambda match: match[1] + next(remaining_texts), document)
+
+def _join_blocks(blocks: Iterable[str]) -> str:
+    return "\n" + "".join(f"{block}\n\n" for block in blocks if block)
 
 
 def _many_clients(results: Mapping[str, Result]) -> Iterator[str]:
@@ -236,9 +236,9 @@ def _headlines(results: Mapping[str, Result]) -> list[str]:
         " standalone with its default journal wait of 1 ms.\nThe difference in median latency"
         " from that Pulsar has reversed on another machine.",
         _difference_table("Peer", (replace(row, label=title) for title, row in shown)),
-        f"{_measured(compared_results)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar, pgmq and"
-        f" NATS that have several rounds, Scalable Topics is faster in {wins}, about level in {level} and"
-        f" slower in {losses}." + (" The table includes the largest loss." if losses else ""),
+        f"{_measured(compared_results)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar,"
+        f" pgmq and NATS that have several rounds, Scalable Topics is faster in {wins}, about level in"
+        f" {level} and slower in {losses}." + (" The table includes the largest loss." if losses else ""),
     ]
 
 

@@ -65,8 +65,9 @@ def run(bench: Bench) -> Iterator[Comparison]:
         goal=">= 1",
         baseline=[outcome.first_rate for outcome in rounds],
         product=[outcome.steady_rate for outcome in rounds],
-        note=f"At the end of a round, {median(outcome.trimmed_share for outcome in rounds):.0%} of the messages had"
-        f" been deleted, and the database had {median(outcome.database_mb for outcome in rounds):,.0f} MB.",
+        note=f"At the end of a round, {median(outcome.trimmed_share for outcome in rounds):.0%} of the"
+        " messages had been deleted, and the database had"
+        f" {median(outcome.database_mb for outcome in rounds):,.0f} MB.",
     )
     yield Comparison(
         label="WAL over a message's life",
