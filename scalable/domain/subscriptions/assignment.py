@@ -1,4 +1,8 @@
-"""Assign a subscription's segments to its consumers."""
+"""Assign a subscription's segments to its consumers. See docs/design/controller.md.
+
+Consumers own *key ranges*: whole segments, or parts of a segment's message keys. No function here sees a
+message key, so the parameters named `key` and `keys` are key ranges.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,10 @@ def _finished(layout: Layout, drained: Collection[int]) -> frozenset[int]:
 def parent_owners(
     layout: Layout, keys: Iterable[KeyRange], owners: Mapping[KeyRange, str]
 ) -> dict[KeyRange, str]:
-    """Map each key range to a consumer that owns a part of its first parent with an owner."""
+    """Return, for each range, a consumer that owns a part of the segment's parent.
+
+    Of several parents, the first with an owner counts. A range whose parents have no owner is left out.
+    """
     owners_by_segment = {key.segment_id: owner for key, owner in sorted(owners.items())}
 
     inherited_owners = {}
@@ -79,7 +86,9 @@ def assign(
     current: Mapping[KeyT, str],
     preferred: Mapping[KeyT, str] | None = None,
 ) -> dict[KeyT, str]:
-    """Assign keys to consumers with the fewest ownership changes, so that counts differ by at most one.
+    """Return an owner for each range in `keys`, so that the consumers' counts differ by at most one.
+
+    As few ranges as possible move away from their `current` owners. A range may be given as a segment id.
 
     Without `current` owners, the result is round-robin over `keys` and the sorted consumer names (PIP-468,
     Rebalancing). `preferred` owners are used where that causes no extra moves. The result is deterministic
@@ -97,7 +106,7 @@ def assign(
     owned_keys = _keys_by_owner(keys, names, current, preferred or {})
     quotas = _quotas(len(keys), names, owned_keys, preferred_counts)
 
-    # Each consumer keeps as many of its keys as its quota allows.
+    # Each consumer keeps as many of its ranges as its quota allows.
     new_owners: dict[KeyT, str] = {}
     free_slots: dict[str, int] = {}
     for name in names:
@@ -105,6 +114,7 @@ def assign(
         new_owners |= dict.fromkeys(kept_keys, name)
         free_slots[name] = quotas[name] - len(kept_keys)
 
+    # The other ranges go to their preferred owners if those have room, and otherwise to anybody who has.
     for key in preferred_keys:
         name = preferences[key]
         if key not in new_owners and free_slots[name]:
@@ -118,11 +128,10 @@ def assign(
 def _keys_by_owner(
     keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferred: Mapping[KeyT, str]
 ) -> dict[str, list[KeyT]]:
-    """List each consumer's current keys, with those that should move first at the end.
+    """Return the ranges that each consumer in `names` owns now, beginning with those that it should keep.
 
-    The first to move are the keys that prefer another consumer, and then those that prefer one that has left.
-    Next come the keys outside the consumer's part of an even division by name, so that a consumer that
-    returns tends to get the same keys.
+    A consumer that has too many ranges gives up the last ones of its list. A range whose owner has left is in
+    no list.
     """
     ranks_by_owner: dict[str, list[tuple[bool, bool, bool, int]]] = {name: [] for name in names}
     for index, key in enumerate(keys):
@@ -133,6 +142,8 @@ def _keys_by_owner(
         preferred_owner = preferred.get(key, owner)
         prefers_other = preferred_owner != owner
         prefers_other_member = prefers_other and preferred_owner in ranks_by_owner
+        # Deal the ranges out in equal blocks: with 6 ranges, A gets 0 to 2, and B gets 3 to 5. Keeping to
+        # these blocks means that a consumer that restarts tends to get its former ranges back.
         is_outside_even_part = names[index * len(names) // len(keys)] != owner
         ranks_by_owner[owner].append((prefers_other_member, prefers_other, is_outside_even_part, index))
 
@@ -142,10 +153,10 @@ def _keys_by_owner(
 def _quotas(
     count: int, names: Sequence[str], owned: Mapping[str, Sequence[KeyT]], preferred_counts: Mapping[str, int]
 ) -> dict[str, int]:
-    """Return how many keys each consumer should own.
+    """Return how many of `count` ranges each consumer should own.
 
-    If the keys do not divide evenly, some consumers get one more. Consumers that already own that many
-    come first, then the preferred owners of unowned keys. `preferred_counts` has the number of such keys
+    If the ranges do not divide evenly, some consumers get one more. Consumers that already own that many
+    come first, then the preferred owners of unowned ranges. `preferred_counts` has the number of such ranges
     for each consumer.
     """
     base, remainder = divmod(count, len(names))
@@ -153,19 +164,20 @@ def _quotas(
     def rank(name: str) -> tuple[bool, bool, str]:
         avoids_move = len(owned[name]) > base
         meets_preference = len(owned[name]) + preferred_counts.get(name, 0) > base
-        return not avoids_move, not meets_preference, name
+        return not avoids_move, not meets_preference, name  # False sorts first.
 
     gets_extra = set(sorted(names, key=rank)[:remainder])
     return {name: base + 1 if name in gets_extra else base for name in names}
 
 
 def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[KeyT, str]:
-    """Distribute keys in turn to the consumers that have free slots."""
+    """Distribute ranges in turn to the consumers that have free slots."""
     owners: dict[KeyT, str] = {}
     remaining_slots = dict(free_slots)
     remaining_keys = iter(keys)
 
-    # Each round gives one key to every consumer that still has a slot.
+    # Each round gives one range to every consumer that still has a slot. A round takes only that many of the
+    # remaining ranges, so the two sides of the `zip` differ in length.
     names = [name for name in free_slots if free_slots[name]]
     while names:
         owners.update({key: name for name, key in zip(names, remaining_keys, strict=False)})
@@ -184,6 +196,7 @@ def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[Ke
 # first, the handover is cancelled and the generation is unchanged.
 
 MAX_SKIPPED = 256
+"""How many runs of skipped offsets an `Ownership` remembers."""
 NOBODY = ""
 """The next owner of a range that must be without an owner, so that it can rejoin its neighbours."""
 
@@ -229,7 +242,7 @@ class Ownership:
         return replace(self, generation=self.generation + 1, skipped=())
 
     def after_skip(self, offsets: Range) -> Ownership:
-        """Tell the owner, or the holder of a pending message, to forget what it may have received."""
+        """Record that an operator has skipped these offsets, so that a consumer that has them drops them."""
         return replace(self, skipped=(*self.skipped, offsets)[-MAX_SKIPPED:])
 
     def restarted(self) -> Ownership:
@@ -251,9 +264,12 @@ Owned = Mapping[KeyRange, Ownership]
 
 
 def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: int) -> list[KeyRange]:
-    """Return the parts of a key range that a consumer still owns. The range may have been divided meanwhile.
+    """Return the parts of a key range that a consumer still owns in this generation.
 
-    Raises GenerationSuperseded or SegmentNotOwned if that is nothing.
+    That is normally the range itself. If the range was divided after the consumer last heard of it, the parts
+    have inherited its owner and generation, and some of them may have moved on since.
+
+    Raises GenerationSuperseded if all parts have a later generation, or SegmentNotOwned.
     """
     parts = [key] if key in owned else sorted(filter(key.overlaps, owned))
     lowest_generation = min((owned[part].generation for part in parts), default=-1)
@@ -265,6 +281,7 @@ def find_owned_parts(owned: Owned, key: KeyRange, *, consumer: str, generation: 
     # A part that has drained before the others keeps its generation, but has no owner.
     parts = [part for part in parts if owned[part].generation == generation and owned[part].owner]
     owners = {owned[part].owner for part in parts}
+    # Refuse a generation that a part has not reached, another consumer's parts, and bounds that cut a part.
     if lowest_generation < generation or owners != {consumer} or not all(map(key.contains, parts)):
         raise SegmentNotOwned(consumer=consumer, segment_id=key.segment_id)
     return parts
@@ -294,6 +311,7 @@ def plan_transfers(counts: Mapping[int, Mapping[str, int]]) -> list[Transfer]:
 
     transfers = []
     for subscription_id, members in sorted(counts.items()):
+        # Move from the member with the most segments here to the one with the fewest. Totals break ties.
         ranks = [(count, totals[name], name) for name, count in members.items()]
         _, _, source = max(ranks)
         _, _, target = min(ranks)

@@ -1,4 +1,8 @@
-"""A subscription's backlog."""
+"""Arithmetic on a subscription's backlog: which messages come next, and which segments wait for which.
+
+A split or merge seals segments and creates their children. An ordered subscription reads a child only after
+its ancestors are *drained*, which means that nothing in them is left to read. See docs/design/segment-dag.md.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,11 @@ def even_shares(amounts: Mapping[int, int], count: int) -> dict[int, int]:
 
 
 def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count: int) -> int:
-    """Return the position after the next `count` messages, not counting the `acknowledged` ranges."""
+    """Return the position after the next `count` unacknowledged messages.
+
+    `acknowledged` has ranges [first, end). From position 0, with 2 to 4 acknowledged, three messages are
+    0, 1 and 5, so the result is 6.
+    """
     for first, end in sorted(acknowledged):
         if end <= position:
             continue
@@ -89,8 +97,8 @@ def position_after(position: int, acknowledged: Iterable[tuple[int, int]], count
 class Blockers(NamedTuple):
     """The totals of some undrained segments, and the ids of the oldest `WAITS_LIMIT`.
 
-    `messages` includes those that are `set_aside`. A caller that must know exactly which of a few segments
-    are included gives each a bit of `marks`.
+    `messages` includes those that are `set_aside`: unacknowledged, but passed so that other keys can go on.
+    A caller that must know exactly which of a few segments are included gives each a bit of `marks`.
     """
 
     segments: int = 0
@@ -113,17 +121,24 @@ def sum_blockers(parts: Iterable[Blockers]) -> Blockers:
 
     segments, id_lists, messages, set_aside, marks = zip(*totals, strict=True)
     oldest_ids = tuple(sorted(segment_id for ids in id_lists for segment_id in ids)[:WAITS_LIMIT])
+    # No segment occurs twice, so adding the `marks` combines their bits.
     return Blockers(sum(segments), oldest_ids, sum(messages), sum(set_aside), sum(marks))
 
 
 def sum_earlier(
     segments: Iterable[Segment], own: Mapping[int, Blockers]
 ) -> Iterator[tuple[Segment, Blockers]]:
-    """Yield each segment with the sum of `own` over the earlier ones that lead to it through overlaps.
+    """Yield each segment with the sum of `own` over its ancestors. `segments` must be in id order.
 
-    What a segment leads to always covers one range of hashes. So each piece of the hash space keeps two sums:
-    of the segments that cover it, and of those whose range begins with it. Adding the first piece's
-    `covering` to the other pieces' `beginning` counts each segment once.
+    An ancestor is an earlier segment whose hashes overlap this one's, directly or through segments between.
+
+    The hash space is kept in *pieces*, which begin at `starts`. The hashes that a segment and its descendants
+    cover are always one interval. Each piece has two sums: `covering`, of the segments whose interval covers
+    the piece, and `beginning`, of those whose interval begins with it.
+
+    Example: 0 splits into 1 and 2, which merge into 3. The pieces of 1 and 2 are both covered by 0, so adding
+    their `covering` would count 0 twice. Segment 3 therefore takes the first piece's `covering` (0 and 1),
+    and only the `beginning` of the other (2).
     """
     starts = [0]
     covering = [NO_BLOCKERS]
@@ -152,13 +167,15 @@ def sum_earlier(
 
 
 def blocking_ancestors(undrained: Iterable[Segment], own: Mapping[int, Blockers]) -> dict[int, Blockers]:
-    """Sum up what each blocked segment waits for, by the rule of `find_blocked_hashes`.
+    """Return the totals of the ancestors that each segment waits for. One that waits for none is left out.
 
-    `undrained` is in id order. Those without an entry in `own` have nothing left to acknowledge, but their
-    descendants wait for whatever they wait for.
+    `undrained` is in id order, and `own` has what each of them adds to the totals. A segment without an entry
+    has nothing left to acknowledge, but its descendants wait for whatever it waits for. This is the rule of
+    `key_ranges.find_blocked_hashes`, for whole segments.
     """
     return {
         segment.segment_id: earlier
         for segment, earlier in sum_earlier(undrained, own)
-        if segment.parent_ids and earlier != NO_BLOCKERS  # Migrated partitions overlap, but do not wait.
+        # The partitions of a topic that was migrated from Pulsar overlap, but have no parents to wait for.
+        if segment.parent_ids and earlier != NO_BLOCKERS
     }

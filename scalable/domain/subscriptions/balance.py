@@ -1,5 +1,6 @@
 """Divide a subscription's work among its consumers. See docs/design/ordered-delivery.md.
 
+A *key range* is the part of a segment whose message keys have *bucket hashes* (`hash16`) in one interval.
 Each key range has at most one owner. A range moves by a *handover*: it gets a next owner, but stays where it
 is until its owner releases it. Plans therefore count a range for its *target*, the owner after any handover.
 The target `NOBODY` means that the range must be released, so that it can rejoin its neighbours.
@@ -12,7 +13,10 @@ Example: A owns the only segment when B joins. `rebalance` divides it, and makes
 half. The segment then splits, and B finishes first. `drain` cuts both children at the same hash, and the next
 `rebalance` gives their upper halves to B. The lower ones wait for A.
 
-A variable named `key` is a `KeyRange`. The key of a message appears only as its bucket hash, `hash16`.
+A *disconnected* consumer is still a member, for its grace period. A subscription `shares_segments` if it may
+divide them. It is `multi_topic` if its consumers also read other topics.
+
+The parameters named `key` and `keys` are key ranges. The key of a message appears only as its bucket hash.
 """
 
 from __future__ import annotations
@@ -46,16 +50,16 @@ MIN_HOT_MESSAGES = 8
 
 
 def spread_evenly(key: KeyRange, total: float, *, points: int = 256) -> dict[int, float]:
-    """Return weights for a range whose keys are unknown."""
+    """Return weights for a range whose keys are unknown: `total`, spread over evenly spaced hashes."""
     points = min(points, key.size)
     return {key.hashes[0] + key.size * index // points: total / points for index in range(points)}
 
 
 def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
-    """Cut ranges into at most `count` shares of about the same weight.
+    """Cut ranges into at most `count` shares of about the same weight. Return the ranges of each share.
 
-    A hash that weighs a whole share gets one to itself. Those shares come first. A range that weighs less
-    than a share stays in one piece, so repeated calls do not grind the ranges down.
+    A *hot* hash, which weighs a whole share, gets a share to itself. Those shares come first. A range that
+    weighs less than a share stays in one piece, so repeated calls do not grind the ranges down.
     """
     weights: dict[tuple[KeyRange, int], float] = {}
     for key in sorted(work):
@@ -74,6 +78,7 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
         hot_hashes[key].append(hash16)
         hot_shares.append([KeyRange(key.segment_id, (hash16, hash16))])
 
+    # Cut the rest into shares, and cut the hot hashes out of those.
     share_starts = _find_share_starts(weights, count - len(hot_shares), remaining_weight)
     other_shares: dict[int, list[KeyRange]] = {}
     for key in sorted(work):
@@ -123,7 +128,10 @@ def _find_share_starts(
 
 
 def match_helpers(loads: Mapping[str, float], idle: Iterable[str]) -> dict[str, list[str]]:
-    """Give each idle consumer to the busy one that would otherwise have the largest share."""
+    """Return the helpers of each busy consumer, by its name.
+
+    Each idle consumer goes to the busy one whose load per consumer is then the largest.
+    """
     # This is a heap with the largest share on top. A sorted list is a valid heap.
     shares = sorted((-load, name) for name, load in loads.items() if load)
     if not shares:
@@ -154,10 +162,15 @@ MAX_STRAGGLING_HASHES = KEYSPACE_SIZE // 16
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
 
-    It may cover only the subscription's window. `layout` then has just those segments and their parents.
-    `connected` has those of the `consumers` that may get ranges, in the order in which they joined.
-    `spare_divisions` is the number of ranges that may still be added. `count_free_cursors` returns a second
-    limit for that. It is expensive, so it is called only before the first division.
+    Attributes:
+        layout: The plan's segments and their parents. A plan may have only the segments whose assignment can
+            change now.
+        consumers: All members, including the disconnected ones.
+        connected: The members that may get ranges, in the order in which they joined.
+        owned: Every range of the plan, including those without an owner.
+        spare_divisions: The number of ranges that may still be added.
+        count_free_cursors: Returns a second limit for that. It is expensive, so it is called only before the
+            first division.
     """
 
     layout: Layout
@@ -219,7 +232,10 @@ class AssignmentPlan:
         return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - range_count)
 
     def _distribute(self, key: KeyRange, targets: Mapping[KeyRange, str]) -> bool:
-        """Move the parts of a range, with a cut only where the target changes. Return whether they fit."""
+        """Move each part of a range to its consumer in `targets`, cutting only where the target changes.
+
+        Return False, and change nothing, if the limits on ranges do not allow the division.
+        """
         targets_by_start = {}
         for name, neighbours in groupby(sorted(targets), key=targets.__getitem__):
             first_hash, _ = next(neighbours).hashes
@@ -247,8 +263,8 @@ class AssignmentPlan:
     ) -> None:
         """Divide an owner's work, and give each helper a share, as far as the limits on ranges allow.
 
-        The owner keeps `kept` shares. The first has the hash that it is `running`, because a helper could
-        only wait for that message.
+        The owner keeps `kept` shares. If it is `running` a message, it keeps the share with that message's
+        hash, because a helper could only wait for that message.
         """
         # Each range is a possible share as it is, and each range that may be added allows one more.
         room = min(self._count_spare_divisions(), *map(self._count_room, by_segment(work)))
@@ -262,6 +278,7 @@ class AssignmentPlan:
         own_count = max(1, len(shares) - len(helpers), min(kept, len(shares) - 1))
         names = [owner] * own_count + list(helpers)
         targets: dict[KeyRange, str] = {}
+        # With fewer shares than names, the last helpers get nothing.
         for share, name in zip(shares, names, strict=False):
             targets |= dict.fromkeys(share, name)
 
@@ -274,16 +291,17 @@ class AssignmentPlan:
         self.share(work, owner, helpers)
 
     def drain(self, keys: Collection[KeyRange]) -> None:
-        """Mark sealed ranges as finished. Their hashes go on in the children, without waiting for others.
+        """Mark sealed ranges as drained, and let their hashes go on in the descendants without the others.
 
         A descendant's range is cut between the hashes that still wait for an ancestor and the free ones,
-        which thus become readable. The cut is left out if too many ancestors have work to help with.
+        which thus become readable. The cut is left out if the range has too many unfinished ancestors: a
+        consumer that is so far ahead should help with those instead.
         """
         self.drained.update(keys)
         undrained = self.owned.keys() - self.drained
         blocked_hashes = find_blocked_hashes(self.layout, undrained)
 
-        # Other consumers could help with these segments.
+        # Other consumers could help with these segments, because more than a few hot keys remain in them.
         shareable_ids = {
             segment_id
             for segment_id, ranges in by_segment(undrained).items()
@@ -313,6 +331,7 @@ class AssignmentPlan:
         segments are then spread by count, whereas divided ones move only if they have no owner. Finally,
         ranges are divided for the consumers that are still without any.
         """
+        # The steps below compare with the owners as they were before this call.
         owners = {
             key: ownership.owner for key, ownership in self.owned.items() if ownership.owner is not None
         }
@@ -339,23 +358,26 @@ class AssignmentPlan:
             self.owned |= {key: self.owned[key].vacated() for key in movable}
             return
 
-        # A sharing subscription may have uneven counts on purpose, because its segments differ in load.
+        # A subscription that shares segments may have uneven counts on purpose, because its segments differ
+        # in load. Leave those counts alone while every range has an owner and every consumer has a range.
         is_settled = self.shares_segments and self._is_fully_assigned(movable)
         if all(key.is_whole for key in readable) and not is_settled:
             self._balance_counts(movable, owners, next_owners)
         else:
             self._assign_unowned(movable)
 
-        # A multi-topic consumer probably has other topics, and a rejoin gives the keys back.
+        # Divide ranges for the consumers that have none. There is no need if they probably have work in other
+        # topics, or if a rejoin is about to make a range available.
         is_rejoining = any(self.owned[key].target == NOBODY for key in readable)
         if self.shares_segments and not self.multi_topic and not is_rejoining:
-            # A sealed range that is being read may be about to drain. Only the balancer can tell.
+            # Sealed ranges go first, because their children wait. But one that already had an owner may be
+            # about to drain. Only the balancer, which follows the cursors, can tell.
             sealed = [key for key in movable if self.is_sealed(key)]
             newly_readable = [key for key in sealed if not find_overlapping(already_owned, key)]
             self._share_with_idle(newly_readable if sealed else movable)
 
         for key, ownership in self.owned.items():
-            # An owner that has only just been chosen has nothing to finish.
+            # An owner that this call has only just chosen has nothing to finish, so hand over at once.
             if ownership.next_owner and not find_overlapping(already_owned, key):
                 self.owned[key] = ownership.restarted()
 
@@ -366,6 +388,8 @@ class AssignmentPlan:
         return all(self.group_by_target(keys).values())
 
     def _remove_unreadable_owners(self, readable: Collection[KeyRange]) -> None:
+        # The owner of a drained range may still send late acknowledgements. The owner of a range that must
+        # wait again, as after a seek, may not.
         """Take the owners from the ranges that are drained, or that must wait for an ancestor."""
         for key in self.owned.keys() - set(readable):
             ownership = self.owned[key]
@@ -376,10 +400,13 @@ class AssignmentPlan:
         connected = set(self.connected)
         for key, ownership in self.owned.items():
             if ownership.owner in self.consumers:
+                # `NOBODY` is falsy, so a handover for a rejoin goes on.
                 are_both_connected = ownership.owner in connected and ownership.next_owner in connected
                 if ownership.next_owner and not are_both_connected:
                     self.owned[key] = replace(ownership, next_owner=None)
             elif ownership.next_owner == NOBODY:
+                # The range awaits a rejoin, and its owner has released it or left. It goes on waiting only if
+                # it has neighbours to join, and if any consumer is connected.
                 can_rejoin = connected and not key.is_whole
                 self.owned[key] = ownership.reassigned_to(NOBODY, ()) if can_rejoin else ownership.withdrawn()
 
@@ -417,7 +444,11 @@ class AssignmentPlan:
     def _propose_heirs(
         self, key: KeyRange, finished_ranges: Mapping[int, Sequence[KeyRange]], heirs: Mapping[KeyRange, str]
     ) -> list[dict[KeyRange, str]]:
-        """Return a range's parts with their owners, once per ancestor whose heirs cover all its hashes."""
+        """Return the possible owners of a range's parts: one proposal for each suitable ancestor.
+
+        An ancestor is suitable if its `finished_ranges` cover all hashes of the range. Its proposal cuts the
+        range as the ancestor was cut, and gives each part to the heir of those hashes.
+        """
         proposals = []
         for ancestor_id in sorted(self.layout.ancestors(key.segment_id) & finished_ranges.keys()):
             earlier_ranges = find_overlapping(finished_ranges[ancestor_id], KeyRange(ancestor_id, key.hashes))
@@ -431,7 +462,9 @@ class AssignmentPlan:
     ) -> None:
         """Give all consumers about as many whole segments. Prefer a segment's next owner, or its parent's."""
         current_owners = dict(owners)
-        if self.multi_topic:  # A handover that changes nothing here may serve the balance across topics.
+        if self.multi_topic:
+            # A handover may even out the consumers' totals across topics, although it gains nothing in this
+            # one. Count it as done, so that `assign` does not cancel it.
             current_owners |= {key: name for key, name in next_owners.items() if name in self.connected}
 
         preferred_owners = parent_owners(self.layout, keys, owners) | dict(next_owners)
@@ -445,6 +478,7 @@ class AssignmentPlan:
         loads = sorted((self.measure_width(groups[name]), rank, name) for rank, name in enumerate(groups))
 
         unowned = [key for key in keys if self.owned[key].owner not in groups]
+        # The widest range goes first, so that the narrow ones can even out the rest.
         for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
             name = self.owned[key].target
             if name not in groups:
@@ -466,13 +500,17 @@ class AssignmentPlan:
 # The pace of a range
 
 WINDOW_SECONDS = 2.0
-"""Longer than the second by which the cursor of a range without messages can lag."""
+"""The time over which a pace is measured. Even the cursor of a range without messages can lag by a second."""
 
 
 class Reading(NamedTuple):
-    """A cursor at one time. `backlog` counts offsets, including those of other ranges.
+    """A range's cursor at one time.
 
-    It leaves out pending messages. `has_due_keys` says whether any of those wait for the range's owner.
+    Attributes:
+        backlog: The offsets that the range has still to pass, including those of the segment's other ranges.
+            It leaves out *pending* messages, which are unacknowledged but were passed.
+        stable_offset: The end of what consumers may read in the segment.
+        has_due_keys: Whether pending messages are ready for the range's owner to take.
     """
 
     at_seconds: float
@@ -486,15 +524,16 @@ class Reading(NamedTuple):
 
 
 class Pace:
-    """The recent readings of a key range in one generation.
+    """The recent readings of a key range under one owner. They span a *window* of `WINDOW_SECONDS`.
 
-    Work seems to wait whenever its owner pauses or commits on a timer. So `needs_help` says whether the range
-    was behind just after its last acknowledgement, however long ago that was.
+    A range also looks behind whenever its owner pauses, or acknowledges on a timer. So `needs_help` says
+    whether the range was behind just after its last acknowledgement, however long ago that was.
     """
 
     def __init__(self, first: Reading) -> None:
         self._readings = deque([first])
         self._lagged_at = first.at_seconds
+        """The time of the last reading at which the range needed help, or else of the first reading."""
         self.needs_help = False
         self.sampled_at: float | None = None
         """When the balancer last sampled the range's keys, or None if the next sample need not wait."""
@@ -503,11 +542,13 @@ class Pace:
         """Take a reading, and keep just enough earlier ones to span `WINDOW_SECONDS`."""
         has_moved = reading.passed > self._readings[-1].passed or not reading.backlog
         self._readings.append(reading)
+        # Drop the oldest reading while the others span a whole window without it.
         while reading.at_seconds - self._readings[1].at_seconds >= WINDOW_SECONDS:
             self._readings.popleft()
 
         if has_moved:
-            # A new owner passes the offsets of other ranges even before its application starts.
+            # A new owner passes the offsets of other ranges even before its application starts. That looks
+            # like an acknowledgement, so judge only once the pace is known.
             self.needs_help = self.is_known and self.is_behind
         if self.needs_help:
             self._lagged_at = reading.at_seconds
@@ -518,7 +559,7 @@ class Pace:
 
     @property
     def is_known(self) -> bool:
-        """Whether there are enough readings for `is_behind`."""
+        """Whether `is_behind` can be trusted: the readings span a whole window, or no work is waiting."""
         old = self._readings[0]
         new = self._readings[-1]
         return new.at_seconds - old.at_seconds >= WINDOW_SECONDS or not (new.backlog or new.has_due_keys)

@@ -1,4 +1,9 @@
-"""What an operator sees of pending messages. See docs/design/diagnosis.md."""
+"""What an operator sees of pending messages. See docs/design/diagnosis.md.
+
+A *pending* message is unacknowledged, but was passed so that other keys can go on. The consumer that has a
+key's oldest pending messages is the key's *holder*. A key is *blocked* while its next messages wait, because
+an earlier one has failed or another consumer holds it.
+"""
 
 from typing import Literal, NamedTuple
 
@@ -28,6 +33,7 @@ class PendingCounts(NamedTuple):
 
     @property
     def bound(self) -> Bound | None:
+        """The limit at which the subscription stops reading, if it has reached one."""
         if self.blocked_keys >= MAX_BLOCKED_KEYS:
             return "keys"
         is_full = self.pending_messages >= MAX_PENDING_MESSAGES and not self.is_mostly_delayed
@@ -39,7 +45,7 @@ class PendingCounts(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Others wait for a consumer's acknowledgements: of `amount` keys, or in as many key ranges."""
+    """Others wait for a consumer's acknowledgements. `amount` counts keys for "keys", and else key ranges."""
 
     consumer: str
     reason: WaitReason
@@ -62,6 +68,7 @@ class BlockedKey(NamedTuple):
 
     @property
     def state(self) -> KeyState:
+        """Why the key's next message waits, or "ready" if it only waits for a consumer to ask for it."""
         key = self.stored
         # The holder keeps the key even if a skip or an eviction has removed all the messages that it holds.
         if key.held_until and (self.oldest is None or self.oldest > key.held_until):

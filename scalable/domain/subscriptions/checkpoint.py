@@ -1,4 +1,9 @@
-"""Checkpoints, which record a reader's position in every segment and keep parents before children."""
+"""Checkpoints, which record a reader's position in every segment and keep parents before children.
+
+A checkpoint's *entry* for a segment is the next offset to read there. A segment is *terminated* once a split
+or merge has replaced it by its children, so that its end is final. Retention *trims* the start of a segment,
+and *prunes* a whole one. The *members* of a group share its segments, and each has its own checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ MAX_POSITIONS = 250_000
 class SegmentExtent:
     """A segment's readable offsets, whether their end is final, and its unpruned parents.
 
-    While a transaction is open, the extent ends at the stable offset and is not terminated.
+    While a transaction is open, the extent ends before that transaction's messages and is not terminated.
     """
 
     start_offset: int
@@ -173,7 +178,13 @@ class Skipped:
 
 @dataclass(frozen=True, slots=True)
 class Resumption:
-    """The positions to resume from, the segments of `find_drained` and the data that was skipped."""
+    """Where a reader continues from a checkpoint.
+
+    Attributes:
+        positions: The next offset to read, for every segment.
+        ended: The segments that are fully read and need no owner. See `find_drained`.
+        skipped: The segments whose unread messages were deleted.
+    """
 
     positions: Mapping[int, int]
     ended: frozenset[int]
@@ -199,6 +210,7 @@ def resume(
 
     implied_ids = _implicitly_read(checkpoint, extents, pruned)
     skipped, covered_ids = _find_skipped_segments(checkpoint, extents, pruned, implied_ids)
+    # A segment with its own entry gets its own report, even if a pruned ancestor has one.
     covered_ids -= checkpoint.positions.keys()
 
     positions: dict[int, int] = {}
@@ -220,9 +232,11 @@ def resume(
 def find_drained(start: Checkpoint, extents: Mapping[int, SegmentExtent]) -> frozenset[int]:
     """Return the segments that a group can pass without an owner, if it starts at these positions.
 
-    Members have entries only for the segments that they have owned, and an entry says that all ancestors
-    were read. So exactly the ancestors of the readable segments need none. A finished parent of a merge that
-    waits for its other parent still gets an owner, or a restore of the next checkpoint would repeat it.
+    These are the parents of the readable segments, rather than all segments that are read to their end.
+
+    Example: 1 and 2 have merged into 3, and only 1 is read to its end. Segment 1 still gets an owner. Members
+    have entries only for the segments that they have owned, and 3 has no entry yet to imply that 1 was read.
+    Without an owner, the next checkpoint would therefore lack 1, and restoring it would repeat that segment.
     """
     return frozenset(
         parent_id for segment_id in start.readable(extents) for parent_id in extents[segment_id].parent_ids
@@ -237,7 +251,8 @@ def _find_skipped_segments(
 ) -> tuple[list[Skipped], set[int]]:
     """Return the pruned segments that had unread messages, and the segment IDs that these reports cover.
 
-    A report also covers the segment's descendants, unless they have their own checkpoint entry.
+    A report also covers the segment's descendants, unless they have their own checkpoint entry. `implied` has
+    the segments that count as fully read because a descendant has an entry.
     """
     skipped: list[Skipped] = []
     covered: set[int] = set()

@@ -138,6 +138,8 @@ def original_entry(properties: Mapping[str, str]) -> EntryId | None:
             return EntryId.of(0, first, second)
         except EntryIdOverflow:
             return None
+    # This server's ledger ids are timestamps, whereas Apache Pulsar's are too low to be. The flag for a part
+    # of a batch is cleared, so that the id is that of the whole batch.
     return EntryId(first if first >= MIN_TIMESTAMP_US else 0, second & ~PART_BIT)
 
 
@@ -161,7 +163,11 @@ def redrive_subscription(topic: TopicName, subscription: str) -> str:
 
 
 def select_handlers(subscriptions: Collection[str]) -> list[str]:
-    """Return the subscriptions of a dead-letter topic that have handled what they have acknowledged."""
+    """Return the subscriptions of a dead-letter topic whose acknowledgements mean that a letter was handled.
+
+    In a shared topic, a redrive also acknowledges the dead letters of other subscriptions, just to pass them.
+    Once that has happened, `REDRIVEN` exists, and counts instead of the redrives' own subscriptions.
+    """
     if REDRIVEN not in subscriptions:
         return list(subscriptions)
     return [name for name in subscriptions if name == REDRIVEN or not name.startswith(REDRIVE_PREFIX)]

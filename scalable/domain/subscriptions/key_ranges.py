@@ -1,4 +1,13 @@
-"""Key ranges, the parts of segments that consumers own. See docs/design/ordered-delivery.md."""
+"""Key ranges, the parts of segments that consumers own. See docs/design/ordered-delivery.md.
+
+The hash of a message's key has two halves. The *segment hash* chooses the segment, whose `hash_range` is an
+interval of those. The *bucket hash* (`hash16`) chooses the key range within the segment.
+
+A range of a sealed segment is *drained* when nothing in it is left to read. Until then, its bucket hashes are
+*blocked* in the segment's descendants, which keeps each key in order.
+
+The parameters named `key` and `keys` are key ranges, except in `message_hash`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +29,7 @@ MAX_DIVISIONS = 1_024
 
 
 def message_hash(key: str | None, offset: int) -> int:
-    """Return the bucket hash that decides a message's key range."""
+    """Return the bucket hash that decides a message's key range. A keyless message uses its offset."""
     return bucket_hash(key_hash(str(offset) if key is None else key))
 
 
@@ -90,6 +99,7 @@ def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
 def find_overlapping(keys: Sequence[KeyRange], key: KeyRange) -> Sequence[KeyRange]:
     """Return the ranges in `keys` that overlap `key`. `keys` must be sorted and disjoint."""
     segment_id, (first, last) = key
+    # From the first range that ends at or after `first`, to the last range that begins at or before `last`.
     low = bisect_left(keys, (segment_id, first), key=lambda other: (other.segment_id, other.hashes[1]))
     high = bisect_right(keys, (segment_id, last), key=lambda other: (other.segment_id, other.hashes[0]))
     return keys[low:high]
@@ -101,7 +111,7 @@ def find_runs(keys: Iterable[KeyRange]) -> dict[KeyRange, list[KeyRange]]:
     for segment_id, parts in by_segment(keys).items():
         for first, end in merge_ranges(part.span for part in parts):
             joined = KeyRange(segment_id, (first, end - 1))
-            if joined not in parts:
+            if joined not in parts:  # Otherwise the run is a single range.
                 runs[joined] = list(filter(joined.contains, parts))
     return runs
 
@@ -124,7 +134,8 @@ def find_blocked_hashes(
     Example: segment 0 has split into 1 and 2, and only the upper half of its bucket hashes is drained. The
     result has nothing for segment 0, and the lower half for both children.
     """
-    # The segment hashes from `edges[i]` up to the next edge wait for the bucket hashes in `waiting[i]`.
+    # Go through the segments from the oldest on, with a map of what the earlier ones block: the segment
+    # hashes from `edges[i]` up to the next edge wait for the bucket hashes in `waiting[i]`.
     edges = [0]
     waiting: list[Ranges] = [()]
 
@@ -135,7 +146,7 @@ def find_blocked_hashes(
         overlapping = waiting[bisect_right(edges, start) - 1 : bisect_left(edges, end)]
         earlier_spans = merge_ranges(span for spans in overlapping for span in spans)
 
-        # The partitions of a migrated topic overlap, but have no parents.
+        # The partitions of a topic that was migrated from Pulsar overlap, but have no parents to wait for.
         blocked_spans = earlier_spans if segment.parent_ids else ()
         blocked_hashes[segment_id] = blocked_spans
 

@@ -1,4 +1,15 @@
-"""Decide why a subscription lags. See docs/design/diagnosis.md."""
+"""Decide why a subscription lags. See docs/design/diagnosis.md.
+
+A periodic *diagnosis* first asks `Lag.explain_blockage`, and then `Lag.explain`. One look cannot tell whether
+a consumer is stuck, so each diagnosis leaves a `Watch` for the next.
+
+* A *key range* is the part of a segment's message keys that one consumer, its *owner*, reads.
+* A *pending* message is unacknowledged, but its range has passed it, so that other keys can go on. The
+  consumer that has a key's oldest pending messages is the key's *holder*.
+* A key is *blocked* while its next messages wait for a retry or for another holder. A *bound* limits the
+  blocked keys and the pending messages.
+* A *hot* key has so much of the backlog that more consumers would not help.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -100,7 +111,11 @@ class Blockage(NamedTuple):
 
 
 class Watch(Struct, frozen=True, rename="camel"):
-    """What one diagnosis leaves for the next: `consumer` has been at `positions` since `since_ms`."""
+    """What one diagnosis leaves for the next: `consumer` has been at `positions` since `since_ms`.
+
+    `positions` is an offset or a sum of offsets, and only its changes matter. `has_moved` says whether an
+    earlier diagnosis saw other positions or another consumer.
+    """
 
     consumer: str | None
     positions: int
@@ -138,6 +153,7 @@ def find_oldest(ranges: Sequence[RangeProgress]) -> RangeProgress | None:
 
 
 def _continue_watch(previous: Watch | None, consumer: str | None, positions: int, now_ms: int) -> Watch:
+    """Return the previous watch if nothing has moved, and otherwise one that starts now."""
     if previous and (previous.consumer, previous.positions) == (consumer, positions):
         return replace(previous, checked_at_ms=now_ms)
     return Watch(consumer, positions, since_ms=now_ms, checked_at_ms=now_ms, has_moved=previous is not None)
@@ -164,7 +180,11 @@ class Lag:
     sharing: Sharing | None = None
 
     def update(self, known: Explanation | None) -> Explanation:
-        """Keep a cause that the key ranges or claims have shown. Otherwise, find one in the current rates."""
+        """Return the `known` explanation from an earlier diagnosis, or a new one from the current rates.
+
+        An explanation that names a consumer, a message, keys or a limit came from a closer look than the
+        rates allow, so it stays.
+        """
         if known is None:
             return self._explain_by_rates()
 
@@ -191,12 +211,16 @@ class Lag:
         previous: Watch | None,
         now_ms: int,
     ) -> Explanation | None:
-        """Find a cause among the pending messages. Return None to leave the decision to `explain`."""
+        """Return the cause of the lag if it lies in the pending messages, or None to leave it to `explain`.
+
+        `previous` is the last diagnosis's watch. `disconnected` has the consumers in their grace period.
+        """
         counts = blockage.counts
+        # Until a message is found to watch, the watch records only when the subscription was examined.
         watch = _continue_watch(previous, consumer=None, positions=0, now_ms=now_ms)
         if counts.bound:
             return Explanation("blocked_limit", keys=counts.blocked_keys, bound=counts.bound, watch=watch)
-        if self.suggested_consumers > self.consumers:  # The other keys are behind too.
+        if self.suggested_consumers > self.consumers:  # The keys that are not blocked are behind too.
             return None
         if counts.failing_keys >= MANY_KEYS:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
@@ -221,6 +245,7 @@ class Lag:
         return replace(self._explain_by_rates(), watch=watch)
 
     def _explain_key(self, oldest: OldestKey, blockage: Blockage, watch: Watch) -> Explanation | None:
+        """Return what is wrong with the key of the oldest pending message, or None if nothing is."""
         key = oldest.key
         holder = oldest.key.stored.holder
         blame = partial(
@@ -233,14 +258,17 @@ class Lag:
 
         if key.failures:
             return blame("failing_message", attempts=key.failures, retained_bytes=oldest.retained_bytes)
+        # Another consumer waits for the holder's keys, or this key is held for messages that are gone.
         if holder and (holder in blockage.awaited or key.state == "held_after_drop"):
             return Explanation("held_keys", consumer=holder, keys=blockage.awaited.get(holder, 1))
 
-        # While many keys catch up, a held message may only wait for its turn.
+        # While many keys are blocked, a held message may stand still only because its holder is busy with the
+        # others. But a holder that has paused this key is known to be working on it.
         has_turn = key.stored.is_paused or blockage.counts.blocked_keys < MANY_KEYS
         if holder and has_turn and self._stands_still(watch):
             return blame("stuck_message", retained_bytes=oldest.retained_bytes)
 
+        # The count is inexact if the key has more messages than could be counted.
         is_hot = not key.is_exact or key.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * self.backlog)
         return blame("hot_key") if is_hot else None
 
@@ -254,7 +282,12 @@ class Lag:
         previous: Watch | None,
         now_ms: int,
     ) -> Explanation:
-        """Find the cause for an ordered subscription. `keys` is a sample of the range of `find_oldest`."""
+        """Return why an ordered subscription lags, judging by the range with the oldest message.
+
+        `keys` is a sample of that range's waiting message keys. The causes are tried in this order: a
+        disconnected owner, a stuck message, a hot key, and consumers that the `obstacle` keeps idle. If none
+        applies, the rates decide.
+        """
         if (oldest := find_oldest(ranges)) is None:
             return self._explain_by_rates()
 
@@ -273,7 +306,8 @@ class Lag:
         first_key = min(keys, key=lambda key: key.offset, default=None)
         busiest_key = max(keys, key=lambda key: key.share, default=None)
 
-        # The cursors of a checkpoint group move only when its application commits.
+        # The cursors of a checkpoint group move only when its application commits, so they may stand still.
+        # An encrypted batch hides all of its keys but the first, so a sample of those proves no hot key.
         if first_key and obstacle != "checkpoint_group" and self._stands_still(watch):
             explanation = replace(
                 _blame("stuck_message", oldest, first_key),
@@ -295,7 +329,8 @@ class Lag:
     def _stands_still(self, watch: Watch) -> bool:
         """Return whether the watched position has not moved for unusually long.
 
-        This does not tell why: a consumer that hangs and one that fills a batch look the same.
+        A consumer that was seen working gets more time, which covers a restart. This does not tell why the
+        position stands still: a consumer that hangs and one that fills a batch look the same.
         """
         if watch.has_moved:
             patience_ms: float = PAUSE_THRESHOLDS * self.threshold_ms
@@ -318,6 +353,7 @@ class Lag:
         )
 
     def _is_hot(self, oldest: RangeProgress, busiest: WaitingKey, *, has_idle: bool) -> bool:
+        """Return whether one key has most of the backlog, or of its range's while a consumer is idle."""
         total = oldest.messages if has_idle else self.backlog
         return busiest.share * oldest.messages > max(MIN_HOT_MESSAGES, HOT_SHARE * total)
 

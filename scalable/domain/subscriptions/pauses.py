@@ -30,6 +30,7 @@ class PausePlan:
         duration_seconds: None if the pause has no end.
         lag_seconds: The age of the oldest unacknowledged message.
         shared_room_bytes: The space that is left in the namespace and the tenant, if either has a limit.
+        holds_pruning: Whether the subscription keeps retention from deleting its unread messages.
     """
 
     duration_seconds: float | None

@@ -9,6 +9,10 @@ of its own. A pending message is *held* while a consumer has it, and *waiting* o
 for its range's owner while it has waiting messages or another holder. The owner *sets aside* the messages of
 a blocked key, so that they wait too, and *claims* them when the key is free.
 
+A *key range* is the part of a segment's keys that one consumer, its *owner*, reads. Its *generation* rises
+with each new owner. A *key id* stands for a key (see `identify_key`), and a *location* for a message. A
+*bound* is a limit on the subscription's blocked keys or pending messages, at which its ranges stop.
+
 This module has the requests between a consumer and the topic's leader, and the consumer's side of the rule,
 `PendingMessages`. The leader's side is in `scalable.services.subscriptions.pending`.
 
@@ -82,7 +86,9 @@ Location = tuple[Number, Number]
 
 MAX_KEY_HASH = 2**32 - 1
 KEYLESS = 1 << 61
+"""The flag in the key id of a message without a key."""
 DELAYED = 1 << 62
+"""The flag in the key id of a message that waits for its delivery time."""
 
 
 def identify_key(key: str | None, location: Location) -> int:
@@ -98,7 +104,10 @@ def identify_key(key: str | None, location: Location) -> int:
 
 
 def identify_delayed(key_id: int, location: Location) -> int:
-    """Return the key id of a delayed message, which is exempt from the order of its key."""
+    """Return the key id of a delayed message, which is exempt from the order of its key.
+
+    The id is the message's own, so it blocks nothing. It keeps the bucket hash, and thus the key range.
+    """
     inherited_bits = key_id & (KEYLESS | MAX_HASH)
     return DELAYED | _hash_location(location) | inherited_bits
 
@@ -115,7 +124,11 @@ AttemptState = Literal["running", "stuck", "waiting"]
 
 
 class Attempt(NamedTuple):
-    """The latest attempt at a key's oldest message. If a claim finds it `running`, a process has crashed."""
+    """The latest attempt at a key's oldest message.
+
+    It is `waiting` for a retry after a failure, or `stuck` if its handler has timed out but may still run. If
+    a claim finds it `running`, a process has crashed.
+    """
 
     location: Location
     state: AttemptState
@@ -281,6 +294,7 @@ class _Changes:
     set_aside: set[int] = field(default_factory=set)
     given_back: set[int] = field(default_factory=set)
 
+    # The other fields need no check, because each of their changes also adds a record or a holding.
     def __bool__(self) -> bool:
         return bool(self.records or self.holdings)
 
@@ -312,9 +326,11 @@ class PendingMessages:
     def reset(self, member_epoch: int) -> None:
         """Forget everything. The caller drops its ranges and its held messages."""
         self.member_epoch = member_epoch
+        """The version of the consumer's membership. It changes when the consumer loses all that it holds."""
 
         # The unsent changes are void. Their request counts as confirmed, so that nobody waits for it.
         self.confirmed_id = self._next_id
+        """The id of the latest request whose changes the server has stored."""
         self._next_id += 1
         self.request: SyncRequest | None = None
         """The request without a response. Send it again after a reconnect."""
@@ -324,16 +340,19 @@ class PendingMessages:
         """The changes for the next request."""
 
         self.blocked: set[int] = set()
+        """The ids of the keys whose messages the ranges may not deliver."""
         self._foreign: Collection[int] = ()
         """The blocked keys that another consumer holds."""
         self._looked_ahead = 0
         """How many messages of those keys were set aside since the last delivery."""
         self.bound: Bound | None = None
         self.is_awaited = False
+        """Whether another consumer waits for a key that this one holds."""
 
         self._held: dict[int, set[Location]] = {}
         self.held_count = 0
         self._paused: set[int] = set()
+        """The held keys for which the caller wants no more messages for now."""
         self._retries: dict[int, Location] = {}
         """The held messages that were claimed with an earlier attempt, by key id."""
         self.keeps_keys = False
@@ -363,16 +382,19 @@ class PendingMessages:
     # The rule
 
     def decide(self, key_id: int) -> Verdict:
-        """Judge the next message of a range. Without `blocked` keys or a `bound`, all are delivered.
+        """Return what to do with a range's next message, which has this key id.
 
-        A blocked key's message is normally set aside. The range waits instead if more rows would do harm.
+        The message is normally delivered, or set aside if its key is blocked. Each such message costs a row
+        in the database, so the range waits instead where more rows would do harm.
         """
+        # At the bound on keys, even a free key must wait, because it could become one more blocked key.
         if key_id not in self.blocked:
             return Verdict.WAIT if self.bound == "keys" else Verdict.DELIVER
 
+        # The subscription, or the next request, has no room for another pending message.
         if self.bound or not self.can_record:
             return Verdict.WAIT
-        # The key would gain waiting messages as fast as it claims them, and never catch up.
+        # This key's waiting messages are being claimed. Adding to them at the same rate would never end that.
         if self._catching_up_room <= 0 and key_id in self._catching_up:
             return Verdict.WAIT
         # The range seems to have nothing but the keys of other holders, so reading on helps nobody.
@@ -386,6 +408,7 @@ class PendingMessages:
         return len(self._changes.records) < MAX_UNSENT_RECORDS
 
     def on_delivered(self) -> None:
+        """Note that a range has delivered a message, which counts towards the ranges' share."""
         self._looked_ahead = 0
         if self.owed_messages:
             self.owed_messages -= 1
@@ -413,6 +436,7 @@ class PendingMessages:
         self._add_held(record.key_id, [record.location])
 
     def acknowledge(self, key_id: int, location: Location) -> None:
+        """Finish a held message. A message that is no longer held is ignored."""
         if location in self._held.get(key_id, ()):
             self._changes.acknowledged.append((key_id, location))
             self._remove_held(key_id, [location])
@@ -440,6 +464,7 @@ class PendingMessages:
 
     def record_attempt(self, key_id: int, attempt: Attempt, due_at: float) -> None:
         """Store an attempt at a held message for whoever claims it next, no sooner than `due_at`."""
+        # An exception's text can be anything, but the server refuses a long error or one with a NUL.
         one_line = " ".join(attempt.error.split())
         printable_error = "".join(filter(str.isprintable, one_line[:MAX_ERROR_LENGTH]))
 
@@ -452,6 +477,7 @@ class PendingMessages:
         self._touch(key_id)
 
     def _remove_held(self, key_id: int, locations: Collection[Location]) -> None:
+        """Stop holding these messages of a key. With its last held message, a key's pause ends too."""
         held_locations = self._held.get(key_id, set())
         held_locations.difference_update(locations)
         self.held_count -= len(locations)
@@ -520,13 +546,18 @@ class PendingMessages:
         if not due_times:
             return None
 
+        # Keep requests `SYNC_INTERVAL_SECONDS` apart, so that each carries many changes.
         due_at = min(due_times)
         if self._requested_at is not None:
             due_at = max(due_at, self._requested_at + SYNC_INTERVAL_SECONDS)
         return max(0.0, due_at - now)
 
     def start_request(self, ranges: Sequence[RangeProgress], *, max_messages: int, now: float) -> SyncRequest:
-        """Build the next request from all owned ranges, with all of their unconfirmed progress."""
+        """Return the next request, with all changes so far. It counts as in flight until its response.
+
+        `ranges` must have all owned ranges, with all of their unconfirmed progress. `max_messages` is the
+        number of claimed messages that the caller has room for, or 0 to claim none.
+        """
         self._sent = self._changes
         self._changes = _Changes()
 
@@ -558,6 +589,7 @@ class PendingMessages:
         if self._last_claim is None:
             return
 
+        # A claim at most doubles, because one small claim says little about the consumer's rate.
         limit: float = min(2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
         elapsed_seconds = now - self._last_claim.received_at
         if elapsed_seconds > 0:
@@ -565,6 +597,7 @@ class PendingMessages:
         self._claim_limit = max(MIN_CLAIMED_MESSAGES, int(limit))
 
     def _describe_holding(self, key_id: int, now: float) -> Holding:
+        """Return what the request says about a key: its last held message, and any new attempt."""
         last_held = max(self._held.get(key_id, ()), default=None)
         is_paused = key_id in self._paused
 
@@ -601,6 +634,7 @@ class PendingMessages:
 
         claims = self._accept_claims(response.claims, newly_waiting)
 
+        # If the request asked for messages, pace the next claim. A `wait_ms` of 0 means that more are ready.
         if request.max_messages:
             message_count = sum(len(claim.locations) for claim in claims)
             self._last_claim = _LastClaim(message_count, received_at=now)
@@ -609,6 +643,7 @@ class PendingMessages:
         return claims
 
     def _replace_blocked_keys(self, keys: BlockedKeys, newly_waiting: set[int]) -> None:
+        """Adopt the leader's list, but keep blocking the keys of later changes, and the paused keys."""
         self.blocked = {*keys.waiting, *keys.foreign, *newly_waiting, *self._paused}
         self._foreign = set(keys.foreign)
         self.bound = keys.bound
@@ -620,6 +655,7 @@ class PendingMessages:
         Nobody announces that a key is free, so the consumer polls until a response shows that nothing is
         pending in its ranges.
         """
+        # This response says nothing about the keys, so the planned poll stands.
         if keys is None and self._poll_at is not None:
             return
 
@@ -667,7 +703,7 @@ class PendingMessages:
         self.owed_messages = NEW_PER_CLAIMED * claimed_count if are_messages_waiting else 0
 
     def _plan_claim(self, request: SyncRequest, response: SyncResponse, now: float) -> None:
-        """Decide when to ask for messages again."""
+        """Decide when to ask for messages again: as soon as the caller has room, if more are ready."""
         if request.max_messages:
             self._claim_at = None if response.wait_ms is None else now + response.wait_ms / 1_000
             self._is_claim_urgent = False
@@ -679,7 +715,10 @@ class PendingMessages:
             self._is_claim_urgent = True
 
     def _repeat_without(self, lost: Sequence[Record]) -> None:
-        """The server stored nothing. Put the request's other changes back, before those made since."""
+        """Prepare to send a refused request again, without its `lost` records, whose ranges have moved on.
+
+        The server stored nothing, so the request's other changes go back, before those made since.
+        """
         lost_records = set(lost)
         remaining_records = [record for record in self._sent.records if record not in lost_records]
         self._changes.records = remaining_records + self._changes.records
@@ -692,4 +731,5 @@ class PendingMessages:
             if record.location in self._held.get(record.key_id, ()):
                 self._remove_held(record.key_id, [record.location])
 
+        # This makes the next request due at once. It asks for the keys, as the refused one may have done.
         self.load_keys()

@@ -54,9 +54,10 @@ class PeerReport(Struct, frozen=True):
 
 
 def next_term(term: int, reports: Mapping[str, PeerReport], *, had_consumers: bool) -> int:
-    """Return the term of an installation that has consumers now.
+    """Return the term of an installation that has consumers now: at least one above its peers' terms.
 
-    While a peer has consumers too, the two would otherwise outbid each other in every exchange.
+    A peer is ignored if it has consumers and this installation already `had_consumers`. The two would
+    otherwise outbid each other in every exchange of reports.
     """
     highest_term = ORIGINAL_TERM
     for report in reports.values():

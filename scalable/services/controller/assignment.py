@@ -1,4 +1,16 @@
-"""Read consumer assignments and hand over released segments (PIP-468)."""
+"""Read consumer assignments and hand over released segments (PIP-468).
+
+Terms (see docs/design/controller.md and docs/design/ordered-delivery.md):
+
+* A *key range*, also called a *unit*, is a segment or a part of its message keys. It has at most one owner.
+  The fields named `key` hold a key range.
+* In a *handover*, a range gets a next owner, which takes over once the current owner *releases* the range.
+* A sealed range is *drained* when nothing in it is left to read. Until then, its descendants wait.
+* A *pending* message is unacknowledged, but its range has passed it, so that other message keys can go on.
+* Three numbers order assignments. The *term* rises with each new leader of the topic, the subscription's
+  *generation* with each change of its assignments, and the *epoch* with each change of the topic's layout.
+  A range also has its own generation, which rises with each new owner and each seek.
+"""
 
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
@@ -47,7 +59,15 @@ from scalable.utils.lookups import replayable
 
 @dataclass(frozen=True, slots=True)
 class OwnedSegment:
-    """An assigned key range. `position` is the first unacknowledged offset."""
+    """A key range as its owner sees it.
+
+    Attributes:
+        position: The offset at which a new owner starts to read.
+        hashes: The first and the last hash of the range's message keys.
+        releasing: Whether the owner must release the range for a handover.
+        skipped: The offsets that an operator has acknowledged, which the owner must drop.
+        suspect_end: A message before this offset may have crashed an earlier owner. 0 if none is left.
+    """
 
     name: SegmentName
     state: SegmentState
@@ -68,6 +88,10 @@ class AssignmentRecord:
         restored: The subscription's generation when a checkpoint consumer last called `restore`, or 0.
             When it rises, every member discards its positions, because the group has moved elsewhere.
         standby: Whether the consumer owns nothing and has no incoming handover.
+        member_epoch: Changes when the consumer loses all the pending messages that it had.
+        exclusive: Whether the subscription never divides a segment among consumers.
+        has_pending: Whether the subscription may have pending messages, so that a new owner must first ask
+            which message keys are blocked.
     """
 
     generation: int
@@ -147,10 +171,10 @@ class Assignments:
         )
 
     def _find_position(self, unit: AssignedUnit) -> int:
-        """Return the start position for a new owner.
+        """Return the offset at which a new owner of the range starts to read.
 
-        A CHECKPOINT group resumes where the previous owner stopped, but never before its last commit. If a
-        trim has passed that position, the new owner notices the gap and reports it.
+        A stream consumer starts at the cursor, but after the pending messages, which it gets separately.
+        A CHECKPOINT consumer resumes where the previous owner stopped, but never before the last commit.
         """
         cursor = self.stored.cursors.get(unit.key)
         if cursor is None:
@@ -158,6 +182,8 @@ class Assignments:
         if self.stored.type is not SubscriptionType.CHECKPOINT:
             return max(cursor.position, cursor.passed)
 
+        # If a trim has pushed the cursor past unread messages, `missed_from` has the committed position.
+        # The new owner starts there, so that it notices the gap and reports it.
         committed = cursor.position if cursor.missed_from is None else cursor.missed_from
         return max(committed, unit.stopped_at)
 
@@ -191,7 +217,10 @@ def release_segments(
 
 
 def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[ReleaseError | None]:
-    """Like `release_segments`, on any node. The owner's name and generation fence each release."""
+    """Like `release_segments`, but on any node, without a check of the leader's term.
+
+    That is safe because each release must name the range's current owner and generation.
+    """
     with transaction.atomic(savepoint=False):
         subscription = subscriptions.lock(subscription_id)
         with change_assignment(subscription) as plan:
@@ -199,9 +228,11 @@ def release_owned(*, subscription_id: int, releases: Sequence[Release]) -> list[
 
 
 def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Release) -> ReleaseError | None:
+    """Apply one release to the plan. Return None, or the reason why the release is refused."""
     owned: Owned = plan.owned
     if release.key not in owned and not any(map(release.key.overlaps, owned)):
-        # A range outside the window has no owner. Its generation decides which error that is.
+        # The plan has only the segments whose assignment can change now. Any other range has no owner, so
+        # the release will fail. The stored generation decides with which error.
         stored = subscriptions.ownerships(subscription.subscription_id, [release.key.segment_id])
         owned = {key: ownership.vacated() for key, ownership in stored.owned.items()}
 
@@ -211,6 +242,7 @@ def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Re
     except (SegmentNotOwned, GenerationSuperseded, PositionInvalid, SegmentStoreMissing) as error:
         return error
 
+    # The next owner takes over. If the handover was cancelled, the same owner starts a new generation.
     for part in parts:
         plan.owned[part] = plan.owned[part].restarted()
     return None
@@ -246,8 +278,8 @@ def assignment_version(*, leader: Leader, subscription_id: int) -> AssignmentVer
 def assignments(*, leader: Leader, subscription_id: int) -> Assignments:
     """Return the assignments of all consumers.
 
-    This takes no locks, so it never delays a registration. A stale result is harmless, because a higher
-    version follows it.
+    This takes no locks, so it never delays a registration. An outdated result is harmless, because the
+    change that outdates it also causes another read, with a higher version.
 
     Raises TermSuperseded or SubscriptionNotFound.
     """
@@ -359,7 +391,10 @@ def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, 
 
 
 def current_placement(topic: TopicRecord, urls: frozenset[str] | None = None) -> Mapping[int, str]:
-    """Return the URL of each segment's node, or nothing if no node is alive. `urls` saves a query."""
+    """Return the URL of the node from which to read each segment, by segment id.
+
+    The result is empty if no node is alive. A caller that knows the live nodes' `urls` saves a query.
+    """
     if urls is None:
         urls = controller.live_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     return place_segments(topic.layout.segments.values(), urls, seed=topic.incarnation)

@@ -1,17 +1,29 @@
 """Follow the cursors of the subscriptions that a node leads, and adapt their key ranges.
 
-Decisions come from readings without locks, so each change first checks that its ranges are as they were. What
-the balancer remembers only paces it: a new leader starts afresh. See docs/design/ordered-delivery.md.
-
-Every second, it takes a *reading* of each range's cursor. The recent ones are the range's *pace*. Two actions
-can follow:
+Every second, the balancer takes a *reading* of each range's cursor. The recent readings are the range's
+*pace*, which tells whether the range is *behind*: its work has waited for seconds. Two actions can follow:
 
 * It *shares* a backlog. If A is behind and B is not, it samples A's waiting messages by hash, and moves a
   part of them to the *helper* B. A worker is *saturated* if all of its handlers have been running for long.
 * It *rejoins* neighbouring ranges that have caught up, because filtering a segment costs CPU. One run hands
   them over to `NOBODY`. A later one joins those that were released, and returns the others to their owners.
 
-`scalable.domain.subscriptions.balance` has the arithmetic. As there, a `key` is usually a `KeyRange`.
+Decisions come from readings without locks, so each change first checks that its ranges are as they were. What
+the balancer remembers affects only when it acts, so a new leader can start afresh.
+
+Terms (see docs/design/ordered-delivery.md; `scalable.domain.subscriptions.balance` has the arithmetic):
+
+* A *key range* is the part of a segment whose message keys have hashes (`hash16`) in one interval. It has a
+  cursor and at most one owner. Its *generation* rises with each new owner and each seek.
+* In a *handover*, a range stays with its owner until the owner releases it. Its *target* is the owner after
+  any handover.
+* A *pending* message, also called *set aside*, is unacknowledged, but its range has passed it. A cursor's
+  `ordered_offset` and `ordered_backlog` leave such messages out. A message key is *due* if its owner could
+  take its pending messages now.
+* A cursor is `terminated` if its segment is sealed. Its range is *drained* once nothing is left to read.
+* A segment's *stable offset* is the end of what consumers may read.
+* An *exclusive* subscription must have whole segments. It has divided ones only if it became exclusive later.
+* The consumers of a *multi-topic* subscription also read other topics, which this balancer does not see.
 """
 
 import logging
@@ -51,6 +63,7 @@ logger = logging.getLogger(__name__)
 
 INTERVAL_SECONDS = 1.0
 REJOIN_POLL_SECONDS = 0.05
+"""The time between runs while released ranges wait for their rejoin, and so deliver nothing."""
 WORK_SECONDS = 1.0
 """After this long, a run leaves the remaining subscriptions to the next one."""
 SAMPLE_CPU_SECONDS = 0.1
@@ -66,7 +79,7 @@ REJOIN_SECONDS = 5.0
 RESET_SECONDS = 30.0
 """The same for ranges of different owners, whose keys move."""
 LOOKAHEAD_GENERATIONS = 4
-"""How far beyond the owned segments the balancer looks for an old backlog."""
+"""How many levels of descendants of the owned segments the balancer searches for an old backlog."""
 MAX_BACKOFF = 128
 BUSY_RATE = 1_000
 """From this many messages a second, filtering a segment costs enough to be worth moving keys."""
@@ -81,7 +94,7 @@ class Store:
     def read(
         self, records: Sequence[SubscriptionRecord]
     ) -> list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]]:
-        """Return each subscription's owners, its cursors, and the keys whose pending messages are due."""
+        """Return each subscription's owners, its cursors, and its due message keys by key range."""
         subscription_ids = [record.subscription_id for record in records]
         assignments = subscriptions.read_to_balance(subscription_ids, generations=LOOKAHEAD_GENERATIONS)
 
@@ -115,12 +128,16 @@ class Store:
         return {log: bounds.stable_offset for log, bounds in pairs if bounds and not bounds.terminated}
 
     def sample(self, record: SubscriptionRecord, key: KeyRange, cpu_seconds: float) -> Sample:
+        """Count the first waiting messages of a range by hash. A read from Pulsar storage gives up early."""
         with payloads.optional():
             return sample_hashes(record, key, Scan(cpu_seconds=cpu_seconds))
 
     @contextmanager
     def change(self, record: SubscriptionRecord, named: Collection[int] = ()) -> Iterator[AssignmentPlan]:
-        """Yield the current assignment under the subscription lock, and store the changes to it."""
+        """Yield the current assignment under the subscription lock, and store the changes to it.
+
+        The plan leaves out drained segments, unless their ids are `named`.
+        """
         with (
             transaction.atomic(),
             change_assignment(subscriptions.lock(record.subscription_id), named=named) as plan,
@@ -132,7 +149,7 @@ class Store:
         plan_joins(record, keys)
 
     def join(self, record: SubscriptionRecord, owners: Mapping[KeyRange, str | None]) -> None:
-        """Join the released ranges within each key of `owners`. With an owner of None, anybody may get it."""
+        """Create each range in `owners` from its released parts. Anybody may get one whose owner is None."""
         with payloads.optional():
             joins = [join._replace(owner=owners[join.key]) for join in plan_joins(record, owners)]
             apply_joins(record, joins)
@@ -158,17 +175,25 @@ class Balancer:
         saturated: Collection[tuple[int, str]] = (),
         only_rejoining: bool = False,
     ) -> None:
-        """Take a reading and act on it. `connected` has the consumers by subscription id."""
+        """Take a reading of each subscription, and act on it.
+
+        Args:
+            connected: The names of the connected consumers, by subscription id.
+            now_seconds: The time of the reading.
+            saturated: The subscription id and the name of each saturated worker.
+            only_rejoining: Whether to look only at the subscriptions that are `rejoining`.
+        """
         due_ids = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
         consumer_counts = {
             subscription_id: len(connected[subscription_id]) for subscription_id in due_ids & connected.keys()
         }
         records = {record.subscription_id: record for record in self._store.list_to_balance(consumer_counts)}
 
-        # The due subscriptions that were not listed need no balancing any more.
+        # Forget the subscriptions that have nothing left to balance, or that this node no longer serves.
         for subscription_id in due_ids - records.keys():
             self._tracked.pop(subscription_id, None)
 
+        # Reading the cursors is expensive, so leave out the subscriptions where nothing has happened.
         for subscription_id in self._find_idle(records.values(), connected):
             self._tracked[subscription_id].idle_at = now_seconds
             del records[subscription_id]
@@ -210,7 +235,10 @@ class Balancer:
     def _find_idle(
         self, records: Collection[SubscriptionRecord], connected: Mapping[int, Collection[str]]
     ) -> list[int]:
-        """Return the settled subscriptions that have no new messages. Their reading would be the same."""
+        """Return the ids of the subscriptions that need no reading, because it would equal the last one.
+
+        Such a subscription had nothing left to do at its last reading, and its logs have not grown since.
+        """
         known_ends: dict[int, dict[SegmentKey, int]] = {}
         for record in records:
             tracked = self._tracked.get(record.subscription_id)
@@ -287,7 +315,10 @@ class _Subscription:
         *,
         now_seconds: float,
     ) -> None:
-        """Add a reading to each range's pace, and keep the state on which `act` will decide."""
+        """Add a reading to each range's pace, and keep the state on which `act` will decide.
+
+        `stored` has the ranges' owners as the database has them, and `due` the due message keys by range.
+        """
         self.log_ends = {}
         self._due = due
         self._cursors = {cursor.key_range: cursor for cursor in cursors if cursor.key_range in stored.owned}
@@ -298,6 +329,7 @@ class _Subscription:
             key for key, ownership in self._stored.owned.items() if ownership.owner
         )
 
+        # Earlier attempts to rejoin say nothing about other consumers, or about another kind of subscription.
         if self._connected != frozenset(connected):
             self._connected = frozenset(connected)
             self._backoff = 1
@@ -323,12 +355,14 @@ class _Subscription:
     def _update_paces(
         self, record: SubscriptionRecord, stored: Ownerships, connected: Collection[str], now_seconds: float
     ) -> None:
-        """Add the current cursors to their paces. `self._stored` must still be from the previous reading.
+        """Add a reading of each range's cursor to the range's pace.
 
-        A new generation starts a new pace, because the speed of an earlier owner says nothing about this one.
-        A paused subscription keeps no pace, so no backlog moves its keys.
+        A range starts a new pace in a new generation, because the speed of an earlier owner says nothing
+        about the current one. While an operator has paused the subscription, each reading starts a new pace.
+        No range then counts as behind, so the growing backlog moves no keys.
         """
-        # Readings were left out since the previous one, because nothing had changed.
+        # Since the previous reading, runs have left this subscription out because nothing had changed.
+        # Record that, or the paces would average the new traffic over all that time.
         if self.idle_at is not None and self.idle_at > self._now:
             for pace in self._paces.values():
                 pace.repeat(self.idle_at)
@@ -336,7 +370,8 @@ class _Subscription:
         has_new_consumer = not self._connected.issuperset(connected)
         paces = {}
         for key, cursor in self._cursors.items():
-            # Retries alone are no backlog, because they may fail again. Beside recovered keys, they count.
+            # A due key with an `attempt` waits for a retry. That may fail again, so more consumers would not
+            # help. Only the other due keys can make the range count as behind.
             has_due_keys = any(due_key.attempt is None for due_key in self._due.get(key, ()))
             reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset, has_due_keys)
 
@@ -347,13 +382,15 @@ class _Subscription:
 
             paces[key] = self._paces[key]
             paces[key].add(reading)
-            # After a cancelled handover, or for a new consumer, the next sample need not wait.
+            # Samples are normally `RETRY_SECONDS` apart. Allow the next one at once if there is a new helper,
+            # or if a handover has not changed the generation, and so may have been cancelled.
             if self._stored.owned[key].in_hand_over or has_new_consumer:
                 paces[key].sampled_at = None
         self._paces = paces
 
     def act(self, saturated: Collection[str]) -> None:
         """Finish a rejoin, or else share backlogs and start one. If all is quiet, note the `log_ends`."""
+        # Ranges can await a rejoin that this balancer does not know of, because an earlier leader began it.
         if self._joining or self._list_awaiting_rejoin(self._stored.owned):
             self._finish_rejoin()
             return
@@ -363,6 +400,7 @@ class _Subscription:
         if self._may_start_rejoin:
             self._start_rejoin()
 
+        # Time alone will cause no further action, so runs can leave out the reading until a log grows.
         if self._may_start_rejoin and all(map(self._is_quiet, self._cursors)):
             self.log_ends = {
                 SegmentKey(self._record.incarnation, key.segment_id): cursor.stable_offset
@@ -388,7 +426,7 @@ class _Subscription:
     # Backlogs
 
     def _share_backlog(self, saturated: Collection[str]) -> None:
-        """Choose the consumers that get help, at most one for each idle consumer.
+        """Move work from the consumers that are behind to idle ones. Each idle consumer helps at most one.
 
         A consumer is idle if it is not saturated, and none of its ranges is behind or too new to tell.
         """
@@ -397,6 +435,7 @@ class _Subscription:
             for name, keys in self._ranges_by_consumer.items()
         }
         idle = [name for name, keys in busy_ranges.items() if not keys and name not in saturated]
+        # The consumers with the fewest hashes help first.
         idle.sort(key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]))
         if not idle:
             return
@@ -409,6 +448,8 @@ class _Subscription:
             if shareable_ranges := self._list_shareable(keys):
                 behind[name] = shareable_ranges
 
+        # A consumer that pauses, or that acknowledges on a timer, also looks behind. It is certainly
+        # overloaded only if it is saturated, or was behind even just after an acknowledgement (`needs_help`).
         overloaded = {
             name: keys
             for name, keys in behind.items()
@@ -417,9 +458,9 @@ class _Subscription:
         if overloaded:
             behind = overloaded
         elif self._record.multi_topic:
-            return  # The work may only seem to wait, and the idle consumers may have keys in other topics.
+            return  # Nobody is overloaded, and the idle consumers may have work in other topics.
         else:
-            # The work may only seem to wait, so only a consumer without any keys gets some.
+            # Nobody is overloaded, so move keys only to consumers that have none at all.
             idle = [name for name in idle if not self._ranges_by_consumer[name]]
 
         if most_urgent := self._choose_most_urgent(behind, count=len(idle)):
@@ -454,13 +495,15 @@ class _Subscription:
             work_by_owner[name] = {key: self._weigh(key, samples[key], due_counts[key]) for key in keys}
 
         with self._store.change(self._record) as plan:
-            # A consumer that has just reconnected is stored as disconnected until the next sweep.
+            # A consumer that has just reconnected is stored as disconnected for up to a second, and can
+            # neither give nor get a range until then. Try again in the next run, with new samples.
             disconnected = plan.consumers.difference(plan.connected)
             if not disconnected.isdisjoint([*behind, *idle]):
                 for key in samples:
                     self._paces[key].sampled_at = None
                 return
 
+            # Under the lock, leave out the owners whose ranges have changed since the reading.
             loads = {
                 name: sum(sum(weights.values()) for weights in work.values())
                 for name, work in work_by_owner.items()
@@ -472,7 +515,7 @@ class _Subscription:
                 work = work_by_owner[name]
                 if name in saturated:
                     self._share_saturated(plan, work, name, helpers, samples)
-                elif not self._ranges_by_consumer[helpers[0]]:
+                elif not self._ranges_by_consumer[helpers[0]]:  # The helper has no keys, so any share helps.
                     plan.share(work, name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
                     continue
@@ -496,8 +539,9 @@ class _Subscription:
         running = _find_oldest(keys, samples)
 
         if any(cursor.set_aside for cursor in self._cursors.values()):
-            # The running message may be pending, and so in no sample. One end of a range stands for it: the
-            # end with fewer sampled messages.
+            # The subscription has pending messages, which no sample shows, and the worker may be running one.
+            # Let the worker keep one hash at an end of a range instead: the end with fewer sampled messages.
+            # That hash needs a weight, so that it is part of a share.
             key = keys[0]
             edge_hash = min(key.hashes, key=lambda hash16: samples[key].counts[hash16])
             running = KeyRange(key.segment_id, (edge_hash, edge_hash))
@@ -506,10 +550,13 @@ class _Subscription:
         plan.share(work, owner, helpers, running=running)
 
     def _share_old_backlog(self, idle: Sequence[str]) -> bool:
-        """Share the ranges that have just become readable, if sealed descendants wait for them.
+        """Share sealed ranges as soon as they get an owner, if their descendants have a backlog too.
 
-        Each segment of such a backlog may end before its pace is known. Returns whether any was shared.
+        A subscription that is far behind passes through many sealed segments. Each may end before its pace is
+        known, so waiting for the pace would leave the idle consumers idle. Returns whether any was shared.
         """
+        # These sealed ranges had no owner at the previous reading. Those that have one now have just opened.
+        # The others still wait for an ancestor.
         unread_backlogs = {
             cursor.key_range: cursor.ordered_backlog
             for cursor in self._unfinished_cursors
@@ -526,6 +573,7 @@ class _Subscription:
         with self._store.change(self._record) as plan:
             layout = self._store.read_layout(self._record, self._segment_ids)
             groups = plan.group_by_target(key for key in opened_ranges if self._is_unchanged(plan, [key]))
+            # An owner needs help in proportion to the backlog that waits for its ranges.
             loads = {
                 name: sum(key.size * _count_waiting_behind(key, layout, unread_backlogs) for key in keys)
                 for name, keys in groups.items()
@@ -533,7 +581,9 @@ class _Subscription:
 
             matches = match_helpers(loads, [name for name in idle if name in groups])
             for name, helpers in matches.items():
-                for key in groups[name]:  # With the same cuts in siblings, all can go on after a merge.
+                # Share each range by itself, so that the parents of a merge are cut at the same hashes. Each
+                # consumer can then go on in the child without waiting for another.
+                for key in groups[name]:
                     plan.share_evenly([key], name, helpers)
         return bool(matches)
 
@@ -547,7 +597,10 @@ class _Subscription:
         return waiting_messages < self._paces[key].arrival_rate * RETRY_SECONDS
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
-        """Return a consumer's ranges to sample: none if all were sampled lately, or they have one hash."""
+        """Return those of a consumer's `busy` ranges that have a known pace and are not in a handover.
+
+        Return none if they were all sampled lately, or if they are a single hash, which cannot be shared.
+        """
         keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
         if not any(map(self._is_sample_due, keys)):
             return []
@@ -572,6 +625,7 @@ class _Subscription:
         unseen_weight = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
         weights = spread_evenly(key, unseen_weight) if unseen_weight else {}
 
+        # Adding the two counters gives the hashes that occur in either.
         return weights | {
             hash16: sample.counts[hash16] * scale + due[hash16] for hash16 in sample.counts + due
         }
@@ -580,6 +634,7 @@ class _Subscription:
 
     def _start_rejoin(self) -> None:
         """Ask the owners to release the ranges that should be joined. `_finish_rejoin` does the rest."""
+        # A *run* is a sequence of neighbouring ranges. An exclusive subscription must join all of its runs.
         runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
@@ -589,6 +644,7 @@ class _Subscription:
             self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
 
         with self._store.change(self._record, {key.segment_id for key in runs}) as plan:
+            # Leave out the runs that have changed since the reading, unless the segments must become whole.
             self._joining = {}
             for joined, parts in runs.items():
                 if self._record.exclusive or self._is_unchanged(plan, parts):
@@ -598,6 +654,7 @@ class _Subscription:
             self._request_releases(plan)
 
     def _request_releases(self, plan: AssignmentPlan) -> None:
+        """Hand the parts of the ranges in `_joining` over to `NOBODY`. Only readable parts have owners."""
         for key in plan.list_readable():
             if not key.is_whole and any(joined.contains(key) for joined in self._joining):
                 plan.move(key, NOBODY)
@@ -605,8 +662,8 @@ class _Subscription:
     def _find_needless_divisions(self) -> dict[KeyRange, list[KeyRange]]:
         """Return the runs of neighbours that have caught up, by the range that should replace each.
 
-        Joining drained ranges, or those of one owner, moves no key. A *reset* joins those of different
-        owners. It waits longer, and needs a costly range whose owner has other work.
+        Joining drained ranges, or those of one owner, moves no key. A *reset* joins the ranges of different
+        owners, which does move keys. It therefore waits longer, and needs a reason: see `_find_resets`.
         """
         quiet_ranges = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
         runs = find_runs(quiet_ranges & self._stored.drained_ranges)
@@ -619,7 +676,8 @@ class _Subscription:
 
         reset_seconds = RESET_SECONDS * self._backoff
         for parts in resets.values():
-            # Once any reset is due, the others go along with it.
+            # Once any reset is due, the others go along with it. The load may divide these ranges again, so
+            # the next reset must wait longer.
             if all(self._has_caught_up(part, reset_seconds) for part in parts):
                 self._back_off()
                 return runs | resets
@@ -631,7 +689,10 @@ class _Subscription:
     def _find_resets(
         self, active_by_consumer: Sequence[set[KeyRange]], quiet_ranges: set[KeyRange]
     ) -> dict[KeyRange, list[KeyRange]]:
-        """Return the runs of quiet neighbours, of any owners, that include a costly range."""
+        """Return the runs of quiet neighbours, of any owners, with a costly range that its owner can spare.
+
+        `active_by_consumer` has each consumer's ranges in active segments. A quiet range has caught up.
+        """
         active_ranges = {key for keys in active_by_consumer for key in keys}
 
         # An owner can spare a range if it has others, here or in another topic.
@@ -645,7 +706,12 @@ class _Subscription:
         return {joined: parts for joined, parts in runs.items() if costly_ranges.intersection(parts)}
 
     def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
-        """Return the ranges that are worth joining even if their keys move."""
+        """Return the `active` ranges that are worth joining even if their keys move.
+
+        All are if the subscription has too many ranges, or is multi-topic and so balanced by whole segments.
+        Otherwise, a range is if its segment is near the limit on ranges, or has enough traffic to make
+        filtering expensive.
+        """
         ranges_by_segment = by_segment(active)
         consumer_count = len(self._ranges_by_consumer)
         max_ranges = MAX_RANGES_PER_CONSUMER * max(consumer_count, len(ranges_by_segment))
@@ -661,7 +727,11 @@ class _Subscription:
         return costly_ranges
 
     def _list_awaiting_rejoin(self, owned: Owned) -> list[KeyRange]:
-        """Return the ranges that are being released for a rejoin, rather than in order to drain."""
+        """Return the ranges that were handed over to `NOBODY` for a rejoin.
+
+        A sealed range is also handed over to `NOBODY` if a skip or an eviction has moved its cursor to the
+        end, because its owner must release it before it can drain. Such ranges are left out.
+        """
         finished_ranges = {
             key
             for key, cursor in self._cursors.items()
@@ -674,14 +744,18 @@ class _Subscription:
         ]
 
     def _finish_rejoin(self) -> None:
-        """Join the released ranges once all are released or the time is up. Return the others."""
+        """Join the ranges in `_joining` once their owners have released all parts.
+
+        If the owners take too long, join only the ranges that are ready, and give the other parts back.
+        """
         owned_ranges = sorted(
             key for key, ownership in self._stored.owned.items() if ownership.owner is not None
         )
         released = [key for key in self._joining if not find_overlapping(owned_ranges, key)]
 
         if len(released) < len(self._joining):
-            # The owners of an exclusive subscription wait for acknowledgements, and it must become whole.
+            # The owners in an exclusive subscription release a range only after acknowledging its messages.
+            # Its segments must become whole in the end, so each attempt gives them more time.
             wait_seconds = RELEASE_SECONDS * (self._backoff if self._record.exclusive else 1)
             if self._now < self._release_requested_at + wait_seconds:
                 if self._record.exclusive:  # More ranges may have become readable.
@@ -691,7 +765,8 @@ class _Subscription:
 
             self._back_off()
             self._next_rejoin_at = self._now + REJOIN_SECONDS * self._backoff
-            # Joining drained ranges with others blocks descendants, so an exclusive one joins all or none.
+            # A drained part that is joined with an undrained one blocks its descendants again. Only an
+            # exclusive subscription joins such parts, so it joins all of its ranges or none.
             if self._record.exclusive:
                 released = []
 
@@ -701,6 +776,7 @@ class _Subscription:
         try:
             self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})
         finally:
+            # Even if the join fails, no range may stay without an owner.
             self._return_to_owners(former_owners)
 
     def _find_sole_owner(self, parts: Mapping[KeyRange, str | None]) -> str | None:
@@ -709,7 +785,10 @@ class _Subscription:
         return name if name in self._connected and not others else None
 
     def _return_to_owners(self, owners: Mapping[KeyRange, str | None]) -> None:
-        """Return the ranges that were not joined to their owners."""
+        """Cancel the handovers to `NOBODY` that remain, and give those ranges to their former `owners`.
+
+        If a former owner is no longer connected, storing the plan finds another.
+        """
         with self._store.change(self._record) as plan:
             for key in self._list_awaiting_rejoin(plan.owned):
                 plan.owned[key] = replace(plan.owned[key], next_owner=None)
@@ -722,7 +801,7 @@ class _Subscription:
 
 
 def _find_oldest(keys: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -> KeyRange | None:
-    """Return the hash of the first unacknowledged message, which its owner is probably handling."""
+    """Return the hash of the oldest sampled message, as a range. Its owner is probably handling it now."""
     first_messages: list[tuple[int, int, int]] = []
     for key in keys:
         for hash16, offset in samples[key].first_offsets.items():

@@ -1,4 +1,15 @@
-"""List, retry and release the blocked keys of a stream subscription."""
+"""List, retry and release the blocked keys of a stream subscription, for an operator.
+
+Terms (see docs/design/ordered-delivery.md):
+
+* A *key range* is the part of a segment's message keys that one consumer, its *owner*, reads. A *handover*
+  moves the range to another owner.
+* A message is *pending*, or *set aside*, if it is unacknowledged but its range has passed it, so that other
+  keys can go on. The consumer that has a key's oldest pending messages is the key's *holder*.
+* A key is *blocked* while its next messages wait, because an earlier one has failed or is with a holder
+  other than the owner. The database knows a key only by its *key id*, a hash.
+* A *location* is a message's segment id and offset.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -28,12 +39,12 @@ from scalable.storage.types import KeyScan, SegmentKey
 from scalable.wire.records.slices import record_keys
 
 COUNTED_MESSAGES = 100_000
-"""The keys of one request share this limit."""
+"""The most pending messages that one request counts. Each listed key gets an equal part of this limit."""
 MAX_KEY_CHARACTERS = 1_024
 
 
 class KeyPage(NamedTuple):
-    """`names` has the keys of the oldest messages, as far as they could be read."""
+    """A page of blocked keys. `names` has a key's text by the location of its oldest message, if readable."""
 
     keys: Sequence[BlockedKey]
     names: Mapping[Location, str | None]
@@ -49,6 +60,7 @@ def list_keys(*, name: TopicName, subscription: str, limit: int, offset: int) ->
 
 
 def describe_keys(record: SubscriptionRecord, keys: Sequence[PendingKey]) -> list[BlockedKey]:
+    """Add to each stored key its oldest pending message, and the number of its pending messages."""
     limit = COUNTED_MESSAGES // max(1, len(keys))
     counts_by_key = get_storage().count_set_aside(
         incarnation=record.incarnation,
@@ -65,7 +77,10 @@ def describe_keys(record: SubscriptionRecord, keys: Sequence[PendingKey]) -> lis
 
 
 def _read_names(record: SubscriptionRecord, locations: Collection[Location]) -> dict[Location, str | None]:
-    """Read the keys of these messages from the log. Those that are unreadable or over budget are left out."""
+    """Return the key of the message at each location. Only the log has a key's text.
+
+    A message is left out if its batch is unreadable, or once the request has spent its budget for decoding.
+    """
     names: dict[Location, str | None] = {}
     scan = Scan()
     for segment_id, offset in sorted(locations):
@@ -88,18 +103,26 @@ def _read_names(record: SubscriptionRecord, locations: Collection[Location]) -> 
 
 
 def read_counts(record: SubscriptionRecord, set_aside: int) -> PendingCounts:
-    """Return the counts for a subscription with `set_aside` pending messages.
+    """Return the counts of blocked and failing keys, for a subscription with `set_aside` pending messages.
 
-    A stored key can outlive its messages, so the keys are not counted if there are no messages.
+    A key's row can outlive its messages, so the keys are not counted if there are no messages.
     """
     if not set_aside:
         return PendingCounts()
     counts = PendingCounts(set_aside, *pending.count_blocked(record.subscription_id))
+    # Delayed messages can lift the limit on pending ones. That check is slow, so it runs only at the limit.
     return counts._replace(is_mostly_delayed=counts.bound == "messages" and is_mostly_delayed(record))
 
 
 def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
-    """Return the consumers whose acknowledgements hold up keys, handovers or later segments."""
+    """Return the consumers for whose acknowledgements others wait, with one entry for each reason.
+
+    * "keys": The consumer holds messages of keys that now belong to another consumer.
+    * "handover": It must release a range, but has to acknowledge the range's messages first.
+    * "segment": It must acknowledge the messages of a sealed segment before the children can be read.
+
+    The list is empty unless the subscription is a STREAM.
+    """
     if record.type is not SubscriptionType.STREAM:
         return []
 
@@ -107,7 +130,9 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     owned = subscriptions.current_ownerships(subscription_id).owned
     layout = subscriptions.read_layout(record.incarnation, {key.segment_id for key in owned})
 
-    # These consumers make nothing pending, so they leave a range only after acknowledging its messages.
+    # Most consumers leave a range at once, by making its unfinished messages pending. Those of an exclusive
+    # subscription (PIP-468) and those of Pulsar's V5 client never do that, so only they can hold up a
+    # handover or a segment. V5 consumers cannot share a subscription with others: if one is V5, all are.
     finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
 
     ranges_by_owner = defaultdict(list)
@@ -122,6 +147,7 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
             counts[ownership.owner, "segment"] += 1
 
     if backlog.set_aside:
+        # Count the blocked keys that each consumer holds outside the ranges that it owns.
         for holder, count in pending.count_awaited(subscription_id, layout, ranges_by_owner).items():
             counts[holder, "keys"] = count
 
@@ -130,7 +156,9 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
 
 @transaction.atomic
 def retry(*, name: TopicName, subscription: str, key_id: int | None, subject: Subject | None = None) -> int:
-    """End the retry delay of one key or of all, unless its handler may still run. Return their number.
+    """End the retry delay of one key, or of all if `key_id` is None. Return the number of such keys.
+
+    A key whose handler has timed out keeps its delay, because that handler may still be running.
 
     Raises an error of `find_subscription`.
     """
@@ -144,7 +172,9 @@ def retry(*, name: TopicName, subscription: str, key_id: int | None, subject: Su
 
 @transaction.atomic
 def release(*, name: TopicName, subscription: str, key_id: int, subject: Subject | None = None) -> None:
-    """Take a key from a holder whose messages have all left the backlog. Do nothing if it has no holder.
+    """Take a key from a holder whose messages have all expired or been skipped, so that the key can go on.
+
+    This does nothing if the key has no holder, and is refused while a held message is still in the backlog.
 
     Raises InvalidParameter or an error of `find_subscription`.
     """

@@ -1,7 +1,17 @@
 """Commit and restore the positions of CHECKPOINT groups (PIP-468, Consumer Registration).
 
-These groups do not acknowledge messages. Their cursors only protect messages from retention. A segment
-counts as drained when its owner reports reaching the end.
+The members of such a group do not acknowledge messages. The application stores its own *checkpoint*, which
+has an *entry* for some segments: the next offset to read. The group's cursors only protect messages from
+retention. See docs/design/subscriptions.md.
+
+* A *commit* moves the cursors forward to a checkpoint. A *restore* moves them, and all members, either way.
+* A segment without an entry counts as fully read if a descendant has an entry, and as unread otherwise.
+* A sealed segment is *drained*, or *ended*, when its owner reports reaching the end. Its children can then
+  be read.
+* Retention *trims* the start of a segment, and *prunes* a whole one. An *extent* is a segment's offsets.
+* A *generation* is the version of an assignment. A new one rejects the requests of earlier owners.
+* A checkpoint names its topic's *incarnation* and the database's *timeline*. They reveal that the topic was
+  created again, or that the database has lost messages since (docs/design/timelines.md).
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -93,6 +103,7 @@ def report_end(
 
         stored = subscriptions.ownerships(subscription_id, [segment_id])
         ownership = stored.owned.get(KeyRange(segment_id), Ownership())
+        # This is a repeated report. A drained segment has no owner any more, but keeps its generation.
         if segment_id in stored.drained and ownership.generation == generation:
             return
         _require_owner(ownership, consumer=consumer, segment_id=segment_id, generation=generation)
@@ -124,6 +135,7 @@ def commit(
     with transaction.atomic():
         locked = _lock_group(leader, subscription_id, checkpoint, session)
         positions, targets, skipped = _compare(locked, checkpoint, _find_implied)
+        # A member that has not yet seen the group's last restore must not undo it.
         if checkpoint.restored < locked.restored_generation:
             raise CheckpointSuperseded(
                 restored=locked.restored_generation, checkpoint_restored=checkpoint.restored
@@ -177,6 +189,7 @@ def join(
     SubscriptionForbidden, SessionSuperseded or InvalidParameter.
     """
     with transaction.atomic():
+        # Take the locks in the order of `_lock_group`: the topic, the lease and then the group.
         topics.lock_name(leader.topic)
         require_leader(leader)
         group = find_or_create(
@@ -188,7 +201,7 @@ def join(
         )
 
         locked = subscriptions.lock(group.subscription_id)
-        if subscription_id is not None:
+        if subscription_id is not None:  # The consumer is reconnecting, and must not displace a successor.
             verify_session(subscription_id, consumer, session_id)
 
         other_members = set(subscriptions.consumers(locked.subscription_id)) - {consumer}
@@ -214,10 +227,13 @@ def hold(
     finished: bool = False,
     subject: Subject | None = None,
 ) -> CheckpointResult:
-    """Move a group without consumers to a checkpoint, in either direction. Create it if necessary.
+    """Retain the messages after a checkpoint, for a reader such as a Spark job that joins no group.
 
-    With `read_from`, release only the messages from these offsets up to the checkpoint. If that is empty, an
-    existing group stays where it is.
+    This moves a group without consumers to the checkpoint, in either direction, and creates it if necessary.
+
+    With `read_from`, only the messages from those offsets up to the checkpoint are acknowledged, so a cursor
+    stops at the first gap. If `read_from` is empty, a new group starts at the checkpoint, and an existing one
+    stays where it is. `engine`, `interval_ms` and `finished` describe the job, for the diagnosis of its lag.
 
     Raises TopicNotFound, TopicDeleted, InvalidName, SubscriptionTypeMismatch, DatabaseRolledBack,
     SubscriptionForbidden, SubscriptionPaused or InvalidParameter.
@@ -290,6 +306,8 @@ def _release_read_messages(
         end = checkpoint.positions.get(segment_id, 0)
         if first < end:
             store = SegmentKey(group.incarnation, segment_id)
+            # The group has no owners, so there is no generation to check. The range may begin at any
+            # distance from the cursor.
             cursor = storage.acknowledge_ranges(
                 store, subscription=group.name, generation=None, ranges=((first, end),), max_ahead=None
             )
@@ -325,6 +343,8 @@ def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
     """
     unchanged_ids = set()
     for cursor in get_storage().backlogs(incarnation=locked.incarnation, subscription=locked.name):
+        # A cursor at the right position must still be reset if it has acknowledgements beyond that (up to
+        # its `frontier`), or if it remembers an earlier position from which a trim has pushed it.
         is_in_place = cursor.position == cursor.frontier == resumption.positions.get(cursor.segment_id)
         if is_in_place and cursor.missed_from is None:
             unchanged_ids.add(cursor.segment_id)
@@ -338,6 +358,7 @@ def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
 
     subscriptions.clear_checkpoint_positions(locked.subscription_id)
 
+    # A new generation makes each owner start again. Load all segments, because a drained one may reopen.
     with change_assignment(locked, everything=True) as plan:
         ended_ranges = set(map(KeyRange, resumption.ended))
         drain_changes = plan.drained.symmetric_difference(ended_ranges)
@@ -348,7 +369,7 @@ def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
 
 
 def _resume(checkpoint: Checkpoint) -> Resumption:
-    """Resolve a checkpoint in all segments."""
+    """Return where a reader of this checkpoint resumes in every segment of the topic."""
     incarnation = checkpoint.incarnation
     layout = subscriptions.read_layout(incarnation)
     extents = read_segment_extents(incarnation, layout)
@@ -375,15 +396,18 @@ def _compare(
     checkpoint: Checkpoint,
     find_absent: Callable[[GroupPositions, Checkpoint], Collection[int]],
 ) -> _Comparison:
-    """Resolve a checkpoint only where it can differ from the cursors, which is usually in a few segments.
+    """Return the group's positions, and where the checkpoint would move them.
 
-    `find_absent` selects the segments without an entry that the caller may move.
+    A topic can have thousands of segments, of which a commit moves only a few. So this loads and resolves
+    only the segments in which the checkpoint can differ from the cursors. `find_absent` selects those among
+    the segments without an entry.
     """
     incarnation = group.incarnation
     entries = checkpoint.positions
     cursors = get_storage().read_group_positions(incarnation=incarnation, subscription=group.name)
     positions = cursors.offsets
 
+    # Examine the segments whose entry differs from the cursor, and those trimmed beyond the cursor.
     examined_ids = {
         segment_id
         for segment_id, position in entries.items()
@@ -391,13 +415,15 @@ def _compare(
     }
     examined_ids.update(cursors.trimmed_ids)
     if absent_ids := find_absent(cursors, checkpoint):
-        # They count as read if a descendant has an entry, and the path to that leads through higher ids.
+        # An absent segment counts as read if a descendant has an entry. To see that, `resume` needs the
+        # segments between the two. Children have higher ids than their parents, which bounds those.
         path_ids = range(min(absent_ids), max(entries, default=0) + 1)
         examined_ids.update(absent_ids)
         examined_ids.update(segment_id for segment_id in positions if segment_id in path_ids)
 
     # An entry without a cursor is for a segment that retention has pruned, or that never existed.
     gone_entries = {segment_id: entries[segment_id] for segment_id in entries.keys() - positions.keys()}
+    # If a pruned segment had unread messages, the report of that names the children in which reading goes on.
     pruned_extents: Mapping[int, PrunedExtent] = {}
     if subscriptions.has_pruned_after(incarnation, gone_entries):
         pruned_extents = subscriptions.pruned_extents(incarnation)
@@ -424,11 +450,13 @@ def _compare(
 
 
 def _find_none(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
+    """Select no segment, for a caller of `_compare` that will not move the cursors to their targets."""
     return []
 
 
 def _find_implied(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
     """Return the segments without an entry that the entry of a descendant could move to their end."""
+    # A descendant has a higher id, so no segment above the last entry can have one with an entry.
     last_id = max(checkpoint.positions, default=0)
     return [
         segment_id
@@ -438,7 +466,7 @@ def _find_implied(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
 
 
 def _find_movable(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
-    """Like `_find_implied`, but add those that could move back to their start."""
+    """Like `_find_implied`, but add the segments without an entry whose cursors could move back to 0."""
     absent_ids = cursors.offsets.keys() - checkpoint.positions.keys()
     started_ids = [segment_id for segment_id in absent_ids if cursors.offsets[segment_id]]
     return [*_find_implied(cursors, checkpoint), *started_ids]

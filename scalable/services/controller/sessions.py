@@ -1,7 +1,17 @@
 """Topic leadership and consumer registration (PIP-468).
 
 Registrations and assignments are stored in the database. The leader tracks connections in memory, and its
-term fences the writes that it bases on them.
+term fences the writes that it bases on them. See docs/design/controller.md.
+
+* A topic's *leader* is the node that has its *lease*. The *term* rises with each new leader.
+* An *incarnation* is a topic's id. A topic that is created again under its name gets a new one.
+* A *session* is one process's use of a consumer name. It outlasts a disconnect by the *grace period*.
+* A consumer is of one of three *kinds*, which the prefix of its session id tells: this project's SDK,
+  Pulsar's *classic* client, or Pulsar's *V5* client for scalable topics.
+* A *sole* consumer reads the whole topic in commit order, and so excludes all others.
+* A *pending* message is unacknowledged, but was passed so that other keys can go on. A consumer must *claim*
+  it to get it. A *delayed* message is pending until its delivery time (docs/design/ordered-delivery.md).
+* To *reconcile* a subscription is to give its readable key ranges to its current consumers.
 """
 
 import uuid
@@ -128,7 +138,7 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
         # This node's own heartbeat has expired. It can lead again after the next one.
         raise NoLeader(topic=str(name))
 
-    if revision is not None:
+    if revision is not None:  # The topic has a new leader.
         events.publish(events.TopicChanged(incarnation, str(name), revision))
     return Leadership(incarnation, lease.term, lease.url or "", lease.node_id == node_id)
 
@@ -173,7 +183,8 @@ def find_or_create(
 ) -> SubscriptionRecord:
     """Return the subscription for a joining consumer.
 
-    It is created if necessary, unless `subscription_id` is set.
+    It is created if necessary. A reconnecting consumer passes the `subscription_id`, so that it can neither
+    recreate a deleted subscription nor join a new one with the same name.
 
     Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, SubscriptionNotExclusive, TopicDeleted,
     SubscriptionNotFound, SubscriptionForbidden, InvalidParameter or LimitExceeded.
@@ -228,7 +239,8 @@ def register_consumers(
     """
     names = [session.consumer for session in sessions]
     if all(session.reconnecting for session in sessions):
-        # They are usually still registered. Only the leader could remove them, so this needs no lock.
+        # Reconnecting sessions are usually still registered, and then nothing needs to be written. Only the
+        # leader could remove them, so this check needs no lock.
         registered_ids, _, has_sole = subscriptions.read_sessions(subscription_id, names)
         if not has_sole and all(
             registered_ids.get(session.consumer) == session.session_id for session in sessions
@@ -236,7 +248,8 @@ def register_consumers(
             return [None] * len(sessions)
 
     with transaction.atomic():
-        # Both locks travel with the read, whose snapshot is taken once they are held.
+        # To save round trips, the two locks are only queued here, and sent together with the read. The read
+        # runs after them, so it sees the sessions as they are under the locks.
         require_term = _lock_lease(leader)
         fetch_locked = subscriptions.defer_lock(subscription_id)
         registered_ids, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
@@ -251,7 +264,8 @@ def register_consumers(
         is_empty = present_id is None
         kind = _find_kind(sessions[0].session_id if present_id is None else present_id)
 
-        # V5 consumers cannot claim pending messages, and only classic ones wait for the delayed ones.
+        # Earlier consumers may have left pending messages. V5 consumers cannot claim any, and only classic
+        # ones wait for delayed ones (`has_deferred`). Such messages must become ordinary unread ones again.
         cannot_take_over = kind == V5_PREFIX or (locked.has_deferred and kind != CLASSIC_PREFIX)
         if is_empty and cannot_take_over:
             locked = pending.restore_order(locked)
@@ -265,6 +279,7 @@ def register_consumers(
 
         if new_session_ids:
             subscriptions.write_consumers(subscription_id, new_session_ids)
+            # A session whose name was taken over has not left by itself, so it counts as crashed.
             replaced_names = new_session_ids.keys() & registered_ids.keys()
             pending.release_consumers(locked, replaced_names, vanished=True)
             reconcile_locked(locked, replaced=replaced_names)
@@ -294,11 +309,13 @@ def _find_kind(session_id: str) -> str:
 
 
 def register_sole_consumer(*, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
-    """Register a consumer that excludes all others. It replaces an earlier one of its kind.
+    """Register a consumer that excludes all others. It replaces an earlier sole consumer.
 
     Raises ConsumerBusy if the subscription has ordinary consumers, KeyRangesApart, TermSuperseded or
     SubscriptionNotFound.
     """
+    # A sole consumer reads whole segments. Joining their key ranges reads the log, so it must happen before
+    # the lock. The check is repeated under the lock.
     if key_ranges.list_divided(subscription_id) and not subscriptions.consumers(subscription_id):
         key_ranges.make_whole(subscriptions.get(subscription_id))
 
@@ -313,6 +330,7 @@ def register_sole_consumer(*, leader: Leader, subscription_id: int, session: Con
             raise ConsumerBusy(subscription=locked.name)
 
         subscriptions.remove_consumers(subscription_id, former_names)
+        # A sole consumer cannot claim pending messages, so they become ordinary unread ones again.
         locked = pending.restore_order(locked)
         subscriptions.write_consumers(subscription_id, {session.consumer: session.session_id}, is_sole=True)
 
@@ -331,7 +349,8 @@ def remove_consumers(
 ) -> None:
     """Unregister consumers with a single rebalance. Unknown consumers are ignored.
 
-    They have `vanished` unless they asked to leave. Raises TermSuperseded or SubscriptionNotFound.
+    They have `vanished` if they did not ask to leave. The messages that they had are then suspected of having
+    crashed them. Raises TermSuperseded or SubscriptionNotFound.
     """
     with transaction.atomic():
         require_leader(leader)
@@ -365,6 +384,7 @@ def require_leader(leader: Leader) -> None:
 
 
 def _lock_lease(leader: Leader) -> Callable[[], None]:
+    """Queue the lease's lock for the next statement. Call the result afterwards, to verify the term."""
     return controller.lock_lease(
         leader.incarnation, node_id=leader.node_id, term=leader.term, topic=str(leader.topic)
     )
