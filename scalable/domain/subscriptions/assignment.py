@@ -69,13 +69,13 @@ def parent_owners(
 
     Of several parents, the first with an owner counts. A range whose parents have no owner is left out.
     """
-    owners_by_segment = {key.segment_id: owner for key, owner in sorted(owners.items())}
+    owners_by_segment = {key_range.segment_id: owner for key_range, owner in sorted(owners.items())}
 
     inherited_owners = {}
-    for key in keys:
-        for parent_id in layout.get(key.segment_id).parent_ids:
+    for key_range in keys:
+        for parent_id in layout.get(key_range.segment_id).parent_ids:
             if parent_id in owners_by_segment:
-                inherited_owners[key] = owners_by_segment[parent_id]
+                inherited_owners[key_range] = owners_by_segment[parent_id]
                 break
     return inherited_owners
 
@@ -99,55 +99,77 @@ def assign(
         return {}
 
     members = frozenset(names)
-    preferences = {key: name for key, name in (preferred or {}).items() if name in members}
-    preferred_keys = [key for key in keys if key in preferences] if preferences else []
-    preferred_counts = Counter(preferences[key] for key in preferred_keys if current.get(key) not in members)
+    preferences = {key_range: name for key_range, name in (preferred or {}).items() if name in members}
+    preferred_ranges = [key_range for key_range in keys if key_range in preferences] if preferences else []
+    preferred_counts = Counter(
+        preferences[key_range] for key_range in preferred_ranges if current.get(key_range) not in members
+    )
 
-    owned_keys = _keys_by_owner(keys, names, current, preferred or {})
-    quotas = _quotas(len(keys), names, owned_keys, preferred_counts)
+    owned_ranges = _ranges_by_owner(keys, names, current, preferred or {})
+    quotas = _quotas(len(keys), names, owned_ranges, preferred_counts)
 
     # Each consumer keeps as many of its ranges as its quota allows.
     new_owners: dict[KeyT, str] = {}
     free_slots: dict[str, int] = {}
     for name in names:
-        kept_keys = owned_keys[name][: quotas[name]]
-        new_owners |= dict.fromkeys(kept_keys, name)
-        free_slots[name] = quotas[name] - len(kept_keys)
+        kept_ranges = owned_ranges[name][: quotas[name]]
+        new_owners |= dict.fromkeys(kept_ranges, name)
+        free_slots[name] = quotas[name] - len(kept_ranges)
 
     # The other ranges go to their preferred owners if those have room, and otherwise to anybody who has.
-    for key in preferred_keys:
-        name = preferences[key]
-        if key not in new_owners and free_slots[name]:
-            new_owners[key] = name
+    for key_range in preferred_ranges:
+        name = preferences[key_range]
+        if key_range not in new_owners and free_slots[name]:
+            new_owners[key_range] = name
             free_slots[name] -= 1
 
-    remaining_keys = [key for key in keys if key not in new_owners]
-    return new_owners | _round_robin(remaining_keys, free_slots)
+    remaining_ranges = [key_range for key_range in keys if key_range not in new_owners]
+    return new_owners | _round_robin(remaining_ranges, free_slots)
 
 
-def _keys_by_owner(
-    keys: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferred: Mapping[KeyT, str]
+class _MoveOrder(NamedTuple):
+    """Sorts a consumer's ranges so that those that should move first come last. False sorts before True."""
+
+    prefers_other_member: bool
+    """The range's preferred owner is another current member."""
+    prefers_other: bool
+    """Its preferred owner is another consumer, who may have left."""
+    is_outside_block: bool
+    """It is outside the block that its owner would get if all ranges were dealt out by name."""
+    position: int
+    """Its index among all ranges, which breaks ties."""
+
+
+def _ranges_by_owner(
+    ranges: Sequence[KeyT], names: Sequence[str], current: Mapping[KeyT, str], preferred: Mapping[KeyT, str]
 ) -> dict[str, list[KeyT]]:
     """Return the ranges that each consumer in `names` owns now, beginning with those that it should keep.
 
     A consumer that has too many ranges gives up the last ones of its list. A range whose owner has left is in
     no list.
     """
-    ranks_by_owner: dict[str, list[tuple[bool, bool, bool, int]]] = {name: [] for name in names}
-    for index, key in enumerate(keys):
-        owner = current.get(key)
+    ranks_by_owner: dict[str, list[_MoveOrder]] = {name: [] for name in names}
+    for index, key_range in enumerate(ranges):
+        owner = current.get(key_range)
         if owner not in ranks_by_owner:
             continue
 
-        preferred_owner = preferred.get(key, owner)
+        preferred_owner = preferred.get(key_range, owner)
         prefers_other = preferred_owner != owner
-        prefers_other_member = prefers_other and preferred_owner in ranks_by_owner
-        # Deal the ranges out in equal blocks: with 6 ranges, A gets 0 to 2, and B gets 3 to 5. Keeping to
-        # these blocks means that a consumer that restarts tends to get its former ranges back.
-        is_outside_even_part = names[index * len(names) // len(keys)] != owner
-        ranks_by_owner[owner].append((prefers_other_member, prefers_other, is_outside_even_part, index))
 
-    return {name: [keys[index] for *_, index in sorted(ranks)] for name, ranks in ranks_by_owner.items()}
+        # Deal the ranges out in equal blocks: of 6 ranges, A gets 0 to 2, and B gets 3 to 5. Keeping to
+        # these blocks means that a consumer that restarts tends to get its former ranges back.
+        block_owner = names[index * len(names) // len(ranges)]
+
+        rank = _MoveOrder(
+            prefers_other_member=prefers_other and preferred_owner in ranks_by_owner,
+            prefers_other=prefers_other,
+            is_outside_block=block_owner != owner,
+            position=index,
+        )
+        ranks_by_owner[owner].append(rank)
+
+    return {name: [ranges[rank.position] for rank in sorted(ranks)] for name, ranks in ranks_by_owner.items()}
 
 
 def _quotas(
@@ -170,17 +192,17 @@ def _quotas(
     return {name: base + 1 if name in gets_extra else base for name in names}
 
 
-def _round_robin(keys: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[KeyT, str]:
+def _round_robin(ranges: Sequence[KeyT], free_slots: Mapping[str, int]) -> dict[KeyT, str]:
     """Distribute ranges in turn to the consumers that have free slots."""
     owners: dict[KeyT, str] = {}
     remaining_slots = dict(free_slots)
-    remaining_keys = iter(keys)
+    remaining_ranges = iter(ranges)
 
     # Each round gives one range to every consumer that still has a slot. A round takes only that many of the
     # remaining ranges, so the two sides of the `zip` differ in length.
     names = [name for name in free_slots if free_slots[name]]
     while names:
-        owners.update({key: name for name, key in zip(names, remaining_keys, strict=False)})
+        owners.update({key_range: name for name, key_range in zip(names, remaining_ranges, strict=False)})
         for name in names:
             remaining_slots[name] -= 1
         names = [name for name in names if remaining_slots[name]]

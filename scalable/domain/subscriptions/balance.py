@@ -62,32 +62,32 @@ def divide_work(work: Work, count: int) -> list[list[KeyRange]]:
     weighs less than a share stays in one piece, so repeated calls do not grind the ranges down.
     """
     weights: dict[tuple[KeyRange, int], float] = {}
-    for key in sorted(work):
-        for hash16 in sorted(work[key]):
-            weights[key, hash16] = work[key][hash16]
+    for key_range in sorted(work):
+        for hash16 in sorted(work[key_range]):
+            weights[key_range, hash16] = work[key_range][hash16]
     remaining_weight = sum(weights.values())
 
     # At least one share must be left for the hashes that are not hot.
     hot_shares: list[list[KeyRange]] = []
-    hot_hashes: dict[KeyRange, list[int]] = {key: [] for key in work}
-    for key, hash16 in heapq.nlargest(count - 1, weights, key=weights.__getitem__):
+    hot_hashes: dict[KeyRange, list[int]] = {key_range: [] for key_range in work}
+    for key_range, hash16 in heapq.nlargest(count - 1, weights, key=weights.__getitem__):
         share_weight = remaining_weight / (count - len(hot_shares))
-        if weights[key, hash16] < max(MIN_HOT_MESSAGES, share_weight):
+        if weights[key_range, hash16] < max(MIN_HOT_MESSAGES, share_weight):
             break
-        remaining_weight -= weights.pop((key, hash16))
-        hot_hashes[key].append(hash16)
-        hot_shares.append([KeyRange(key.segment_id, (hash16, hash16))])
+        remaining_weight -= weights.pop((key_range, hash16))
+        hot_hashes[key_range].append(hash16)
+        hot_shares.append([KeyRange(key_range.segment_id, (hash16, hash16))])
 
     # Cut the rest into shares, and cut the hot hashes out of those.
     share_starts = _find_share_starts(weights, count - len(hot_shares), remaining_weight)
     other_shares: dict[int, list[KeyRange]] = {}
-    for key in sorted(work):
+    for key_range in sorted(work):
         # A range without weight goes to the first share.
-        starts_by_index = share_starts.get(key) or {0: key.hashes[0]}
-        pieces = key.divide(starts_by_index.values())
+        starts_by_index = share_starts.get(key_range) or {0: key_range.hashes[0]}
+        pieces = key_range.divide(starts_by_index.values())
         for index, piece in zip(starts_by_index, pieces, strict=True):
-            for part in piece.isolate(hot_hashes[key]):
-                if part.hashes[0] not in hot_hashes[key]:
+            for part in piece.isolate(hot_hashes[key_range]):
+                if part.hashes[0] not in hot_hashes[key_range]:
                     other_shares.setdefault(index, []).append(part)
 
     return [*hot_shares, *other_shares.values()]
@@ -102,14 +102,14 @@ def _find_share_starts(
     the share in which its middle lies.
     """
     weights_by_range: dict[KeyRange, dict[int, float]] = {}
-    for (key, hash16), weight in weights.items():
-        weights_by_range.setdefault(key, {})[hash16] = weight
+    for (key_range, hash16), weight in weights.items():
+        weights_by_range.setdefault(key_range, {})[hash16] = weight
 
     share_weight = total / count
     weight_before = 0.0
     starts_by_range: dict[KeyRange, dict[int, int]] = {}
-    for key, hash_weights in weights_by_range.items():
-        first_hash, _ = key.hashes
+    for key_range, hash_weights in weights_by_range.items():
+        first_hash, _ = key_range.hashes
         range_weight = sum(hash_weights.values())
         if range_weight <= share_weight:  # The range stays in one piece.
             hash_weights = {first_hash: range_weight}
@@ -122,7 +122,7 @@ def _find_share_starts(
                 # A range's first share begins at the range's edge, even if the first hashes have no weight.
                 starts[index] = hash16 if starts else first_hash
             weight_before += weight
-        starts_by_range[key] = starts
+        starts_by_range[key_range] = starts
 
     return starts_by_range
 
@@ -192,14 +192,16 @@ class AssignmentPlan:
     def measure_width(self, keys: Iterable[KeyRange]) -> float:
         """Return the fraction of all possible keys that falls into these ranges."""
         segments = self.layout.segments
-        return sum(key.size * segments[key.segment_id].hash_range.size for key in keys) / KEYSPACE_SIZE**2
+        # A key's hash has two halves: one chooses the segment, and the other the range within it.
+        hashes = sum(key_range.size * segments[key_range.segment_id].hash_range.size for key_range in keys)
+        return hashes / KEYSPACE_SIZE**2
 
     def group_by_target(self, keys: Iterable[KeyRange]) -> dict[str, list[KeyRange]]:
         """Return each connected consumer's ranges after the current handovers."""
         groups: dict[str, list[KeyRange]] = {name: [] for name in self.connected}
-        for key in keys:
-            if (target := self.owned[key].target) in groups:
-                groups[target].append(key)
+        for key_range in keys:
+            if (target := self.owned[key_range].target) in groups:
+                groups[target].append(key_range)
         return groups
 
     def divide(self, key: KeyRange, parts: Sequence[KeyRange]) -> bool:
@@ -228,10 +230,14 @@ class AssignmentPlan:
 
     def _count_room(self, segment_id: int) -> int:
         """Return how many ranges one segment may still add."""
-        range_count = sum(1 for key in self.owned if key.segment_id == segment_id and key not in self.drained)
+        range_count = sum(
+            1
+            for key_range in self.owned
+            if key_range.segment_id == segment_id and key_range not in self.drained
+        )
         return max(0, MAX_RANGES_PER_CONSUMER * len(self.consumers) - range_count)
 
-    def _distribute(self, key: KeyRange, targets: Mapping[KeyRange, str]) -> bool:
+    def _distribute(self, key_range: KeyRange, targets: Mapping[KeyRange, str]) -> bool:
         """Move each part of a range to its consumer in `targets`, cutting only where the target changes.
 
         Return False, and change nothing, if the limits on ranges do not allow the division.
@@ -241,11 +247,11 @@ class AssignmentPlan:
             first_hash, _ = next(neighbours).hashes
             targets_by_start[first_hash] = name
 
-        parts = key.divide(targets_by_start)
+        parts = key_range.divide(targets_by_start)
         if len(parts) > 1:
-            if len(parts) - 1 > self._count_room(key.segment_id):
+            if len(parts) - 1 > self._count_room(key_range.segment_id):
                 return False
-            if not self.divide(key, parts):
+            if not self.divide(key_range, parts):
                 return False
 
         for part in parts:
@@ -274,20 +280,27 @@ class AssignmentPlan:
             # The share with the running hash comes first.
             shares.sort(key=lambda share: not any(map(running.overlaps, share)))
 
-        # There can be fewer shares than requested. The owner keeps at least one, but not all of several.
-        own_count = max(1, len(shares) - len(helpers), min(kept, len(shares) - 1))
+        # There can be fewer shares than requested. The owner then keeps fewer, to leave one for a helper.
+        wanted_count = min(kept, len(shares) - 1)
+        count_without_helper = len(shares) - len(helpers)
+        own_count = max(1, count_without_helper, wanted_count)
+
         names = [owner] * own_count + list(helpers)
         targets: dict[KeyRange, str] = {}
         # With fewer shares than names, the last helpers get nothing.
         for share, name in zip(shares, names, strict=False):
             targets |= dict.fromkeys(share, name)
 
-        for key in work:
-            self._distribute(key, {part: name for part, name in targets.items() if key.contains(part)})
+        for key_range in work:
+            part_targets = {part: name for part, name in targets.items() if key_range.contains(part)}
+            self._distribute(key_range, part_targets)
 
     def share_evenly(self, keys: Iterable[KeyRange], owner: str, helpers: Sequence[str]) -> None:
         """Like `share`, for ranges whose keys are unknown."""
-        work = {key: spread_evenly(key, self.measure_width([key]), points=len(helpers) + 1) for key in keys}
+        work = {
+            key_range: spread_evenly(key_range, self.measure_width([key_range]), points=len(helpers) + 1)
+            for key_range in keys
+        }
         self.share(work, owner, helpers)
 
     def drain(self, keys: Collection[KeyRange]) -> None:
@@ -305,23 +318,23 @@ class AssignmentPlan:
         shareable_ids = {
             segment_id
             for segment_id, ranges in by_segment(undrained).items()
-            if sum(key.size for key in ranges) > MAX_STRAGGLING_HASHES
+            if sum(key_range.size for key_range in ranges) > MAX_STRAGGLING_HASHES
         }
 
-        for key in sorted(undrained):
-            parts = key.divide(edge for span in blocked_hashes[key.segment_id] for edge in span)
+        for key_range in sorted(undrained):
+            parts = key_range.divide(edge for span in blocked_hashes[key_range.segment_id] for edge in span)
             if len(parts) == 1:
                 continue
 
-            unfinished_ancestor_ids = shareable_ids & self.layout.ancestors(key.segment_id)
+            unfinished_ancestor_ids = shareable_ids & self.layout.ancestors(key_range.segment_id)
             if len(unfinished_ancestor_ids) > MAX_UNFINISHED_ANCESTORS:
                 continue
-            if self._inherits_cuts(key) and len(parts) - 1 <= self._count_room(key.segment_id):
-                self.divide(key, parts)
+            if self._inherits_cuts(key_range) and len(parts) - 1 <= self._count_room(key_range.segment_id):
+                self.divide(key_range, parts)
 
-    def _inherits_cuts(self, key: KeyRange) -> bool:
+    def _inherits_cuts(self, key_range: KeyRange) -> bool:
         """Return whether a range may be divided like its parents. A wide split would make too many parts."""
-        parents = map(self.layout.get, self.layout.get(key.segment_id).parent_ids)
+        parents = map(self.layout.get, self.layout.get(key_range.segment_id).parent_ids)
         return all(len(parent.child_ids) * len(self.consumers) <= MAX_INHERITED_RANGES for parent in parents)
 
     def rebalance(self) -> None:
@@ -333,12 +346,16 @@ class AssignmentPlan:
         """
         # The steps below compare with the owners as they were before this call.
         owners = {
-            key: ownership.owner for key, ownership in self.owned.items() if ownership.owner is not None
+            key_range: ownership.owner
+            for key_range, ownership in self.owned.items()
+            if ownership.owner is not None
         }
         next_owners = {
-            key: ownership.next_owner for key, ownership in self.owned.items() if ownership.next_owner
+            key_range: ownership.next_owner
+            for key_range, ownership in self.owned.items()
+            if ownership.next_owner
         }
-        already_owned = sorted(key for key, name in owners.items() if name in self.consumers)
+        already_owned = sorted(key_range for key_range, name in owners.items() if name in self.consumers)
 
         self._cancel_impossible_handovers()
         if self.shares_segments:
@@ -350,65 +367,71 @@ class AssignmentPlan:
         # A disconnected consumer keeps its ranges, and a range that waits for a rejoin gets no owner.
         disconnected = self.consumers.difference(self.connected)
         movable = [
-            key
-            for key in readable
-            if self.owned[key].owner not in disconnected and self.owned[key].target != NOBODY
+            key_range
+            for key_range in readable
+            if self.owned[key_range].owner not in disconnected and self.owned[key_range].target != NOBODY
         ]
         if not self.connected:
-            self.owned |= {key: self.owned[key].vacated() for key in movable}
+            self.owned |= {key_range: self.owned[key_range].vacated() for key_range in movable}
             return
 
         # A subscription that shares segments may have uneven counts on purpose, because its segments differ
         # in load. Leave those counts alone while every range has an owner and every consumer has a range.
         is_settled = self.shares_segments and self._is_fully_assigned(movable)
-        if all(key.is_whole for key in readable) and not is_settled:
+        if all(key_range.is_whole for key_range in readable) and not is_settled:
             self._balance_counts(movable, owners, next_owners)
         else:
             self._assign_unowned(movable)
 
         # Divide ranges for the consumers that have none. There is no need if they probably have work in other
         # topics, or if a rejoin is about to make a range available.
-        is_rejoining = any(self.owned[key].target == NOBODY for key in readable)
+        is_rejoining = any(self.owned[key_range].target == NOBODY for key_range in readable)
         if self.shares_segments and not self.multi_topic and not is_rejoining:
             # Sealed ranges go first, because their children wait. But one that already had an owner may be
             # about to drain. Only the balancer, which follows the cursors, can tell.
-            sealed = [key for key in movable if self.is_sealed(key)]
-            newly_readable = [key for key in sealed if not find_overlapping(already_owned, key)]
+            sealed = [key_range for key_range in movable if self.is_sealed(key_range)]
+            newly_readable = [
+                key_range for key_range in sealed if not find_overlapping(already_owned, key_range)
+            ]
             self._share_with_idle(newly_readable if sealed else movable)
 
-        for key, ownership in self.owned.items():
+        for key_range, ownership in self.owned.items():
             # An owner that this call has only just chosen has nothing to finish, so hand over at once.
-            if ownership.next_owner and not find_overlapping(already_owned, key):
-                self.owned[key] = ownership.restarted()
+            if ownership.next_owner and not find_overlapping(already_owned, key_range):
+                self.owned[key_range] = ownership.restarted()
 
-    def _is_fully_assigned(self, keys: Collection[KeyRange]) -> bool:
+    def _is_fully_assigned(self, ranges: Collection[KeyRange]) -> bool:
         """Return whether each of these ranges has an owner, and each connected consumer gets one of them."""
-        if any(self.owned[key].owner not in self.consumers for key in keys):
+        if any(self.owned[key_range].owner not in self.consumers for key_range in ranges):
             return False
-        return all(self.group_by_target(keys).values())
+        return all(self.group_by_target(ranges).values())
 
     def _remove_unreadable_owners(self, readable: Collection[KeyRange]) -> None:
+        """Take the owners from the ranges that are drained, or that must wait for an ancestor."""
         # The owner of a drained range may still send late acknowledgements. The owner of a range that must
         # wait again, as after a seek, may not.
-        """Take the owners from the ranges that are drained, or that must wait for an ancestor."""
-        for key in self.owned.keys() - set(readable):
-            ownership = self.owned[key]
-            self.owned[key] = ownership.vacated() if key in self.drained else ownership.withdrawn()
+        for key_range in self.owned.keys() - set(readable):
+            ownership = self.owned[key_range]
+            self.owned[key_range] = (
+                ownership.vacated() if key_range in self.drained else ownership.withdrawn()
+            )
 
     def _cancel_impossible_handovers(self) -> None:
         """Cancel the handovers from and to disconnected consumers, and the rejoins that cannot happen."""
         connected = set(self.connected)
-        for key, ownership in self.owned.items():
+        for key_range, ownership in self.owned.items():
             if ownership.owner in self.consumers:
                 # `NOBODY` is falsy, so a handover for a rejoin goes on.
                 are_both_connected = ownership.owner in connected and ownership.next_owner in connected
                 if ownership.next_owner and not are_both_connected:
-                    self.owned[key] = replace(ownership, next_owner=None)
+                    self.owned[key_range] = replace(ownership, next_owner=None)
             elif ownership.next_owner == NOBODY:
                 # The range awaits a rejoin, and its owner has released it or left. It goes on waiting only if
                 # it has neighbours to join, and if any consumer is connected.
-                can_rejoin = connected and not key.is_whole
-                self.owned[key] = ownership.reassigned_to(NOBODY, ()) if can_rejoin else ownership.withdrawn()
+                can_rejoin = connected and not key_range.is_whole
+                self.owned[key_range] = (
+                    ownership.reassigned_to(NOBODY, ()) if can_rejoin else ownership.withdrawn()
+                )
 
     def _inherit(self) -> None:
         """Give the ranges that have just become readable to those who had their keys in the ancestors.
@@ -416,33 +439,36 @@ class AssignmentPlan:
         The *heir* of a drained range is the consumer that has finished it, or its next owner in a handover.
         """
         heirs: dict[KeyRange, str] = {}
-        for name, keys in self.group_by_target(self.drained).items():
-            heirs |= dict.fromkeys(keys, name)
+        for name, ranges in self.group_by_target(self.drained).items():
+            heirs |= dict.fromkeys(ranges, name)
         if not heirs:
             return
 
         finished_ranges = by_segment(heirs)
         readable = self.list_readable()
-        widths = {name: self.measure_width(keys) for name, keys in self.group_by_target(readable).items()}
-        unowned = [key for key in readable if self.owned[key].target is None]
+        widths = {name: self.measure_width(ranges) for name, ranges in self.group_by_target(readable).items()}
+        unowned = [key_range for key_range in readable if self.owned[key_range].target is None]
 
-        for key in unowned:
-            proposals = self._propose_heirs(key, finished_ranges, heirs)
+        for key_range in unowned:
+            proposals = self._propose_heirs(key_range, finished_ranges, heirs)
             if not proposals:
                 continue
 
             # The parents of a merge have the same hashes, so the owners of only one can keep them. Choose the
             # parent whose busiest heir has the least to read.
             targets = min(proposals, key=lambda proposal: max(widths[name] for name in proposal.values()))
-            if len(targets) > 1 and not self._inherits_cuts(key):
+            if len(targets) > 1 and not self._inherits_cuts(key_range):
                 continue
 
-            if self._distribute(key, targets):
+            if self._distribute(key_range, targets):
                 for part, name in targets.items():
                     widths[name] += self.measure_width([part])
 
     def _propose_heirs(
-        self, key: KeyRange, finished_ranges: Mapping[int, Sequence[KeyRange]], heirs: Mapping[KeyRange, str]
+        self,
+        key_range: KeyRange,
+        finished_ranges: Mapping[int, Sequence[KeyRange]],
+        heirs: Mapping[KeyRange, str],
     ) -> list[dict[KeyRange, str]]:
         """Return the possible owners of a range's parts: one proposal for each suitable ancestor.
 
@@ -450,45 +476,48 @@ class AssignmentPlan:
         range as the ancestor was cut, and gives each part to the heir of those hashes.
         """
         proposals = []
-        for ancestor_id in sorted(self.layout.ancestors(key.segment_id) & finished_ranges.keys()):
-            earlier_ranges = find_overlapping(finished_ranges[ancestor_id], KeyRange(ancestor_id, key.hashes))
-            proposal = {key.clip(earlier): heirs[earlier] for earlier in earlier_ranges}
-            if sum(part.size for part in proposal) == key.size:
+        for ancestor_id in sorted(self.layout.ancestors(key_range.segment_id) & finished_ranges.keys()):
+            range_in_ancestor = KeyRange(ancestor_id, key_range.hashes)
+            earlier_ranges = find_overlapping(finished_ranges[ancestor_id], range_in_ancestor)
+            proposal = {key_range.clip(earlier): heirs[earlier] for earlier in earlier_ranges}
+            if sum(part.size for part in proposal) == key_range.size:
                 proposals.append(proposal)
         return proposals
 
     def _balance_counts(
-        self, keys: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
+        self, ranges: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
     ) -> None:
         """Give all consumers about as many whole segments. Prefer a segment's next owner, or its parent's."""
         current_owners = dict(owners)
         if self.multi_topic:
             # A handover may even out the consumers' totals across topics, although it gains nothing in this
             # one. Count it as done, so that `assign` does not cancel it.
-            current_owners |= {key: name for key, name in next_owners.items() if name in self.connected}
+            current_owners |= {
+                key_range: name for key_range, name in next_owners.items() if name in self.connected
+            }
 
-        preferred_owners = parent_owners(self.layout, keys, owners) | dict(next_owners)
-        for key, target in assign(keys, self.connected, current_owners, preferred_owners).items():
-            self.move(key, target)
+        preferred_owners = parent_owners(self.layout, ranges, owners) | dict(next_owners)
+        for key_range, target in assign(ranges, self.connected, current_owners, preferred_owners).items():
+            self.move(key_range, target)
 
-    def _assign_unowned(self, keys: Sequence[KeyRange]) -> None:
+    def _assign_unowned(self, ranges: Sequence[KeyRange]) -> None:
         """Give each range without an owner to its target, or else to the consumer with the least width."""
-        groups = self.group_by_target(keys)
+        groups = self.group_by_target(ranges)
         # Among equals, the oldest member goes first: the newest may be a replica that keeps crashing.
         loads = sorted((self.measure_width(groups[name]), rank, name) for rank, name in enumerate(groups))
 
-        unowned = [key for key in keys if self.owned[key].owner not in groups]
+        unowned = [key_range for key_range in ranges if self.owned[key_range].owner not in groups]
         # The widest range goes first, so that the narrow ones can even out the rest.
-        for key in sorted(unowned, key=lambda key: -self.measure_width([key])):
-            name = self.owned[key].target
+        for key_range in sorted(unowned, key=lambda key_range: -self.measure_width([key_range])):
+            name = self.owned[key_range].target
             if name not in groups:
                 load, rank, name = loads[0]  # A sorted list is a valid heap.
-                heapq.heapreplace(loads, (load + self.measure_width([key]), rank, name))
-            self.move(key, name)
+                heapq.heapreplace(loads, (load + self.measure_width([key_range]), rank, name))
+            self.move(key_range, name)
 
-    def _share_with_idle(self, keys: Iterable[KeyRange]) -> None:
+    def _share_with_idle(self, shareable: Iterable[KeyRange]) -> None:
         """Give parts of these ranges to the consumers that neither own a range nor are about to."""
-        groups = self.group_by_target(key for key in keys if key.size > 1)
+        groups = self.group_by_target(key_range for key_range in shareable if key_range.size > 1)
         working_names = {
             name for ownership in self.owned.values() for name in (ownership.owner, ownership.next_owner)
         }

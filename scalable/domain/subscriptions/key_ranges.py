@@ -91,8 +91,8 @@ class KeyRange(NamedTuple):
 def by_segment(keys: Iterable[KeyRange]) -> dict[int, list[KeyRange]]:
     """Group ranges by segment id. The segments and their ranges are sorted."""
     groups: dict[int, list[KeyRange]] = {}
-    for key in sorted(keys):
-        groups.setdefault(key.segment_id, []).append(key)
+    for key_range in sorted(keys):
+        groups.setdefault(key_range.segment_id, []).append(key_range)
     return groups
 
 
@@ -118,7 +118,7 @@ def find_runs(keys: Iterable[KeyRange]) -> dict[KeyRange, list[KeyRange]]:
 
 def count_spare_divisions(keys: Collection[KeyRange]) -> int:
     """Return how many ranges a subscription can add to these."""
-    segment_count = len({key.segment_id for key in keys})
+    segment_count = len({key_range.segment_id for key_range in keys})
     division_count = len(keys) - segment_count
     return max(0, MAX_DIVISIONS - division_count)
 
@@ -140,7 +140,7 @@ def find_blocked_hashes(
     waiting: list[Ranges] = [()]
 
     blocked_hashes: dict[int, Ranges] = {}
-    for segment_id, keys in by_segment(undrained).items():  # Parents have lower ids than their children.
+    for segment_id, ranges in by_segment(undrained).items():  # Parents have lower ids than their children.
         segment = layout.segments[segment_id]
         start, end = segment.hash_range.start, segment.hash_range.end + 1
         overlapping = waiting[bisect_right(edges, start) - 1 : bisect_left(edges, end)]
@@ -151,7 +151,9 @@ def find_blocked_hashes(
         blocked_hashes[segment_id] = blocked_spans
 
         blocking_spans = [
-            key.span for key in keys if key not in finished or clip_ranges(blocked_spans, *key.span)
+            key_range.span
+            for key_range in ranges
+            if key_range not in finished or clip_ranges(blocked_spans, *key_range.span)
         ]
         if blocking_spans:
             # The segment's hashes become one interval. The hashes after it go on waiting for what they did.
@@ -168,5 +170,11 @@ def find_readable(
 ) -> list[KeyRange]:
     """Return the undrained ranges that wait for no ancestor, in the order of their segments' hashes."""
     blocked_hashes = find_blocked_hashes(layout, undrained, finished)
-    readable = (key for key in undrained if not clip_ranges(blocked_hashes[key.segment_id], *key.span))
-    return sorted(readable, key=lambda key: (layout.segments[key.segment_id].hash_range, key))
+    readable = (
+        key_range
+        for key_range in undrained
+        if not clip_ranges(blocked_hashes[key_range.segment_id], *key_range.span)
+    )
+    return sorted(
+        readable, key=lambda key_range: (layout.segments[key_range.segment_id].hash_range, key_range)
+    )

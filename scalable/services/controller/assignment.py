@@ -234,7 +234,7 @@ def _release(subscription: SubscriptionRecord, plan: AssignmentPlan, release: Re
         # The plan has only the segments whose assignment can change now. Any other range has no owner, so
         # the release will fail. The stored generation decides with which error.
         stored = subscriptions.ownerships(subscription.subscription_id, [release.key.segment_id])
-        owned = {key: ownership.vacated() for key, ownership in stored.owned.items()}
+        owned = {key_range: ownership.vacated() for key_range, ownership in stored.owned.items()}
 
     try:
         parts = find_owned_parts(owned, release.key, consumer=release.consumer, generation=release.generation)
@@ -379,9 +379,9 @@ def _waits(layout: Layout, drained: AbstractSet[int]) -> dict[int, tuple[int, ..
 
 def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, ...]:
     return tuple(
-        Unit(key, ownership.owner, ownership.next_owner, ownership.generation)
-        for key, ownership in sorted(ownerships.owned.items())
-        if ownership.owner is not None and key.segment_id in layout.segments
+        Unit(key_range, ownership.owner, ownership.next_owner, ownership.generation)
+        for key_range, ownership in sorted(ownerships.owned.items())
+        if ownership.owner is not None and key_range.segment_id in layout.segments
     )
 
 

@@ -107,10 +107,10 @@ class Store:
 
         states: list[tuple[Ownerships, Sequence[CursorBacklog], DueKeys]] = []
         for record in records:
-            _, stored = assignments[record.subscription_id]
+            _, ownerships = assignments[record.subscription_id]
             cursors = cursors_by_name[record.incarnation, record.name]
-            due_keys = group_by_range(record, stored.owned, due_keys_by_id[record.subscription_id])
-            states.append((stored, cursors, due_keys))
+            due_keys = group_by_range(record, ownerships.owned, due_keys_by_id[record.subscription_id])
+            states.append((ownerships, cursors, due_keys))
         return states
 
     def count_due(self, record: SubscriptionRecord, due: DueKeys) -> Mapping[KeyRange, Counter[int]]:
@@ -183,14 +183,15 @@ class Balancer:
             saturated: The subscription id and the name of each saturated worker.
             only_rejoining: Whether to look only at the subscriptions that are `rejoining`.
         """
-        due_ids = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
+        candidate_ids = self.rejoining if only_rejoining else connected.keys() | self._tracked.keys()
         consumer_counts = {
-            subscription_id: len(connected[subscription_id]) for subscription_id in due_ids & connected.keys()
+            subscription_id: len(connected[subscription_id])
+            for subscription_id in candidate_ids & connected.keys()
         }
         records = {record.subscription_id: record for record in self._store.list_to_balance(consumer_counts)}
 
         # Forget the subscriptions that have nothing left to balance, or that this node no longer serves.
-        for subscription_id in due_ids - records.keys():
+        for subscription_id in candidate_ids - records.keys():
             self._tracked.pop(subscription_id, None)
 
         # Reading the cursors is expensive, so leave out the subscriptions where nothing has happened.
@@ -201,10 +202,10 @@ class Balancer:
             return
 
         states = self._store.read(list(records.values()))
-        for record, (stored, cursors, due_keys) in zip(records.values(), states, strict=True):
+        for record, (ownerships, cursors, due_keys) in zip(records.values(), states, strict=True):
             consumers = connected[record.subscription_id]
             tracked = self._tracked.setdefault(record.subscription_id, _Subscription(self._store))
-            tracked.observe(record, stored, cursors, due_keys, consumers, now_seconds=now_seconds)
+            tracked.observe(record, ownerships, cursors, due_keys, consumers, now_seconds=now_seconds)
 
         self._act_in_turn(records, connected, saturated)
 
@@ -266,11 +267,12 @@ class _Subscription:
         self._store = store
 
         # The last reading, which `observe` replaces.
-        self._now = 0.0
-        self._stored = Ownerships({}, frozenset())
+        self._read_at = 0.0
+        """The time of the reading. `act` follows it at once, and so uses this as the current time."""
+        self._ownerships = Ownerships({}, frozenset())
         self._connected: frozenset[str] = frozenset()
         self._was_exclusive = False
-        self._due: DueKeys = {}
+        self._due_keys: DueKeys = {}
         self._cursors: dict[KeyRange, CursorBacklog] = {}
         self._paces: dict[KeyRange, Pace] = {}
         self._ranges_by_consumer: dict[str, list[KeyRange]] = {}
@@ -299,16 +301,16 @@ class _Subscription:
 
     @property
     def is_rejoining(self) -> bool:
-        return bool(self._joining) and self._now < self._release_requested_at + RELEASE_SECONDS
+        return bool(self._joining) and self._read_at < self._release_requested_at + RELEASE_SECONDS
 
     @property
     def _may_start_rejoin(self) -> bool:
-        return self._next_rejoin_at is None or self._now >= self._next_rejoin_at
+        return self._next_rejoin_at is None or self._read_at >= self._next_rejoin_at
 
     def observe(
         self,
         record: SubscriptionRecord,
-        stored: Ownerships,
+        ownerships: Ownerships,
         cursors: Sequence[CursorBacklog],
         due: DueKeys,
         connected: Collection[str],
@@ -317,16 +319,18 @@ class _Subscription:
     ) -> None:
         """Add a reading to each range's pace, and keep the state on which `act` will decide.
 
-        `stored` has the ranges' owners as the database has them, and `due` the due message keys by range.
+        `due` has the due message keys of each range.
         """
         self.log_ends = {}
-        self._due = due
-        self._cursors = {cursor.key_range: cursor for cursor in cursors if cursor.key_range in stored.owned}
+        self._due_keys = due
+        self._cursors = {
+            cursor.key_range: cursor for cursor in cursors if cursor.key_range in ownerships.owned
+        }
 
         # These steps compare with the previous reading, so they come before it is replaced.
-        self._update_paces(record, stored, connected, now_seconds)
+        self._update_paces(record, self._ownerships, ownerships, connected, now_seconds)
         self._previously_owned = sorted(
-            key for key, ownership in self._stored.owned.items() if ownership.owner
+            key_range for key_range, ownership in self._ownerships.owned.items() if ownership.owner
         )
 
         # Earlier attempts to rejoin say nothing about other consumers, or about another kind of subscription.
@@ -339,59 +343,74 @@ class _Subscription:
             self._backoff = 1
             self._next_rejoin_at = None
 
-        self._now = now_seconds
+        self._read_at = now_seconds
         self._record = record
-        self._stored = stored
+        self._ownerships = ownerships
         self._segment_ids = {cursor.segment_id for cursor in cursors}
         self._unfinished_cursors = [
             cursor for cursor in cursors if cursor.terminated and cursor.ordered_backlog
         ]
 
         self._ranges_by_consumer = {name: [] for name in sorted(connected)}
-        for key in self._paces:
-            if (target := stored.owned[key].target) in self._ranges_by_consumer:
-                self._ranges_by_consumer[target].append(key)
+        for key_range in self._paces:
+            if (target := ownerships.owned[key_range].target) in self._ranges_by_consumer:
+                self._ranges_by_consumer[target].append(key_range)
 
     def _update_paces(
-        self, record: SubscriptionRecord, stored: Ownerships, connected: Collection[str], now_seconds: float
+        self,
+        record: SubscriptionRecord,
+        previous: Ownerships,
+        current: Ownerships,
+        connected: Collection[str],
+        now_seconds: float,
     ) -> None:
         """Add a reading of each range's cursor to the range's pace.
 
+        `previous` and `current` are the ranges' owners at the previous reading and at this one. The fields
+        `_read_at` and `_connected` must still be those of the previous reading.
+
         A range starts a new pace in a new generation, because the speed of an earlier owner says nothing
         about the current one. While an operator has paused the subscription, each reading starts a new pace.
-        No range then counts as behind, so the growing backlog moves no keys.
+        A single reading is too little to judge a range by, so the growing backlog moves no keys.
         """
         # Since the previous reading, runs have left this subscription out because nothing had changed.
         # Record that, or the paces would average the new traffic over all that time.
-        if self.idle_at is not None and self.idle_at > self._now:
+        if self.idle_at is not None and self.idle_at > self._read_at:
             for pace in self._paces.values():
                 pace.repeat(self.idle_at)
 
         has_new_consumer = not self._connected.issuperset(connected)
-        paces = {}
-        for key, cursor in self._cursors.items():
+        new_paces = {}
+        for key_range, cursor in self._cursors.items():
             # A due key with an `attempt` waits for a retry. That may fail again, so more consumers would not
             # help. Only the other due keys can make the range count as behind.
-            has_due_keys = any(due_key.attempt is None for due_key in self._due.get(key, ()))
+            has_due_keys = any(due_key.attempt is None for due_key in self._due_keys.get(key_range, ()))
             reading = Reading(now_seconds, cursor.ordered_backlog, cursor.stable_offset, has_due_keys)
 
-            has_pace = key in self._paces and not record.pause
-            if not has_pace or self._stored.owned[key].generation != stored.owned[key].generation:
-                paces[key] = Pace(reading)
+            keeps_pace = (
+                key_range in self._paces
+                and not record.pause
+                and previous.owned[key_range].generation == current.owned[key_range].generation
+            )
+            if not keeps_pace:
+                new_paces[key_range] = Pace(reading)
                 continue
 
-            paces[key] = self._paces[key]
-            paces[key].add(reading)
+            pace = self._paces[key_range]
+            pace.add(reading)
+            new_paces[key_range] = pace
+
             # Samples are normally `RETRY_SECONDS` apart. Allow the next one at once if there is a new helper,
             # or if a handover has not changed the generation, and so may have been cancelled.
-            if self._stored.owned[key].in_hand_over or has_new_consumer:
-                paces[key].sampled_at = None
-        self._paces = paces
+            if previous.owned[key_range].in_hand_over or has_new_consumer:
+                pace.sampled_at = None
+
+        self._paces = new_paces
 
     def act(self, saturated: Collection[str]) -> None:
         """Finish a rejoin, or else share backlogs and start one. If all is quiet, note the `log_ends`."""
         # Ranges can await a rejoin that this balancer does not know of, because an earlier leader began it.
-        if self._joining or self._list_awaiting_rejoin(self._stored.owned):
+        if self._joining or self._list_awaiting_rejoin(self._ownerships.owned):
             self._finish_rejoin()
             return
 
@@ -403,8 +422,8 @@ class _Subscription:
         # Time alone will cause no further action, so runs can leave out the reading until a log grows.
         if self._may_start_rejoin and all(map(self._is_quiet, self._cursors)):
             self.log_ends = {
-                SegmentKey(self._record.incarnation, key.segment_id): cursor.stable_offset
-                for key, cursor in self._cursors.items()
+                SegmentKey(self._record.incarnation, key_range.segment_id): cursor.stable_offset
+                for key_range, cursor in self._cursors.items()
                 if not cursor.terminated
             }
 
@@ -412,16 +431,20 @@ class _Subscription:
         """Return whether only a new message could give the balancer something to do."""
         return bool(self.log_ends) and record == self._record and self._connected == set(connected)
 
-    def _is_quiet(self, key: KeyRange) -> bool:
+    def _is_quiet(self, key_range: KeyRange) -> bool:
         """Return whether a range is empty, and has kept up for so long that no rejoin is still to come."""
-        return not self._cursors[key].backlog and self._has_caught_up(key, RESET_SECONDS * self._backoff)
+        is_empty = not self._cursors[key_range].backlog
+        return is_empty and self._has_caught_up(key_range, RESET_SECONDS * self._backoff)
 
-    def _has_caught_up(self, key: KeyRange, seconds: float) -> bool:
-        return self._paces[key].caught_up_seconds >= seconds and not self._stored.owned[key].in_hand_over
+    def _has_caught_up(self, key_range: KeyRange, seconds: float) -> bool:
+        return (
+            self._paces[key_range].caught_up_seconds >= seconds
+            and not self._ownerships.owned[key_range].in_hand_over
+        )
 
-    def _is_unchanged(self, plan: AssignmentPlan, keys: Collection[KeyRange]) -> bool:
+    def _is_unchanged(self, plan: AssignmentPlan, ranges: Collection[KeyRange]) -> bool:
         """Return whether these ranges are still owned as in the reading, which took no lock."""
-        return all(plan.owned.get(key) == self._stored.owned[key] for key in keys)
+        return all(plan.owned.get(key_range) == self._ownerships.owned[key_range] for key_range in ranges)
 
     # Backlogs
 
@@ -431,12 +454,16 @@ class _Subscription:
         A consumer is idle if it is not saturated, and none of its ranges is behind or too new to tell.
         """
         busy_ranges = {
-            name: [key for key in keys if self._keeps_busy(key)]
-            for name, keys in self._ranges_by_consumer.items()
+            consumer: [key_range for key_range in ranges if self._keeps_busy(key_range)]
+            for consumer, ranges in self._ranges_by_consumer.items()
         }
-        idle = [name for name, keys in busy_ranges.items() if not keys and name not in saturated]
+        idle = [
+            consumer for consumer, ranges in busy_ranges.items() if not ranges and consumer not in saturated
+        ]
         # The consumers with the fewest hashes help first.
-        idle.sort(key=lambda name: sum(key.size for key in self._ranges_by_consumer[name]))
+        idle.sort(
+            key=lambda consumer: sum(key_range.size for key_range in self._ranges_by_consumer[consumer])
+        )
         if not idle:
             return
 
@@ -444,16 +471,16 @@ class _Subscription:
             return
 
         behind: dict[str, list[KeyRange]] = {}
-        for name, keys in busy_ranges.items():
-            if shareable_ranges := self._list_shareable(keys):
-                behind[name] = shareable_ranges
+        for consumer, ranges in busy_ranges.items():
+            if shareable_ranges := self._list_shareable(ranges):
+                behind[consumer] = shareable_ranges
 
         # A consumer that pauses, or that acknowledges on a timer, also looks behind. It is certainly
         # overloaded only if it is saturated, or was behind even just after an acknowledgement (`needs_help`).
         overloaded = {
-            name: keys
-            for name, keys in behind.items()
-            if name in saturated or any(self._paces[key].needs_help for key in keys)
+            consumer: ranges
+            for consumer, ranges in behind.items()
+            if consumer in saturated or any(self._paces[key_range].needs_help for key_range in ranges)
         }
         if overloaded:
             behind = overloaded
@@ -461,7 +488,7 @@ class _Subscription:
             return  # Nobody is overloaded, and the idle consumers may have work in other topics.
         else:
             # Nobody is overloaded, so move keys only to consumers that have none at all.
-            idle = [name for name in idle if not self._ranges_by_consumer[name]]
+            idle = [consumer for consumer in idle if not self._ranges_by_consumer[consumer]]
 
         if most_urgent := self._choose_most_urgent(behind, count=len(idle)):
             self._share_samples(most_urgent, idle, saturated)
@@ -474,33 +501,42 @@ class _Subscription:
         If any of them is behind in a sealed segment, whose children wait, the others get no help.
         """
         behind_in_sealed = [
-            name for name, keys in behind.items() if any(self._cursors[key].terminated for key in keys)
+            consumer
+            for consumer, ranges in behind.items()
+            if any(self._cursors[key_range].terminated for key_range in ranges)
         ]
-        names = behind_in_sealed or list(behind)
+        consumers = behind_in_sealed or list(behind)
 
-        names.sort(key=lambda name: -max(self._paces[key].windows_to_finish for key in behind[name]))
-        return {name: behind[name] for name in names[:count]}
+        def time_to_finish(consumer: str) -> float:
+            return max(self._paces[key_range].windows_to_finish for key_range in behind[consumer])
+
+        consumers.sort(key=time_to_finish, reverse=True)
+        return {consumer: behind[consumer] for consumer in consumers[:count]}
 
     def _share_samples(
         self, behind: Mapping[str, Sequence[KeyRange]], idle: Sequence[str], saturated: Collection[str]
     ) -> None:
         """Sample the ranges of the consumers that are `behind`, and move shares of them to `idle` ones."""
-        sampled_ranges = [key for keys in behind.values() for key in keys]
+        sampled_ranges = [key_range for ranges in behind.values() for key_range in ranges]
         cpu_seconds = SAMPLE_CPU_SECONDS / len(sampled_ranges)
-        samples = {key: self._sample(key, cpu_seconds) for key in sampled_ranges}
-        due_counts = self._store.count_due(self._record, {key: self._due.get(key, ()) for key in samples})
+        samples = {key_range: self._sample(key_range, cpu_seconds) for key_range in sampled_ranges}
+        due_keys = {key_range: self._due_keys.get(key_range, ()) for key_range in samples}
+        due_counts = self._store.count_due(self._record, due_keys)
 
         work_by_owner: dict[str, dict[KeyRange, Weights]] = {}
-        for name, keys in behind.items():
-            work_by_owner[name] = {key: self._weigh(key, samples[key], due_counts[key]) for key in keys}
+        for name, ranges in behind.items():
+            work_by_owner[name] = {
+                key_range: self._weigh(key_range, samples[key_range], due_counts[key_range])
+                for key_range in ranges
+            }
 
         with self._store.change(self._record) as plan:
             # A consumer that has just reconnected is stored as disconnected for up to a second, and can
             # neither give nor get a range until then. Try again in the next run, with new samples.
             disconnected = plan.consumers.difference(plan.connected)
             if not disconnected.isdisjoint([*behind, *idle]):
-                for key in samples:
-                    self._paces[key].sampled_at = None
+                for key_range in samples:
+                    self._paces[key_range].sampled_at = None
                 return
 
             # Under the lock, leave out the owners whose ranges have changed since the reading.
@@ -519,7 +555,7 @@ class _Subscription:
                     plan.share(work, name, helpers)
                 elif loads[name] < MIN_HOT_MESSAGES:  # A few slow messages meet in one consumer by chance.
                     continue
-                elif all(self._lags_little(key, due_counts[key].total()) for key in work):
+                elif all(self._lags_little(key_range, due_counts[key_range].total()) for key_range in work):
                     # A helper with traffic of its own gets a quarter. Half would overload it, and the keys
                     # would come back.
                     plan.share(work, name, helpers[:1], kept=3)
@@ -535,17 +571,17 @@ class _Subscription:
         samples: Mapping[KeyRange, Sample],
     ) -> None:
         """Share the work of a saturated worker, which keeps the share that it is working on."""
-        keys = list(work)
-        running = _find_oldest(keys, samples)
+        ranges = list(work)
+        running = _find_oldest(ranges, samples)
 
         if any(cursor.set_aside for cursor in self._cursors.values()):
             # The subscription has pending messages, which no sample shows, and the worker may be running one.
             # Let the worker keep one hash at an end of a range instead: the end with fewer sampled messages.
             # That hash needs a weight, so that it is part of a share.
-            key = keys[0]
-            edge_hash = min(key.hashes, key=lambda hash16: samples[key].counts[hash16])
-            running = KeyRange(key.segment_id, (edge_hash, edge_hash))
-            work[key] = {edge_hash: 1, **work[key]}
+            key_range = ranges[0]
+            edge_hash = min(key_range.hashes, key=lambda hash16: samples[key_range].counts[hash16])
+            running = KeyRange(key_range.segment_id, (edge_hash, edge_hash))
+            work[key_range] = {edge_hash: 1, **work[key_range]}
 
         plan.share(work, owner, helpers, running=running)
 
@@ -564,66 +600,75 @@ class _Subscription:
         }
 
         opened_ranges: list[KeyRange] = []
-        for keys in self._ranges_by_consumer.values():
-            opened_ranges += [key for key in keys if key in unread_backlogs]
+        for ranges in self._ranges_by_consumer.values():
+            opened_ranges += [key_range for key_range in ranges if key_range in unread_backlogs]
         has_waiting_ranges = len(opened_ranges) < len(unread_backlogs)
         if not opened_ranges or not has_waiting_ranges:
             return False
 
         with self._store.change(self._record) as plan:
             layout = self._store.read_layout(self._record, self._segment_ids)
-            groups = plan.group_by_target(key for key in opened_ranges if self._is_unchanged(plan, [key]))
+            groups = plan.group_by_target(
+                key_range for key_range in opened_ranges if self._is_unchanged(plan, [key_range])
+            )
             # An owner needs help in proportion to the backlog that waits for its ranges.
             loads = {
-                name: sum(key.size * _count_waiting_behind(key, layout, unread_backlogs) for key in keys)
-                for name, keys in groups.items()
+                name: sum(
+                    key_range.size * _count_waiting_behind(key_range, layout, unread_backlogs)
+                    for key_range in ranges
+                )
+                for name, ranges in groups.items()
             }
 
             matches = match_helpers(loads, [name for name in idle if name in groups])
             for name, helpers in matches.items():
                 # Share each range by itself, so that the parents of a merge are cut at the same hashes. Each
                 # consumer can then go on in the child without waiting for another.
-                for key in groups[name]:
-                    plan.share_evenly([key], name, helpers)
+                for key_range in groups[name]:
+                    plan.share_evenly([key_range], name, helpers)
         return bool(matches)
 
-    def _keeps_busy(self, key: KeyRange) -> bool:
+    def _keeps_busy(self, key_range: KeyRange) -> bool:
         """Return whether a range is behind or too new to tell, so that its owner cannot help others."""
-        return self._paces[key].is_behind or not self._paces[key].is_known
+        return self._paces[key_range].is_behind or not self._paces[key_range].is_known
 
-    def _lags_little(self, key: KeyRange, due_messages: int) -> bool:
+    def _lags_little(self, key_range: KeyRange, due_messages: int) -> bool:
         """Return whether a range's waiting work is less than `RETRY_SECONDS` of traffic."""
-        waiting_messages = self._cursors[key].ordered_backlog + due_messages
-        return waiting_messages < self._paces[key].arrival_rate * RETRY_SECONDS
+        waiting_messages = self._cursors[key_range].ordered_backlog + due_messages
+        return waiting_messages < self._paces[key_range].arrival_rate * RETRY_SECONDS
 
     def _list_shareable(self, busy: Sequence[KeyRange]) -> list[KeyRange]:
         """Return those of a consumer's `busy` ranges that have a known pace and are not in a handover.
 
         Return none if they were all sampled lately, or if they are a single hash, which cannot be shared.
         """
-        keys = [key for key in busy if self._paces[key].is_known and not self._stored.owned[key].in_hand_over]
-        if not any(map(self._is_sample_due, keys)):
+        ranges = [
+            key_range
+            for key_range in busy
+            if self._paces[key_range].is_known and not self._ownerships.owned[key_range].in_hand_over
+        ]
+        if not any(map(self._is_sample_due, ranges)):
             return []
-        hash_count = sum(key.size for key in keys)
-        return keys if hash_count > 1 else []
+        hash_count = sum(key_range.size for key_range in ranges)
+        return ranges if hash_count > 1 else []
 
-    def _is_sample_due(self, key: KeyRange) -> bool:
-        sampled_at = self._paces[key].sampled_at
-        return sampled_at is None or self._now - sampled_at >= RETRY_SECONDS
+    def _is_sample_due(self, key_range: KeyRange) -> bool:
+        sampled_at = self._paces[key_range].sampled_at
+        return sampled_at is None or self._read_at - sampled_at >= RETRY_SECONDS
 
-    def _sample(self, key: KeyRange, cpu_seconds: float) -> Sample:
-        self._paces[key].sampled_at = self._now
-        return self._store.sample(self._record, key, cpu_seconds)
+    def _sample(self, key_range: KeyRange, cpu_seconds: float) -> Sample:
+        self._paces[key_range].sampled_at = self._read_at
+        return self._store.sample(self._record, key_range, cpu_seconds)
 
-    def _weigh(self, key: KeyRange, sample: Sample, due: Counter[int]) -> Weights:
+    def _weigh(self, key_range: KeyRange, sample: Sample, due: Counter[int]) -> Weights:
         """Estimate a range's waiting messages by hash, including the `due` pending ones.
 
         The sample covers only the start of the backlog, so its counts are scaled up. Hashes that it lacks may
         come later, and get a small even weight.
         """
-        scale = max(1.0, self._cursors[key].ordered_backlog / max(1, sample.offsets))
+        scale = max(1.0, self._cursors[key_range].ordered_backlog / max(1, sample.offsets))
         unseen_weight = UNSEEN_FRACTION * (scale - 1) * max(1, sample.counts.total())
-        weights = spread_evenly(key, unseen_weight) if unseen_weight else {}
+        weights = spread_evenly(key_range, unseen_weight) if unseen_weight else {}
 
         # Adding the two counters gives the hashes that occur in either.
         return weights | {
@@ -635,29 +680,30 @@ class _Subscription:
     def _start_rejoin(self) -> None:
         """Ask the owners to release the ranges that should be joined. `_finish_rejoin` does the rest."""
         # A *run* is a sequence of neighbouring ranges. An exclusive subscription must join all of its runs.
-        runs = find_runs(self._stored.owned) if self._record.exclusive else self._find_needless_divisions()
+        all_ranges = self._ownerships.owned
+        runs = find_runs(all_ranges) if self._record.exclusive else self._find_needless_divisions()
         if not runs:
             return
 
-        self._next_rejoin_at = self._now + RETRY_SECONDS
+        self._next_rejoin_at = self._read_at + RETRY_SECONDS
         if self._record.exclusive:
             self._store.check_join(self._record, runs)  # Interrupt nobody while it cannot succeed.
 
-        with self._store.change(self._record, {key.segment_id for key in runs}) as plan:
+        with self._store.change(self._record, {key_range.segment_id for key_range in runs}) as plan:
             # Leave out the runs that have changed since the reading, unless the segments must become whole.
             self._joining = {}
             for joined, parts in runs.items():
                 if self._record.exclusive or self._is_unchanged(plan, parts):
-                    self._joining[joined] = {part: self._stored.owned[part].owner for part in parts}
+                    self._joining[joined] = {part: self._ownerships.owned[part].owner for part in parts}
 
-            self._release_requested_at = self._now
+            self._release_requested_at = self._read_at
             self._request_releases(plan)
 
     def _request_releases(self, plan: AssignmentPlan) -> None:
         """Hand the parts of the ranges in `_joining` over to `NOBODY`. Only readable parts have owners."""
-        for key in plan.list_readable():
-            if not key.is_whole and any(joined.contains(key) for joined in self._joining):
-                plan.move(key, NOBODY)
+        for key_range in plan.list_readable():
+            if not key_range.is_whole and any(joined.contains(key_range) for joined in self._joining):
+                plan.move(key_range, NOBODY)
 
     def _find_needless_divisions(self) -> dict[KeyRange, list[KeyRange]]:
         """Return the runs of neighbours that have caught up, by the range that should replace each.
@@ -665,12 +711,14 @@ class _Subscription:
         Joining drained ranges, or those of one owner, moves no key. A *reset* joins the ranges of different
         owners, which does move keys. It therefore waits longer, and needs a reason: see `_find_resets`.
         """
-        quiet_ranges = {key for key in self._paces if self._has_caught_up(key, REJOIN_SECONDS)}
-        runs = find_runs(quiet_ranges & self._stored.drained_ranges)
+        quiet_ranges = {
+            key_range for key_range in self._paces if self._has_caught_up(key_range, REJOIN_SECONDS)
+        }
+        runs = find_runs(quiet_ranges & self._ownerships.drained_ranges)
 
         active_by_consumer = [
-            {key for key in keys if not self._cursors[key].terminated}
-            for keys in self._ranges_by_consumer.values()
+            {key_range for key_range in ranges if not self._cursors[key_range].terminated}
+            for ranges in self._ranges_by_consumer.values()
         ]
         resets = self._find_resets(active_by_consumer, quiet_ranges)
 
@@ -682,8 +730,8 @@ class _Subscription:
                 self._back_off()
                 return runs | resets
 
-        for keys in active_by_consumer:
-            runs |= find_runs(keys & quiet_ranges)
+        for ranges in active_by_consumer:
+            runs |= find_runs(ranges & quiet_ranges)
         return runs
 
     def _find_resets(
@@ -693,13 +741,13 @@ class _Subscription:
 
         `active_by_consumer` has each consumer's ranges in active segments. A quiet range has caught up.
         """
-        active_ranges = {key for keys in active_by_consumer for key in keys}
+        active_ranges = {key_range for ranges in active_by_consumer for key_range in ranges}
 
         # An owner can spare a range if it has others, here or in another topic.
         spare_ranges: set[KeyRange] = set()
-        for keys in active_by_consumer:
-            if len(keys) > 1 or self._record.multi_topic:
-                spare_ranges |= keys
+        for ranges in active_by_consumer:
+            if len(ranges) > 1 or self._record.multi_topic:
+                spare_ranges |= ranges
         costly_ranges = spare_ranges.intersection(self._list_costly(active_ranges))
 
         runs = find_runs(active_ranges & quiet_ranges)
@@ -708,9 +756,9 @@ class _Subscription:
     def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
         """Return the `active` ranges that are worth joining even if their keys move.
 
-        All are if the subscription has too many ranges, or is multi-topic and so balanced by whole segments.
-        Otherwise, a range is if its segment is near the limit on ranges, or has enough traffic to make
-        filtering expensive.
+        These are the ranges whose segment is near the limit on ranges, or has enough traffic to make
+        filtering expensive. If the whole subscription has too many ranges, all of them are costly. The same
+        holds for a multi-topic subscription, which is balanced by whole segments.
         """
         ranges_by_segment = by_segment(active)
         consumer_count = len(self._ranges_by_consumer)
@@ -720,10 +768,10 @@ class _Subscription:
 
         max_ranges_per_segment = (MAX_RANGES_PER_CONSUMER - 1) * consumer_count
         costly_ranges = []
-        for key in active:
-            is_crowded = len(ranges_by_segment[key.segment_id]) > max_ranges_per_segment
-            if is_crowded or self._paces[key].arrival_rate >= BUSY_RATE:
-                costly_ranges.append(key)
+        for key_range in active:
+            is_crowded = len(ranges_by_segment[key_range.segment_id]) > max_ranges_per_segment
+            if is_crowded or self._paces[key_range].arrival_rate >= BUSY_RATE:
+                costly_ranges.append(key_range)
         return costly_ranges
 
     def _list_awaiting_rejoin(self, owned: Owned) -> list[KeyRange]:
@@ -733,14 +781,14 @@ class _Subscription:
         end, because its owner must release it before it can drain. Such ranges are left out.
         """
         finished_ranges = {
-            key
-            for key, cursor in self._cursors.items()
+            key_range
+            for key_range, cursor in self._cursors.items()
             if cursor.terminated and cursor.ordered_offset >= cursor.end_offset
         }
         return [
-            key
-            for key, ownership in owned.items()
-            if ownership.target == NOBODY and key not in finished_ranges
+            key_range
+            for key_range, ownership in owned.items()
+            if ownership.target == NOBODY and key_range not in finished_ranges
         ]
 
     def _finish_rejoin(self) -> None:
@@ -749,22 +797,24 @@ class _Subscription:
         If the owners take too long, join only the ranges that are ready, and give the other parts back.
         """
         owned_ranges = sorted(
-            key for key, ownership in self._stored.owned.items() if ownership.owner is not None
+            key_range
+            for key_range, ownership in self._ownerships.owned.items()
+            if ownership.owner is not None
         )
-        released = [key for key in self._joining if not find_overlapping(owned_ranges, key)]
+        released = [joined for joined in self._joining if not find_overlapping(owned_ranges, joined)]
 
         if len(released) < len(self._joining):
             # The owners in an exclusive subscription release a range only after acknowledging its messages.
             # Its segments must become whole in the end, so each attempt gives them more time.
             wait_seconds = RELEASE_SECONDS * (self._backoff if self._record.exclusive else 1)
-            if self._now < self._release_requested_at + wait_seconds:
+            if self._read_at < self._release_requested_at + wait_seconds:
                 if self._record.exclusive:  # More ranges may have become readable.
                     with self._store.change(self._record) as plan:
                         self._request_releases(plan)
                 return
 
             self._back_off()
-            self._next_rejoin_at = self._now + REJOIN_SECONDS * self._backoff
+            self._next_rejoin_at = self._read_at + REJOIN_SECONDS * self._backoff
             # A drained part that is joined with an undrained one blocks its descendants again. Only an
             # exclusive subscription joins such parts, so it joins all of its ranges or none.
             if self._record.exclusive:
@@ -774,7 +824,8 @@ class _Subscription:
         self._joining = {}
         former_owners = {part: name for parts in joining.values() for part, name in parts.items()}
         try:
-            self._store.join(self._record, {key: self._find_sole_owner(joining[key]) for key in released})
+            new_owners = {joined: self._find_sole_owner(joining[joined]) for joined in released}
+            self._store.join(self._record, new_owners)
         finally:
             # Even if the join fails, no range may stay without an owner.
             self._return_to_owners(former_owners)
@@ -790,22 +841,22 @@ class _Subscription:
         If a former owner is no longer connected, storing the plan finds another.
         """
         with self._store.change(self._record) as plan:
-            for key in self._list_awaiting_rejoin(plan.owned):
-                plan.owned[key] = replace(plan.owned[key], next_owner=None)
-                name = owners.get(key)
+            for key_range in self._list_awaiting_rejoin(plan.owned):
+                plan.owned[key_range] = replace(plan.owned[key_range], next_owner=None)
+                name = owners.get(key_range)
                 if name and name in plan.connected:
-                    plan.move(key, name)
+                    plan.move(key_range, name)
 
     def _back_off(self) -> None:
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
 
 
-def _find_oldest(keys: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -> KeyRange | None:
+def _find_oldest(ranges: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -> KeyRange | None:
     """Return the hash of the oldest sampled message, as a range. Its owner is probably handling it now."""
     first_messages: list[tuple[int, int, int]] = []
-    for key in keys:
-        for hash16, offset in samples[key].first_offsets.items():
-            first_messages.append((key.segment_id, offset, hash16))
+    for key_range in ranges:
+        for hash16, offset in samples[key_range].first_offsets.items():
+            first_messages.append((key_range.segment_id, offset, hash16))
     if not first_messages:
         return None
 
@@ -813,10 +864,10 @@ def _find_oldest(keys: Sequence[KeyRange], samples: Mapping[KeyRange, Sample]) -
     return KeyRange(segment_id, (hash16, hash16))
 
 
-def _count_waiting_behind(key: KeyRange, layout: Layout, backlogs: Mapping[KeyRange, int]) -> int:
+def _count_waiting_behind(key_range: KeyRange, layout: Layout, backlogs: Mapping[KeyRange, int]) -> int:
     """Return the backlog that waits for a range in its descendants. The range's first hash stands for all."""
-    descendant_ids = layout.descendants(key.segment_id)
-    first_hash, _ = key.hashes
+    descendant_ids = layout.descendants(key_range.segment_id)
+    first_hash, _ = key_range.hashes
     return sum(
         backlog
         for later_range, backlog in backlogs.items()

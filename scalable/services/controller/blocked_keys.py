@@ -128,22 +128,22 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
 
     subscription_id = record.subscription_id
     owned = subscriptions.current_ownerships(subscription_id).owned
-    layout = subscriptions.read_layout(record.incarnation, {key.segment_id for key in owned})
+    layout = subscriptions.read_layout(record.incarnation, {key_range.segment_id for key_range in owned})
 
     # Most consumers leave a range at once, by making its unfinished messages pending. Those of an exclusive
     # subscription (PIP-468) and those of Pulsar's V5 client never do that, so only they can hold up a
     # handover or a segment. V5 consumers cannot share a subscription with others: if one is V5, all are.
-    finishes_ranges = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
+    must_acknowledge_first = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
 
     ranges_by_owner = defaultdict(list)
     counts = Counter[tuple[str, WaitReason]]()
-    for key, ownership in owned.items():
-        if not ownership.owner or key.segment_id not in layout.segments:
+    for key_range, ownership in owned.items():
+        if not ownership.owner or key_range.segment_id not in layout.segments:
             continue
-        ranges_by_owner[ownership.owner].append(key)
-        if finishes_ranges and ownership.in_hand_over:
+        ranges_by_owner[ownership.owner].append(key_range)
+        if must_acknowledge_first and ownership.in_hand_over:
             counts[ownership.owner, "handover"] += 1
-        elif finishes_ranges and not layout.get(key.segment_id).is_active:
+        elif must_acknowledge_first and not layout.get(key_range.segment_id).is_active:
             counts[ownership.owner, "segment"] += 1
 
     if backlog.set_aside:

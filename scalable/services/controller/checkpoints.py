@@ -362,9 +362,9 @@ def _move_group(locked: SubscriptionRecord, resumption: Resumption) -> None:
     with change_assignment(locked, everything=True) as plan:
         ended_ranges = set(map(KeyRange, resumption.ended))
         drain_changes = plan.drained.symmetric_difference(ended_ranges)
-        for key, ownership in plan.owned.items():
-            if ownership.owner or key in drain_changes:
-                plan.owned[key] = ownership.after_seek()
+        for key_range, ownership in plan.owned.items():
+            if ownership.owner or key_range in drain_changes:
+                plan.owned[key_range] = ownership.after_seek()
         plan.drained = ended_ranges
 
 
@@ -488,12 +488,12 @@ def _require_checkpoint_type(subscription: SubscriptionRecord) -> SubscriptionRe
     return subscription
 
 
-def _require_owner(owned: Ownership, *, consumer: str, segment_id: int, generation: int) -> None:
-    if generation < owned.generation:
+def _require_owner(ownership: Ownership, *, consumer: str, segment_id: int, generation: int) -> None:
+    if generation < ownership.generation:
         raise GenerationSuperseded(
-            segment_id=segment_id, generation=generation, current_generation=owned.generation
+            segment_id=segment_id, generation=generation, current_generation=ownership.generation
         )
-    if owned.owner != consumer or generation != owned.generation:
+    if ownership.owner != consumer or generation != ownership.generation:
         raise SegmentNotOwned(consumer=consumer, segment_id=segment_id)
 
 

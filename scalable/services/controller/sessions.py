@@ -252,7 +252,7 @@ def register_consumers(
         # runs after them, so it sees the sessions as they are under the locks.
         require_term = _lock_lease(leader)
         fetch_locked = subscriptions.defer_lock(subscription_id)
-        registered_ids, present_id, has_sole = subscriptions.read_sessions(subscription_id, names)
+        registered_ids, any_session_id, has_sole = subscriptions.read_sessions(subscription_id, names)
 
         require_term()
         locked = fetch_locked()
@@ -261,8 +261,8 @@ def register_consumers(
             raise ConsumerBusy(subscription=locked.name)
 
         # The registered consumers decide which kind may join. Without any, the first new session does.
-        is_empty = present_id is None
-        kind = _find_kind(sessions[0].session_id if present_id is None else present_id)
+        is_empty = any_session_id is None
+        kind = _find_kind(sessions[0].session_id if any_session_id is None else any_session_id)
 
         # Earlier consumers may have left pending messages. V5 consumers cannot claim any, and only classic
         # ones wait for delayed ones (`has_deferred`). Such messages must become ordinary unread ones again.
