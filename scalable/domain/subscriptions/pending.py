@@ -294,8 +294,8 @@ class _Changes:
     set_aside: set[int] = field(default_factory=set)
     given_back: set[int] = field(default_factory=set)
 
-    # The other fields need no check, because each of their changes also adds a record or a holding.
     def __bool__(self) -> bool:
+        # The other fields need no check, because each of their changes also adds a record or a holding.
         return bool(self.records or self.holdings)
 
 
@@ -589,7 +589,7 @@ class PendingMessages:
         if self._last_claim is None:
             return
 
-        # A claim at most doubles, because one small claim says little about the consumer's rate.
+        # However fast the last claim was consumed, the limit at most doubles.
         limit: float = min(2 * self._claim_limit, MAX_CLAIMED_MESSAGES)
         elapsed_seconds = now - self._last_claim.received_at
         if elapsed_seconds > 0:
@@ -643,7 +643,7 @@ class PendingMessages:
         return claims
 
     def _replace_blocked_keys(self, keys: BlockedKeys, newly_waiting: set[int]) -> None:
-        """Adopt the leader's list, but keep blocking the keys of later changes, and the paused keys."""
+        """Adopt the leader's list, but keep the paused keys blocked, and those that it cannot know of yet."""
         self.blocked = {*keys.waiting, *keys.foreign, *newly_waiting, *self._paused}
         self._foreign = set(keys.foreign)
         self.bound = keys.bound

@@ -131,8 +131,8 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
     layout = subscriptions.read_layout(record.incarnation, {key_range.segment_id for key_range in owned})
 
     # Most consumers leave a range at once, by making its unfinished messages pending. Those of an exclusive
-    # subscription (PIP-468) and those of Pulsar's V5 client never do that, so only they can hold up a
-    # handover or a segment. V5 consumers cannot share a subscription with others: if one is V5, all are.
+    # subscription (PIP-468) and those of Pulsar's V5 client never do that, so a handover or a child
+    # segment waits for them. V5 consumers cannot share a subscription with others: if one is V5, all are.
     must_acknowledge_first = record.exclusive or pending.has_member(subscription_id, session_prefix=V5_PREFIX)
 
     ranges_by_owner = defaultdict(list)

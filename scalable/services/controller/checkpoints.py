@@ -103,7 +103,7 @@ def report_end(
 
         stored = subscriptions.ownerships(subscription_id, [segment_id])
         ownership = stored.owned.get(KeyRange(segment_id), Ownership())
-        # This is a repeated report. A drained segment has no owner any more, but keeps its generation.
+        # Accept a repeated report. A drained segment has no owner any more, but keeps its generation.
         if segment_id in stored.drained and ownership.generation == generation:
             return
         _require_owner(ownership, consumer=consumer, segment_id=segment_id, generation=generation)
@@ -456,7 +456,7 @@ def _find_none(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
 
 def _find_implied(cursors: GroupPositions, checkpoint: Checkpoint) -> list[int]:
     """Return the segments without an entry that the entry of a descendant could move to their end."""
-    # A descendant has a higher id, so no segment above the last entry can have one with an entry.
+    # A descendant has a higher id, so only the segments below the last entry can be implied.
     last_id = max(checkpoint.positions, default=0)
     return [
         segment_id
