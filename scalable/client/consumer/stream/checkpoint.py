@@ -1,4 +1,21 @@
-"""The checkpoint consumer: ordered delivery with positions stored by the application."""
+"""The checkpoint consumer: ordered delivery with positions stored by the application.
+
+A *checkpoint* has the next offset to read in each segment. The members of a *group* are assigned whole
+segments, and acknowledge nothing. See docs/design/subscriptions.md#checkpoint-groups.
+
+* A *commit* stores a checkpoint on the server. A *restore* moves the whole group to a checkpoint.
+* A message counts as *processed* once the application asks for the next messages. Only then does the consumer
+  report the end of the message's segment, or *release* the segment to its next owner.
+* The server *trims* a segment by deleting its oldest messages, and *prunes* a sealed segment by deleting all
+  of it. Unread messages that are deleted in either way are reported in `skipped`.
+* The *controller* runs on the topic's leader, and assigns the segments.
+* The topic's *incarnation* is an id that the consumer learns from its first assignment. It is None until
+  then.
+
+Example: the application receives the last message of sealed segment 0. When it calls `receive` again,
+`_finish_processed` marks the segment, and `_release_segments` reports the end. The controller then assigns
+the segment's children.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +84,7 @@ class CheckpointSegment(OwnedRange):
     end_due = False
     """Whether the application has processed the whole segment, so that its end must be reported."""
     end_reported = False
+    """Whether the end was sent to the controller. A new connection sends it again."""
 
     def __init__(
         self,
@@ -95,6 +113,7 @@ class CheckpointSegment(OwnedRange):
         self._pass_aborted()
 
     def _pass_aborted(self) -> None:
+        """Once the buffer is empty, move past the fetched offsets without a message, such as aborted ones."""
         if not self.buffer:
             self.consumed = self.fetched
 
@@ -104,7 +123,9 @@ class CheckpointSegment(OwnedRange):
         super().end_at(end_offset)
 
     def _record_gap(self, position: int) -> None:
+        """Report deleted messages if the node continues at `position`, beyond what was fetched."""
         if position > self.fetched and not self.ignores_deliveries:
+            # Reading resumes in the same segment, so the segment is its own successor.
             self._record_skipped(Skipped(self.segment_id, (self.segment_id,)))
 
     def _on_end(self) -> None:
@@ -163,16 +184,16 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """The segments whose unread messages were deleted, each with the segments where reading resumed."""
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
         self._finished: dict[int, int] = {}
-        """The position that the application has reached in each segment, even if that is no longer owned."""
+        """The offset after the last received message of each segment, even if that is no longer owned."""
         self._pruned: dict[int, None] = {}
-        """The ids in `_finished` that commits have shown to be pruned, in that order."""
+        """The ids in `_reached` that commits have shown to be pruned, in that order."""
 
         self._requests: dict[int, asyncio.Future[Committed]] = {}
         """The responses that callers of `commit` and `restore` wait for, by request id."""
         self._unanswered: dict[int, Commit | Restore] = {}
         """The requests to send again after a reconnect, by request id."""
         self._outgoing: list[Commit | Restore] = []
-        """The requests that the current session has yet to send."""
+        """The requests that the current connection has yet to send."""
         self._request_ids = count(1)
         self._restores: set[int] = set()
         """The ids of the unfinished restore requests. Meanwhile, the application gets no messages."""
@@ -180,14 +201,14 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         """The generation of the group's latest restore, or 0. Checkpoints from before it are superseded."""
 
         self._processing: dict[int, int] = {}
-        """The first offset, by segment id, of the messages that the application received last."""
+        """For each segment, the first offset that the application has received and not yet processed."""
         self._receiver: object = None
         """The task or thread that last asked for messages."""
 
         self._ended: set[CheckpointSegment] = set()
         """The segments whose end has arrived since the application last asked for messages."""
         self._reportable: dict[OwnedRange, None] = {}
-        """The segments that are finished or being released."""
+        """The segments that `_release_segments` must look at: those that are finished or being released."""
 
     def checkpoint(self) -> Checkpoint:
         """Return the position after the last message that this consumer received from each segment.
@@ -202,6 +223,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._membership.incarnation,
             self._finished | owned_positions,
             self._restored,
+            # The timeline identifies the current run of the database. With it, the server can reject
+            # positions that a failover or a restored backup has lost.
             self._membership.history.timeline,
         )
 
@@ -243,6 +266,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         self._restores.add(frame.request_id)
         try:
+            # The application is waiting for the consumer, so its progress deadline is paused.
             with self._poll_timer:
                 async with time_limit(timeout_seconds):
                     committed = await self._request(frame)
@@ -257,6 +281,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         return parse_checkpoint_body(committed.checkpoint)
 
     async def _request(self, frame: Commit | Restore) -> Committed:
+        """Have `_release_segments` send a request to the controller, and wait for the response."""
         response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._requests[frame.request_id] = response
         self._unanswered[frame.request_id] = frame
@@ -266,6 +291,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         try:
             while not response.done():
                 self._raise_failure()
+                # The server has evicted this consumer, which rejoins only when the application resumes. The
+                # response could therefore never arrive.
                 if self._session_state is SessionState.STALLED and self._poll_timer.expired:
                     raise ConsumerStalled(consumer=self.name)
                 await self._changed.wait()
@@ -283,18 +310,22 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             await asyncio.sleep(interval_seconds)
             checkpoint = self._processed_checkpoint()
             if checkpoint is not None and checkpoint != last_committed and not self._restores:
-                # The next commit covers this one.
+                # A failed commit needs no retry, because the next commit covers it.
                 with suppress(TimeoutError, CheckpointSuperseded, ConsumerStalled):
                     await self.commit(checkpoint)
                     last_committed = checkpoint
 
     def _processed_checkpoint(self) -> Checkpoint | None:
-        """Return the checkpoint before the messages that the application is processing, if it has any."""
+        """Return a checkpoint that covers only processed messages, or None if there is no progress yet.
+
+        It differs from `checkpoint()` by stopping before the messages that the application received last.
+        """
         if not self._finished:
             return None
 
         checkpoint = self.checkpoint()
         positions = dict(checkpoint.positions)
+        # A restore clears `_reached`, and an offset from before the restore must not be used.
         for segment_id in self._processing.keys() & self._finished.keys():
             positions[segment_id] = self._processing[segment_id]
         return replace(checkpoint, positions=positions)
@@ -308,16 +339,18 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             await race(super()._run_sessions(), self._auto_commit(self._auto_commit_seconds))
 
     def _registration(self) -> Register:
-        # These requests are idempotent, so resend any that the previous session may have lost.
+        # These requests are idempotent, so resend any that the previous connection may have lost.
         self._outgoing = list(self._unanswered.values())
 
+        # The reports of ended segments may have been lost too.
         for segment in self._receive_queue.owned.values():
             if isinstance(segment, CheckpointSegment):
                 segment.end_reported = False
 
         if self._membership.incarnation is None:
             return self._initial_registration
-        return Register(kind="CHECKPOINT")  # On reconnect, resume from the group's positions.
+        # A reconnect must not repeat the initial checkpoint, which could move the group back to it.
+        return Register(kind="CHECKPOINT")
 
     def _on_frame(self, frame: Frame) -> None:
         if isinstance(frame, Committed):
@@ -328,7 +361,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._notify()
 
     def _record_skipped(self, response: Committed, request: Commit | Restore | None) -> None:
-        """Record pruned segments. Commits report each one only once; restores report it every time."""
+        """Add the deleted segments that a response lists to `skipped`.
+
+        Successive commits can list the same segment, which is recorded only once. A restore reads the segment
+        anew, so its list is always recorded.
+        """
         reported = [Skipped(segment_id, tuple(resumed_at)) for segment_id, resumed_at in response.skipped]
         already_recorded = self.skipped if isinstance(request, Commit) else ()
         self.skipped += [skipped for skipped in reported if skipped not in already_recorded]
@@ -345,6 +382,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             self._notify()
 
     def _on_assignment(self, assignment: Assignment) -> None:
+        """Apply an assignment, and check whether the segments that it takes away were pruned."""
         previously_owned = dict(self._receive_queue.owned)
         if assignment.restored > self._restored:  # A restore invalidates all earlier progress.
             self._restored = assignment.restored
@@ -353,6 +391,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         super()._on_assignment(assignment)
 
+        # Drop the segments that are gone, and add those whose handover has begun.
         self._reportable = {
             segment: None
             for segment in self._receive_queue.owned.values()
@@ -365,7 +404,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._check_pruned(revoked)
 
     def _check_pruned(self, revoked: Iterable[OwnedRange]) -> None:
-        """Preview a commit to find out whether unfinished segments were reassigned or pruned."""
+        """Ask the server whether segments that were taken away before their end have been pruned.
+
+        An assignment does not say whether a missing segment was reassigned or pruned. A commit with `preview`
+        changes nothing, but its response lists the unread data that is gone. `_on_frame` adds that data to
+        `skipped`.
+        """
         positions = {
             segment.segment_id: segment.consumed
             for segment in revoked
@@ -415,10 +459,11 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         return super()._peek(limit)
 
     def _take(self, messages: list[Message], batch_size: int) -> None:
+        """Record that the application has received `messages`, in calls of `batch_size` messages each."""
         super()._take(messages, batch_size)
 
-        # A blocking consumer reports several receive calls at once. Each call has finished the messages of
-        # the call before it, so the application is still processing only those of the last call.
+        # A blocking consumer reports several receive calls at once. Each call implies that the messages of
+        # the call before it are processed. With 7 messages in calls of 3, only the message at index 6 is not.
         last_call_start = (len(messages) - 1) // batch_size * batch_size
         for index, message in enumerate(messages):
             if index == last_call_start and index > 0:
@@ -433,7 +478,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self._processing.setdefault(message_id.segment_id, message_id.offset)
 
     def _finish_processed(self, keep: Collection[int] = ()) -> None:
-        """Finish the segments that the application has passed. It is still processing those in `keep`."""
+        """Count the received messages as processed, and let their segments be reported or released.
+
+        A sealed segment without further messages is finished. The segments in `keep` are left out, because
+        the application is still processing their latest messages.
+        """
+        # A checkpoint group never divides a segment, so the segment id alone gives its key range.
         processed_keys = map(KeyRange, self._processing)
         segments = [*self._ended, *map(self._receive_queue.owned.get, processed_keys)]
         self._ended.clear()
@@ -450,6 +500,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                 self._notify()
 
     async def _release_segments(self, connection: Connection) -> None:
+        """Send the queued commits and restores, report finished segments, and release those that move."""
         outgoing, self._outgoing = self._outgoing, []
         for frame in outgoing:
             await connection.send(frame)
@@ -477,6 +528,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             await self._release(connection, segment)
 
     async def _release(self, connection: Connection, segment: OwnedRange) -> None:
+        """Hand a segment over. Its next owner starts at the first message that is not processed."""
         self._finished[segment.segment_id] = segment.consumed
         position = self._processing.get(segment.segment_id, segment.consumed)
         await connection.send(self._receive_queue.release(segment, position))
@@ -497,7 +549,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         await super().close()
 
     def _end_processing(self, error: BaseException | None) -> None:
-        """Count the last messages as processed if their receiver closes the consumer, or has returned."""
+        """Decide, before closing, where the next owners of the segments resume.
+
+        After an `error`, no positions are handed over, so the next owners resume from the last commit.
+        Otherwise, the last messages count as processed if the task or thread that received them is the one
+        that closes, or has returned. Any other receiver may still be working, so those messages come again.
+        """
         if self._process == current_process():  # In a forked child, closing does nothing.
             self._home_loop.require()
 
@@ -508,7 +565,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
 
 def _has_returned(caller: object) -> bool:
-    """Return False for a thread, which does not tell how it ended."""
+    """Return whether `caller` is a task that has ended normally. A thread does not tell how it ended."""
     if not isinstance(caller, asyncio.Task) or not caller.done() or caller.cancelled():
         return False
     return caller.exception() is None

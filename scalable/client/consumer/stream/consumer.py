@@ -10,7 +10,12 @@ This module has the public methods. The work is divided among its neighbours:
     reservations    The messages that open transactions have reserved.
     announcer       The callbacks for keys that arrive and leave.
 
-See docs/design/ordered-delivery.md for the terms, and for an example that runs through these modules.
+A *key range* is the part of a segment's keys that one consumer reads. A message is *unfinished* from when the
+application receives it until it is acknowledged. A *pending* message is unacknowledged, but its range has
+passed it. An acknowledgement in a transaction *reserves* a message until the transaction ends. A *lease* is
+the leader's promise that the consumer's ranges are still its own.
+
+See docs/design/ordered-delivery.md for the details, and for an example that runs through these modules.
 """
 
 from __future__ import annotations
@@ -118,6 +123,7 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._overdue: list[AnyRange] = []
         """The ranges whose missing acknowledgements the next wait for messages reports."""
         self._acknowledges_individually = False
+        """Whether the application has ever acknowledged a single message, and so may skip some on purpose."""
 
         self._stream_control = StreamControl(
             self._receive_queue,
@@ -149,7 +155,11 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._acknowledge_only((message,), transaction)
 
     def _acknowledge_only(self, messages: Iterable[Message], transaction: BaseTransaction | None) -> bool:
-        """Acknowledge these messages and no earlier ones. Return False if any has been reassigned."""
+        """Acknowledge these messages and no earlier ones. Return False if any has been reassigned.
+
+        A worker always takes this path. A cumulative acknowledgement would also cover the messages that are
+        queued or running in its other handlers.
+        """
         self._record_activity()
         self._acknowledges_individually = True
 
@@ -217,9 +227,19 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._is_member() and (self._announcer is None or self._announcer.check())
 
     def _is_revoked(self, message: Message) -> bool:
+        """Return whether the application was told that a message's key has left.
+
+        The answer is False while a callback is due or the lease has ended, because the announced keys may
+        then be out of date.
+        """
         return self._announcer is not None and self._may_start() and not self._announcer.is_assigned(message)
 
     def _report_overdue(self, now: float) -> None:
+        """Note the ranges whose unfinished messages have delayed others for a whole poll interval.
+
+        `_raise_overdue` reports them when the application next waits for messages. An application that
+        acknowledges cumulatively also gets a warning now.
+        """
         overdue = self._receive_queue.list_overdue(now, self._poll_timer.interval_seconds)
         if not overdue:
             return
@@ -241,7 +261,11 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         self._raise_overdue()
 
     def _raise_overdue(self) -> None:
-        """Tell an application that is about to wait for messages that they wait for its acknowledgements."""
+        """Raise AcknowledgementOverdue if a range that `_report_overdue` noted still has unfinished messages.
+
+        The application is about to wait for messages that cannot come until it acknowledges. If it
+        acknowledges individually, it only gets a warning.
+        """
         overdue, self._overdue = self._overdue, []
         for owned in overdue:
             if not self._receive_queue.is_current(owned):

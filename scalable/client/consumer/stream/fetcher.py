@@ -1,4 +1,17 @@
-"""The consume socket: attach a node's key ranges, grant permits and send acknowledgements."""
+"""The consume socket: attach a node's key ranges, grant permits and send acknowledgements.
+
+A consumer has one `StreamFetcher` for each node that serves any of its key ranges. The topic's leader, which
+runs the *controller*, chooses those nodes. The frames are in `scalable.wire.frames.consume`.
+
+* A *key range* is the part of a segment's keys that one consumer reads. The `key` of an `OwnedRange`
+  identifies the range. Its *generation* numbers one period of ownership.
+* An *attachment* is a node's delivery of one range over this socket, from `attach` until `detached`.
+* A range is *local* if it is assigned to this fetcher's node.
+* Each *permit* lets the node send one more message of a range. The *window* limits the bytes of all ranges.
+
+Example: a range is assigned. `wake` makes the send loop attach it with its first permits. As the application
+takes messages, the range calls `send_now` for more permits, and `send_with_next_acks` for its progress.
+"""
 
 from __future__ import annotations
 
@@ -68,6 +81,7 @@ class NodeRoute:
         self._probes = Backoff(first_seconds=1.0, limit_seconds=MAX_PROBE_INTERVAL_SECONDS)
 
     async def connect(self, open_at: Open) -> Connection:
+        """Connect to the preferred node, or to the fallback if the preferred node cannot be reached."""
         if self._fallback().url != self.url:
             connection = await self._try_preferred(open_at)
             if connection is not None:
@@ -75,11 +89,16 @@ class NodeRoute:
                 self._probes.reset()
                 return connection
 
+        # Ask again, because the fallback follows the leader, and may have changed during the attempt.
         self._is_detour = self._fallback().url != self.url
         return await open_at(self._fallback())
 
     async def end_detour(self, open_at: Open) -> None:
-        """Raise ConnectionLost once the preferred node can replace the fallback. Never returns."""
+        """While the fallback is in use, probe the preferred node. Raise ConnectionLost once it answers.
+
+        The error makes the fetcher reconnect. This method never returns, because that would end the `race` in
+        which it runs, and with it the connection.
+        """
         while self._is_detour:
             await asyncio.sleep(self._probes.next_seconds())
             if probe := await self._try_preferred(open_at):
@@ -144,7 +163,9 @@ class StreamFetcher:
         self._due: dict[OwnedRange, None] = {}
         """The ranges whose requests the send loop takes when it next wakes."""
         self._all_due = False
+        """Whether the send loop must look at all ranges, not only at those in `_due`."""
         self._window_due = False
+        """Whether the node must be told a new limit for the window."""
 
         self._acks_due: dict[OwnedRange, None] = {}
         """The ranges whose acknowledgements wait until `_next_ack_at`."""
@@ -154,7 +175,7 @@ class StreamFetcher:
         self._attachments: dict[KeyRange, OwnedRange] = {}
         """Ranges for which `attach` was sent and `detached` has not arrived."""
         self._detaching: set[KeyRange] = set()
-        """Stale attachments for which `detach` was sent. Their ranges may already read from another node."""
+        """The attachments of ranges that are gone or have moved, for which `detach` was sent."""
 
     @property
     def url(self) -> str:
@@ -215,6 +236,7 @@ class StreamFetcher:
         )
 
     async def _session(self) -> None:
+        """Serve one connection. When it ends, the local ranges are detached, and attach again on the next."""
         self._window = ReceiveWindow(
             self._prefetch, self._receive_queue.buffered_bytes, self._count_sockets, start_small=True
         )
@@ -245,10 +267,14 @@ class StreamFetcher:
             # Decide on all requests before the first send, during which the assignment can change.
             requests = list(self._take_requests(self._prefetch.within(welcome.permits)))
             for group in _group(requests, group_size):
+                # A single request needs no envelope.
                 await connection.send(group[0] if len(group) == 1 else Requests(frames=group))
 
     def _take_requests(self, prefetch: int) -> Iterator[Request]:
-        """Yield the requests of the ranges that have asked, or of all ranges after a `wake`."""
+        """Yield the requests of the ranges that have asked, or of all ranges after a `wake`.
+
+        `prefetch` is the number of messages to buffer per segment. Yielding a request counts as sending it.
+        """
         due_ranges = self._due | self._take_due_acks()
         self._due = {}
 
@@ -291,9 +317,11 @@ class StreamFetcher:
         self._wake.set()
 
     def _is_stale_attachment(self, owned: OwnedRange) -> bool:
-        """Return whether the range is gone, or has moved to another node, even if it moved back.
+        """Return whether this socket must detach a range that no longer reads from it.
 
-        A node keeps the reader of a drained range until it is detached, so a replay would collect thousands.
+        The range is gone, or it has moved to another node, even if it has moved back since. A node keeps its
+        reader even for a finished range until it is detached, so a replay of many segments would otherwise
+        collect thousands of readers.
         """
         if not self._is_attached_here(owned):
             return False
@@ -331,6 +359,7 @@ class StreamFetcher:
                 yield Flow(segment_id=segment_id, permits=permits, hashes=hashes)
 
     def _attach(self, owned: OwnedRange, prefetch: int) -> Iterator[Request]:
+        """Yield the request that starts the delivery of a range where it last stopped."""
         owned.begin_attachment()
         self._attachments[owned.key] = owned
         self._detaching.discard(owned.key)  # An unanswered detach belongs to an earlier generation.
@@ -338,8 +367,9 @@ class StreamFetcher:
         permits = owned.initial_permits(prefetch)
         segment_id, hashes = owned.key
 
+        # A new timeline means that the database was restarted, failed over or restored. That may have lost
+        # acknowledgements that were already confirmed, although it kept their messages.
         if self._membership.history.timeline_changed and owned.acknowledges:
-            # A rollback may have lost confirmed acknowledgements, although it kept their messages.
             owned.ledger.resend_all()
             yield from self._receive_queue.take_acks(owned)
 
@@ -387,6 +417,7 @@ class StreamFetcher:
         if isinstance(frame, Detached):
             self._end_attachment(key, frame.generation)
             if owned is not None:
+                # The range may have waited for this frame to attach again.
                 self.send_now(owned)
 
         if owned is None or frame.generation != owned.generation:
@@ -403,12 +434,18 @@ class StreamFetcher:
         self._receive_queue.review(owned)
 
     def _end_attachment(self, key: KeyRange, generation: int) -> None:
+        """Forget an attachment that the node has ended, unless it belongs to another generation."""
         attached = self._attachments.get(key)
         if attached is not None and attached.generation == generation:
             del self._attachments[key]
             self._detaching.discard(key)
 
     def _on_error(self, frame: ErrorFrame) -> None:
+        """Handle an error from the node. An error about one range normally pauses that range for a second.
+
+        Two errors concern the whole consumer, and are raised: a stored batch is lost, or another consumer has
+        taken over this consumer's name.
+        """
         error = error_from_frame(frame)
         if isinstance(error, StoredBatchLost):
             raise error
@@ -438,7 +475,10 @@ class StreamFetcher:
 
 
 def _group(requests: list[Request], size: int) -> Iterator[list[Request]]:
-    """Divide requests into frames of at most `size`, counting each offset range as a request."""
+    """Divide requests into groups that each fit one frame.
+
+    A group has at most `size` requests. Each run of offsets in an `Ack` counts as a further request.
+    """
     group: list[Request] = []
     group_weight = 0
 

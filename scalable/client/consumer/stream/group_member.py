@@ -9,6 +9,12 @@ A *session* is the consumer's membership of the subscription. It outlasts a lost
 period*. An *assignment* lists all of the consumer's ranges. A *lease* is the leader's answer to a heartbeat,
 and promises that the session lasts until a certain time. See docs/design/ordered-delivery.md#leases.
 
+The leader runs the *controller*, so its socket has that name. The *poll timer* measures how long the
+application has made no progress, and is paused inside `with self._poll_timer`. A *pending* message is
+unacknowledged, but its range has passed it. The consumer reports and *claims* such messages in `sync`
+requests. A *release* ends the handover of a range. `_membership.incarnation` identifies the topic, and is
+None until the first assignment.
+
 Invariants:
 
 * The application gets a message only during a lease. A consumer that is cut off cannot be told that its keys
@@ -24,7 +30,7 @@ Example: a consumer starts, loses its connection to the leader, and closes.
 2. `_on_assignment` passes the ranges to the receive queue, and starts a fetcher for each node that they name.
 3. `_on_lease` gets the answer to the first heartbeat. From now on, the application receives messages.
 4. The connection breaks. The fetchers read on, and the application continues until the lease ends.
-5. `_session` connects and registers again. The assignment has the same generations, so the buffers stay.
+5. `_serve_connection` registers again. The assignment lists the same ranges, so the buffers stay.
 6. `close` waits for the acknowledgements. `_report` then sends `leave`, and the leader closes the socket.
 """
 
@@ -101,7 +107,7 @@ CLOSE_LEFT = 1000
 
 
 class SessionState(Enum):
-    """How far the latest controller session has come."""
+    """How far the latest connection to the leader has come."""
 
     OPEN = auto()
     STALLED = auto()
@@ -127,6 +133,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._task: asyncio.Task[None] | None = None
         self._session_state = SessionState.OPEN
         self._is_registered = asyncio.Event()
+        """Set once the current connection has received an assignment."""
 
         self._lease_end = monotonic()
         """No message may start from this time on. Until the first lease arrives, it is in the past."""
@@ -159,7 +166,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     @abstractmethod
     def _registration(self) -> Register:
-        """Return the frame that joins the subscription. Called for each new session."""
+        """Return the frame that joins the subscription. Called for each new connection."""
 
     @abstractmethod
     async def _release_segments(self, connection: Connection) -> None:
@@ -248,6 +255,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             await self._flush_and_leave(timeout_seconds)
 
     async def _flush_and_leave(self, timeout_seconds: float) -> None:
+        """Wait for the unconfirmed acknowledgements, leave the subscription, and stop all tasks.
+
+        The wait can take `timeout_seconds`. Leaving gets the time that remains, and up to `LEAVE_SECONDS`
+        more.
+        """
         self._advance(State.FLUSHING)
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds + min(timeout_seconds, LEAVE_SECONDS)
@@ -272,6 +284,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             logger.info("Consumer %s timed out flushing acknowledgements", self.name)
 
     async def _leave(self, session: asyncio.Task[None], seconds: float) -> None:
+        """Make the `session` task send `leave`, and wait until it has ended or the time is up."""
         self._advance(State.LEAVING)
         self._backoff.cap_delay(MAX_LEAVE_RETRY_SECONDS)
         self._notify()
@@ -302,6 +315,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         super()._fail(error)
 
     def _notify(self) -> None:
+        """Wake all waiters after a change. First, schedule any redelivery or callback that has become due."""
         self._reservations.request_redelivery()
         if self._announcer:
             self._announcer.check()
@@ -310,8 +324,14 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     # Messages
 
     def _next_message(self) -> Message | None:
-        """Take a message in one step. After None, the caller tries `_peek`, which also handles callbacks."""
-        if aborts.last or self._reservations.is_transactional:  # Checking here saves a call per message.
+        """Take the next message in one step, which is faster than `_peek` and `_take`.
+
+        Return None if no message is buffered, the lease has ended, or the application has key callbacks. The
+        caller then tries `_peek`, which also handles the callbacks.
+        """
+        # `aborts.last` is 0 until any transaction of this process aborts. Without transactions, this check
+        # saves a call per message.
+        if aborts.last or self._reservations.is_transactional:
             self._reservations.before_receive()
         if self._announcer or monotonic() >= self._lease_end:
             return None
@@ -360,9 +380,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
     # Controller session
 
     async def _keep_session(self) -> None:
+        """Stay registered until the consumer has left. Pass a fatal error on to the application."""
         try:
             await self._run_sessions()
         except TopicNotFound as error:
+            # A topic that the consumer has already been assigned must have been deleted since.
             was_registered = self._membership.incarnation is not None
             self._fail(TopicDeleted(topic=str(self.topic)) if was_registered else error)
         except Exception as error:
@@ -380,7 +402,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 self._session_state = SessionState.OPEN
 
     async def _session(self) -> None:
-        """Serve one connection to the topic's leader. Return only when the consumer has left."""
+        """Serve one connection to the topic's leader. Return only when the consumer has left.
+
+        Every other end raises an error, on which `run_with_retries` decides whether to connect again. If the
+        node is not the leader, the next attempt goes to the node that it has named.
+        """
         hello = self._membership.hello()
         address = self._address.at(self._leader_url)
         self._leader_url = None  # A redirect counts for one attempt, because that leader may fail.
@@ -430,6 +456,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         return self._state is State.FLUSHING and not self._receive_queue.pending.is_confirmed
 
     async def _register_and_serve(self, connection: Connection, address: ServiceAddress) -> None:
+        """Register, and run the loops that share the connection until one of them ends or fails."""
         await connection.send(self._registration())
 
         loops = [
@@ -440,7 +467,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._check_waits(connection),
             self._send_syncs(connection),
         ]
-        if self._membership.incarnation is None:  # Connect for reading while the leader registers.
+        # On the first start, open a socket for reading while the leader registers. A fetcher can take it
+        # over.
+        if self._membership.incarnation is None:
             loops.append(self._spare.offer(address, "consume", self.topic, self.subscription))
         await race(*loops)
 
@@ -467,9 +496,11 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 self._on_frame(frame)
 
     def _on_error(self, frame: ErrorFrame) -> None:
+        """Raise an error that ends the consumer's session. Log any other error."""
         error = error_from_frame(frame)
 
-        # Act before the socket closes, so that the application receives no more buffered messages.
+        # Act before the socket closes, so that the application receives no more buffered messages. A session
+        # is superseded when another consumer registers under the same name.
         if isinstance(error, SessionSuperseded):
             self._fail(error)
             raise error
@@ -488,8 +519,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         had_ended = monotonic() >= self._lease_end
         self._lease_end = lease.until_ms / 1_000
 
-        # If the grace period has become shorter, the planned heartbeat could be too late, so one is sent now.
         grace_seconds = lease.grace_ms / 1_000
+        # The planned heartbeat could be too late for a grace period that is new or has become shorter, so one
+        # is sent now. That is unnecessary if even the longest pause between heartbeats is short enough.
         is_shorter = self._grace_seconds is None or grace_seconds < self._grace_seconds
         if is_shorter and grace_seconds < HEARTBEATS_PER_PERIOD * MAX_HEARTBEAT_SECONDS:
             self._is_heartbeat_due.set()
@@ -514,15 +546,16 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             await self._release_segments(connection)
             await changed.wait()
 
+        # A consumer that has failed or is ABORTING hands over no progress.
         if self._state is State.LEAVING and self._failure is None:
             await self._before_leave(connection)
         await self._send_leave(connection)
 
     async def _check_waits(self, connection: Connection) -> None:
-        """Run the timers of waiting ranges, and repeat the releases that have had no effect."""
+        """Run the timers of the ranges that delay a handover or a child segment, and repeat lost releases."""
         queue = self._receive_queue
         # A release is repeated if it is outstanding at two checks in a row. The first check is at once,
-        # because the previous session may have lost its releases.
+        # because the previous connection may have lost its releases.
         earlier_releases = set(queue.released)
         repeat_at = 0.0
 
@@ -530,7 +563,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             now = monotonic()
             queue.check_waits(now)
             self._report_overdue(now)
-            if queue.has_releasable:  # No confirmation follows if the cursor was already ahead.
+            # Wake `_report`, which sends the releases. A confirmation would do that, but none follows if the
+            # server's cursor was already ahead.
+            if queue.has_releasable:
                 self._notify()
 
             if now >= repeat_at and self._state < State.LEAVING:
@@ -550,7 +585,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         await self._is_registered.wait()
 
         queue = self._receive_queue
-        if queue.pending.request is not None:  # The previous session has lost this request or its response.
+        # The previous connection has lost this request or its response.
+        if queue.pending.request is not None:
             await self._send_sync(connection, queue.pending.request)
 
         while True:
@@ -578,6 +614,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         return await self._wait_for_sync(self._receive_queue.pending.flush())
 
     async def _wait_for_sync(self, request_id: int) -> bool:
+        """Wait until this `sync` request is stored. Return False if the consumer stops first."""
         while self._receive_queue.pending.confirmed_id < request_id:
             if self._state is State.CLOSED or self._task is None or self._task.done():
                 return False
@@ -589,8 +626,14 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._raise_failure()
 
     async def _send_heartbeats(self, connection: Connection) -> None:
-        """Renew the deadline. The server enforces it, because a hung handler can block this event loop."""
+        """Keep telling the leader how much longer the application may go without progress.
+
+        The leader evicts the consumer after that time, and answers each heartbeat with a lease. The consumer
+        cannot enforce the deadline itself, because a hung handler can block this event loop.
+        """
         pause_seconds = min(self._poll_timer.interval_seconds / HEARTBEATS_PER_PERIOD, MAX_HEARTBEAT_SECONDS)
+        # A worker is saturated while long jobs occupy all its handlers. The leader learns of a change at
+        # once, so that it can move waiting keys to other consumers.
         self._poll_timer.saturation_events.add(self._is_heartbeat_due)
 
         while True:
@@ -645,7 +688,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._fetchers[url] = fetcher, task
 
     async def _close_unused_fetchers(self) -> None:
-        """Disconnect from nodes that serve no segment. Not at once, since a child segment may follow."""
+        """Disconnect from nodes that serve none of the ranges.
+
+        This runs periodically instead of at each assignment, because a child segment may soon need the node.
+        """
         while True:
             await asyncio.sleep(UNUSED_FETCHER_SECONDS)
             used_urls = {owned.assigned.url.rstrip("/") for owned in self._receive_queue.owned.values()}

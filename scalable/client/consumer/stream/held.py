@@ -5,6 +5,10 @@ ways. `hold` takes a message that the application already has out of its range, 
 `add_claims` buffers waiting messages that the leader has handed out. The application notices neither: it
 acknowledges them like any others, also cumulatively, and even if the range is gone.
 
+A *key id* is the hash of a message's key. A *location* is a segment id and an offset. A *turn* numbers the
+order in which the application received messages (see `turns`). A *suspect* is a message that may have crashed
+an earlier consumer.
+
 `PendingMessages` knows the held messages by key, which the server needs. This module groups them by segment
 and by when the application got them, which acknowledgements need. For transactions, see `reservations`.
 
@@ -45,9 +49,12 @@ class HeldRange:
     """Messages of one segment that were held or claimed together. They are acknowledged like an `OwnedRange`.
 
     Attributes:
+        key: The key range that the messages came from, or the whole segment if they were claimed.
         key_ids: The key id of each unacknowledged message, by ascending offset.
         last_turn: The application receives all the messages before any turn with a higher number.
+        on_acknowledged: Removes the message at an offset, and reports the acknowledgement to the server.
         consumed: The application has received the messages before this offset.
+        consumed_at_abort: The value of `consumed` when a transaction last aborted. See `reservations`.
         reserved_from: The first offset reserved by a transaction. Cumulative acknowledgements wait there.
         recalled: The owned ranges whose handover began while these messages were held.
     """
@@ -63,6 +70,7 @@ class HeldRange:
     reserved_from: int = maxsize
     recalled: set[AssignedSegment] = field(default_factory=set)
     _deferred_position: int = 0
+    """How far cumulative acknowledgements would have come if no message were reserved."""
 
     @property
     def segment_id(self) -> int:
@@ -80,7 +88,11 @@ class HeldRange:
         self.recalled.update(owned.parts or [owned.assigned])
 
     def is_recalled(self, offset: int) -> bool:
-        """Return whether the message's key is being handed over, in this segment or in a descendant."""
+        """Return whether the message's key is being handed over, in this segment or in a descendant.
+
+        The recalled range can belong to another segment than the message, so both halves of the key's hash
+        are compared: the segment hash chooses the segment, and the bucket hash the range in that segment.
+        """
         key_id = self.key_ids[offset]
         for assigned in self.recalled:
             first_hash, last_hash = assigned.hashes
@@ -109,7 +121,11 @@ class HeldRange:
             self.on_acknowledged(self, offset)
 
     def on_committed(self, position: int, offsets: Iterable[int]) -> None:
-        """The server has deleted these messages, but it frees their keys only when their holder says so."""
+        """Acknowledge the messages of a committed transaction: `offsets`, and all before `position`.
+
+        The commit has deleted these messages on the server. But the server frees their keys only when their
+        holder acknowledges them too.
+        """
         self.acknowledge(position)
         for offset in offsets:
             self.acknowledge_one(offset)
@@ -141,7 +157,10 @@ class Holdings:
         return held if held and held.generation == message.generation else None
 
     def hold(self, owned: OwnedRange, key_ids: Mapping[int, int], turn: int) -> None:
-        """Take over unfinished messages from their range, given their key ids by ascending offset."""
+        """Take over unfinished messages from their range, given their key ids by ascending offset.
+
+        `turn` must be higher than all turns so far. It becomes the `last_turn` of the new `HeldRange`.
+        """
         turns = owned.turns.between(min(key_ids), max(key_ids))
         held = self._add(owned.key, owned.generation, key_ids, turns, turn)
         held.consumed = owned.consumed
@@ -152,13 +171,17 @@ class Holdings:
         for offset, key_id in key_ids.items():
             self._pending.hold(Record((owned.segment_id, offset), owned.generation, key_id))
             owned.acknowledge_one(offset)  # The range passes it. The record keeps it unacknowledged.
+        # The range's progress counts as unconfirmed until the `sync` request with these records is stored.
         owned.records_sync_id = self._pending.covering_id
 
     def add_claims(self, claims: Sequence[Claim], messages: Iterable[Message], turns: Iterator[int]) -> None:
-        """Buffer the messages of these claims. `messages` is sorted by location, and can have others too.
+        """Buffer the messages of these claims, in one new `HeldRange` for each segment.
 
-        A claimed message that is missing from `messages` was deleted, or acknowledged on a peer. It is
-        acknowledged here, so that its key can continue.
+        `messages` is sorted by location, has one generation, and can include unclaimed messages, which are
+        ignored. `turns` supplies the next turn numbers.
+
+        A claimed message that is missing from `messages` was deleted, or acknowledged on a replication peer.
+        It is acknowledged here, so that its key can continue.
         """
         unmatched_claims: dict[Location, Claim] = {}
         for claim in claims:
@@ -179,6 +202,7 @@ class Holdings:
                     self.claims[location] = claim
 
             if key_ids:
+                # The messages can come from any range of the segment, and form a single turn.
                 self._add(KeyRange(segment_id), message.generation, key_ids, Turns([(turn, 0)]), turn)
 
         for location, claim in unmatched_claims.items():

@@ -1,5 +1,15 @@
 """Track which messages of a key range are unacknowledged, and what the server has yet to learn about that.
 
+A key range has only some of its segment's messages. Offsets between those messages count as acknowledged as
+soon as the range passes them.
+
+* The *frontier* is the offset up to which all is acknowledged, apart from the overtaken messages.
+* A message is *overtaken* if it is unacknowledged, but lies below the frontier.
+* The *position* is the first unacknowledged offset. The server's cursor follows the position.
+* A *run* is an interval of offsets, [first, end). Its type is `Range`, which is not a key range.
+* A *key id* is the hash of a message's key. It is needed only to divide a range or to make a message pending
+  (docs/design/ordered-delivery.md), so old key ids may be *forgotten* to save memory.
+
 Example: the range has offsets 0, 2, 3 and 5, and the application acknowledges only 3. The `frontier` moves to
 4, and 0 and 2 are `overtaken`. The `position` stays at 0, so the server is also sent the runs [1, 2) and [3,
 4). The first of them belongs to another range, and only fills the gap.
@@ -18,6 +28,7 @@ from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, sub
 Entry = tuple[int, int | None]
 """A message's offset and key id. The id is None if it is forgotten, or if the message is encrypted."""
 Hasher = Callable[[], Sequence[int | None]]
+"""Computes the key ids of a batch's messages, in the order of their offsets."""
 
 BATCH_WEIGHT = 16
 """Remembering a batch takes about as much memory as this many keys."""
@@ -33,6 +44,7 @@ class _Batch:
         self._key_ids = key_ids
 
     def between(self, start: int, end: int) -> Iterator[Entry]:
+        """Yield the batch's messages with offsets in [start, end)."""
         for index in range(bisect_left(self.offsets, start), bisect_left(self.offsets, end)):
             if callable(self._key_ids):
                 self._key_ids = self._key_ids()
@@ -69,11 +81,12 @@ class Ledger:
     # Messages
 
     def add(self, offsets: Sequence[int], key_ids: Hasher | Sequence[int | None]) -> None:
+        """Record a delivered batch. Its offsets must be higher than those of all earlier batches."""
         self._batches.append(_Batch(offsets, key_ids))
         self._weight += len(offsets) + BATCH_WEIGHT
 
     def truncate(self, end: int) -> None:
-        """Remove the messages from `end` on."""
+        """Remove the messages from `end` on, because the range has dropped them and will fetch them again."""
         while self._batches and self._batches[-1].offsets[-1] >= end:
             batch = self._batches[-1]
             kept_count = bisect_left(batch.offsets, end)
@@ -87,13 +100,14 @@ class Ledger:
     def forget_keys(self, *, keep: int, before: int) -> None:
         """Forget the keys of the oldest batches until about `keep` keys remain. Their offsets stay known.
 
-        Only batches that end before the offset `before` are affected.
+        Only batches that end before the offset `before` are affected. Their offsets move to `_forgotten`.
         """
         self._drop_passed()
 
         while self._weight > keep and self._batches[0].offsets[-1] < before:
             offsets = self._pop_batch().offsets
-            # A `range` of offsets is one run. A filtered batch has gaps, so each offset is a run.
+            # An unfiltered batch has a `range` of offsets, which is one run. A filtered batch has a list with
+            # gaps, so each offset is treated as a run of one. The slice below has the start of each run.
             run_length = len(offsets) if isinstance(offsets, range) else 1
             for first in offsets[::run_length]:
                 extends_last_run = self._forgotten and self._forgotten[-1] == first
@@ -119,7 +133,8 @@ class Ledger:
 
     def _find_forgotten_run(self, offset: int) -> int:
         """Return the index in `_forgotten` of the first run that ends after an offset."""
-        return bisect_right(self._forgotten, offset) // 2 * 2  # A run begins at each even index.
+        # The search lands on an odd index if the offset is inside a run. Round down to that run's start.
+        return bisect_right(self._forgotten, offset) // 2 * 2
 
     def _forgotten_from(self, start: int) -> Iterator[int]:
         """Yield the offsets of the forgotten runs from `start` on."""
@@ -129,8 +144,9 @@ class Ledger:
             yield from range(max(start, first), end)
 
     def ahead(self, end: int, start: int = 0) -> Iterator[Entry]:
-        """Yield the messages from the frontier up to `end`."""
+        """Yield the messages in [start, end) that are at or beyond the frontier, by ascending offset."""
         start = max(start, self.frontier)
+        # The forgotten messages are older than all remaining batches.
         if self._forgotten:
             for offset in takewhile(end.__gt__, self._forgotten_from(start)):
                 yield offset, None
@@ -141,7 +157,7 @@ class Ledger:
             yield from batch.between(start, end)
 
     def unfinished(self, end: int, start: int = 0) -> Iterator[Entry]:
-        """Yield the messages before `end` that are not acknowledged."""
+        """Yield the unacknowledged messages in [start, end), by ascending offset."""
         for entry in self.overtaken.items():
             offset, _ = entry
             if offset >= end:
@@ -159,7 +175,11 @@ class Ledger:
         return next(iter(self.overtaken), self.frontier)
 
     def pass_gap(self, fetched: int) -> None:
-        """Move the frontier to the next message, or to `fetched` if there is none."""
+        """Move the frontier over offsets at which this range has no message.
+
+        The frontier stops at the next message. If there is none, the frontier moves to `fetched`, the offset
+        up to which the node has sent everything.
+        """
         self._drop_passed()
 
         if self._forgotten:
@@ -184,10 +204,12 @@ class Ledger:
             self.frontier = offset + 1
         elif offset in self.overtaken:
             del self.overtaken[offset]
+            # `_find_unsent` detects new acknowledgements only from the sent frontier on.
             if offset < self._sent_frontier:
                 self._unsent.append((offset, offset + 1))
 
     def acknowledge_overtaken(self, end: int) -> None:
+        """Acknowledge the overtaken messages before `end`."""
         for offset in list(takewhile(end.__gt__, self.overtaken)):
             self.acknowledge_one(offset)
 
@@ -195,6 +217,7 @@ class Ledger:
 
     @property
     def is_confirmed(self) -> bool:
+        """Whether the server has confirmed every acknowledgement, including the runs beyond `position`."""
         if self.durable >= self.frontier:
             return True
         return self.durable >= self.position and not (self._in_flight or self._find_unsent())
@@ -215,7 +238,10 @@ class Ledger:
         return clip_ranges(ranges, self.position, self.frontier)
 
     def take_unsent(self) -> Ranges | None:
-        """Return the ranges to send along with `position`, or None if there is no news."""
+        """Return the acknowledged runs to send along with `position`, and count both as sent.
+
+        The result is empty if only the position has moved, and None if there is nothing to send.
+        """
         ranges = self._find_unsent()
         self._unsent = []
         self._sent_frontier = self.frontier
@@ -236,11 +262,11 @@ class Ledger:
             self._in_flight = subtract_ranges(self._in_flight, merge_ranges([(0, position), *ranges]))
 
     def resend(self) -> None:
-        """Send the unconfirmed acknowledgements again."""
+        """Make the next `take_unsent` repeat the acknowledgements that the server has not confirmed."""
         self._unsent += self._in_flight
         self._sent_position = self.durable
         self._in_flight = ()
 
     def resend_all(self) -> None:
-        """Send even the confirmed acknowledgements again."""
+        """Make the next `take_unsent` repeat all acknowledgements, even the confirmed ones."""
         self._sent_position = self._sent_frontier = 0

@@ -5,6 +5,17 @@ acknowledges every offset that it has passed, except those of its *unfinished* m
 application has taken and not acknowledged. A message that becomes pending leaves the range, and counts as
 acknowledged here.
 
+Terms (docs/design/ordered-delivery.md has the full story):
+
+* A *key range* is the part of a segment's messages whose 16-bit *bucket hashes* lie in an interval. The
+  server can *divide* a range into *parts*. A *key id* is the full hash of a message's key.
+* A *generation* numbers one period of ownership of the range.
+* A *pending* message is unacknowledged, but is stored in a row of its own so that its range can move on. A
+  key is *blocked* while its next messages must wait for such a message.
+* A message is *reserved* while an open transaction has acknowledged it. An abort *rewinds* the range.
+* A range is *attached* while a node sends its messages. Each *permit* lets the node send one message.
+* A range is *releasing* during its handover to another consumer.
+
 Example: a batch has offsets 0 to 5, of which 0, 2, 3 and 5 are in this range.
 
                             buffer      fetched    consumed   acknowledged
@@ -86,15 +97,17 @@ class OwnedRange:
     """
 
     acknowledges: ClassVar[bool] = True
+    """False for the segments of a checkpoint consumer, which sends no acknowledgements."""
 
     def __init__(self, assigned: AssignedSegment) -> None:
         self.assigned = assigned
         self.key = KeyRange(assigned.segment_id, assigned.hashes)
+        """Identifies this key range. It is not a message key."""
         self.segment_id = assigned.segment_id
         self.generation = assigned.generation
         self.is_whole = self.key.is_whole
         self.parts: Sequence[AssignedSegment] = ()
-        """What the server has divided this range into."""
+        """What the server has divided this range into. Empty unless this consumer has yet to follow."""
         self.sender: Sender | None = None
 
         self.fetched = self.consumed = assigned.position
@@ -152,6 +165,7 @@ class OwnedRange:
 
     @property
     def acknowledged(self) -> int:
+        """The offset before which everything is acknowledged. Reading it moves past other ranges' offsets."""
         self._pass_gap()
         return self.ledger.position
 
@@ -174,6 +188,7 @@ class OwnedRange:
 
     @property
     def wants_messages(self) -> bool:
+        """Whether a node should send messages. A new range first waits for its blocked keys."""
         return not (self.keys_sync_id or self.is_segment_paused or self.rewound or self.is_releasing)
 
     @property
@@ -188,7 +203,10 @@ class OwnedRange:
         return self.ledger.frontier <= offset < self.consumed or offset in self.ledger.overtaken
 
     def is_recalled(self, offset: int) -> bool:
-        """Return whether a worker should leave this message to the next owner, rather than start it."""
+        """Return whether a worker should leave this message to the next owner, rather than start it.
+
+        The answer is the same for all offsets. Only `HeldRange`, which has the same method, needs the offset.
+        """
         return self.is_releasing
 
     def unfinished_offsets(self, start: int = 0, end: int = maxsize) -> Iterator[int]:
@@ -203,11 +221,16 @@ class OwnedRange:
     # Messages
 
     def deliver(self, delivery: Delivery, topic: TopicName) -> None:
-        """Buffer the messages that have not been fetched before."""
+        """Buffer the messages of a delivered batch that this range has not fetched before.
+
+        Example: a batch has offsets 10 to 19, the node was asked to start at 12, and `fetched` is 15. The
+        node has charged permits for 12 to 19. The range frees the permits of 12 to 14, and buffers 15 to 19.
+        """
         header = decode_header(delivery.batch)
         base_offset = delivery.base_offset
+        # A node can filter a batch, so that only this range's unacknowledged messages remain. It then sends
+        # the original size as `stored_count`, and the indexes of the remaining messages as `positions`.
         end_offset = base_offset + (delivery.stored_count or header.count)
-        # A node that has filtered the batch for this range lists the positions of the remaining messages.
         offsets = [base_offset + index for index in delivery.positions] or range(base_offset, end_offset)
 
         # A batch can begin before the requested offset. The node has charged permits for the messages from
@@ -242,7 +265,10 @@ class OwnedRange:
         self.fetched = end_offset
 
     def forget_keys(self, keep: int) -> None:
-        """Bound the memory for an application that acknowledges late or never."""
+        """Let the ledger forget key ids, so that late acknowledgements do not make the memory grow.
+
+        The key ids of all buffered messages remain, and those of about `keep` consumed messages.
+        """
         buffered_weight = len(self.buffer) + BATCH_WEIGHT * len(self._batches)
         self.ledger.forget_keys(keep=keep + buffered_weight, before=self.consumed)
 
@@ -273,8 +299,10 @@ class OwnedRange:
         return messages
 
     def _on_consumed(self, last: Message, count: int) -> None:
+        """Record that the application has received `count` messages up to `last`."""
         self.consumed = last.message_id.offset + 1
 
+        # A batch's bytes are freed when the application has received the batch's last message.
         while self._batches:
             batch_end, size_bytes = self._batches[0]
             if batch_end > self.consumed:
@@ -297,6 +325,7 @@ class OwnedRange:
 
     def initial_permits(self, prefetch: int) -> int:
         """Reset flow control and return the permits for the `attach` frame."""
+        # Messages that are still buffered from an earlier attachment count towards the prefetch limit.
         permits = max(1, prefetch - len(self.buffer))
         self._granted = permits + len(self.buffer)
         self.owed_permits = 0
@@ -313,7 +342,11 @@ class OwnedRange:
         return permits
 
     def skip_to(self, position: int, *, aborted: int = 0) -> None:
-        """Advance past offsets without messages, of which the last `aborted` were aborted."""
+        """Advance to `position`, because the node reports that the range has no further messages before it.
+
+        The last `aborted` of those offsets belong to aborted transactions. Only `CheckpointSegment` uses that
+        number, to tell them from deleted messages.
+        """
         if not self.ignores_deliveries:
             self.fetched = max(self.fetched, position)
             self._request_ack()
@@ -332,6 +365,7 @@ class OwnedRange:
         """Drop the buffered messages, and ignore deliveries until the range is attached again."""
         self._stop_reading()
         if self.buffer:
+            # The frontier is ahead of `consumed` if it has passed the offsets of other ranges.
             self.fetched = max(self.consumed, self.ledger.frontier)
             self.end_offset = None
             self.ledger.truncate(self.consumed)
@@ -340,7 +374,10 @@ class OwnedRange:
             self.buffered_bytes = 0
 
     def begin_turn(self, number: int, *, keep: int) -> None:
-        """Note that the application's next messages come from here. Remember about `keep` such turns."""
+        """Note that the application's next messages come from this range, in the turn with this `number`.
+
+        The range remembers about `keep` turns. The module `turns` explains what they are for.
+        """
         self.has_turn = True
         self.turns.append((number, self.consumed))
         if len(self.turns) % TRIM_TURNS == 0:
@@ -364,7 +401,8 @@ class OwnedRange:
         if ledger.overtaken:
             ledger.acknowledge_overtaken(position)
 
-        # A request that is already planned will include this progress, unless the range has just run empty.
+        # A request that is already planned will include this progress. But once the buffer is empty, a
+        # handover or a child segment may be waiting, and `_request_ack` must decide whether to send at once.
         if not (self._is_ack_requested and self.buffer):
             self._request_ack()
 
@@ -374,32 +412,38 @@ class OwnedRange:
             self._request_ack()
 
     def _request_ack(self) -> None:
-        """Have the progress sent: at once if others wait for it, and otherwise with the next group."""
+        """Have the progress sent with the next group of acknowledgements, or at once if others wait."""
         if self.sender is None:
             return
 
+        # The next owner waits for a releasing range, and the child segments wait for an exhausted one.
         is_awaited = self.is_releasing or self.is_exhausted
         if is_awaited and not self.has_unfinished:
-            self.sender.send_now(self)  # The next owner or the child segments wait for it.
+            self.sender.send_now(self)
         elif not self._is_ack_requested:
             self._is_ack_requested = True
             self.sender.send_with_next_acks(self)
 
     def on_committed(self, position: int, offsets: Iterable[int]) -> None:
         """Record that a transaction has acknowledged the offsets and everything before `position`."""
+        # The commit has already moved the server's cursor to `position`.
         self.ledger.confirm(position)
+        # Ordinary acknowledgements that stopped at a reserved message can go on now.
         self.acknowledge(max(position, self._deferred_position))
         for offset in sorted(offset for offset in offsets if offset >= position):
             self.acknowledge_one(offset)
 
     def take_acks(self) -> list[Ack]:
-        """Return the frames for the unsent acknowledgements."""
+        """Return the frames for the unsent acknowledgements, and count them as sent.
+
+        Each frame has the position, and some of the runs of offsets that are acknowledged beyond it.
+        """
         self._is_ack_requested = False
         position = self.acknowledged
         if (ranges := self.ledger.take_unsent()) is None:
             return []
 
-        # Without any ranges, one frame must still carry the position.
+        # Without any such runs, one frame must still carry the position.
         return [
             Ack(
                 segment_id=self.segment_id,
@@ -425,7 +469,7 @@ class OwnedRange:
 
     @property
     def is_divisible(self) -> bool:
-        """Whether each unfinished message belongs to one known part, and none is reserved."""
+        """Whether the unfinished messages can be sorted into parts: all keys are known, none is reserved."""
         key_ids = map(itemgetter(1), self.ledger.unfinished(self.consumed))
         return self.reserved_from == maxsize and None not in key_ids
 
@@ -442,12 +486,14 @@ class OwnedRange:
             elif part_with_key := find_part(parts, bucket_hash(key_id)):
                 part_with_key.ledger.overtaken[offset] = key_id
 
+        # A rewound range will be read again, so its parts need none of its other messages.
         if not self.rewound:
             self._divide_unfinished(parts)
             self._divide_buffer(parts)
         return parts
 
     def _make_part(self, assigned: AssignedSegment) -> OwnedRange:
+        """Return a part that has this range's positions, but no messages yet."""
         part = OwnedRange(assigned)
         part.fetched = self.fetched
         part.consumed = self.consumed
@@ -457,7 +503,8 @@ class OwnedRange:
         part.keys_sync_id = self.keys_sync_id
         part.records_sync_id = self.records_sync_id
 
-        # The part repeats the acknowledgements in flight, because their confirmations name the old range.
+        # The part's ledger starts at the confirmed position, so the part repeats the acknowledgements in
+        # flight. Their confirmations name the old range, and would not reach the part.
         part.ledger = Ledger(min(self.ledger.durable, self.ledger.position))
         part.ledger.frontier = self.ledger.frontier
         return part
@@ -475,6 +522,7 @@ class OwnedRange:
                 offsets, key_ids = zip(*entries, strict=True)
                 part.ledger.add(offsets, key_ids)
 
+            # The older turns matter only for deciding which unfinished messages an acknowledgement covers.
             has_unfinished = entries or part.ledger.overtaken
             part.turns = Turns(self.turns if has_unfinished else self.turns[-1:])
 
@@ -483,9 +531,11 @@ class OwnedRange:
         buffered = list(self.buffer)
         start = 0
         for end_offset, size_bytes in self._batches:
+            # The messages of this batch are `buffered[start:end]`.
             end = bisect_left(buffered, end_offset, start, key=_offset)
             shares: defaultdict[OwnedRange, list[Message]] = defaultdict(list)
             for message in buffered[start:end]:
+                # A message has no part if another consumer now owns its hash. It is dropped.
                 if part := find_part(parts, hash_of(message)):
                     shares[part].append(message)
 
@@ -529,6 +579,7 @@ _offset = attrgetter("message_id.offset")
 
 
 def hash_of(message: Message) -> int:
+    """Return the bucket hash, which decides to which key range a message belongs."""
     return message_hash(message.key, message.message_id.offset)
 
 
@@ -541,7 +592,8 @@ def key_id_of(message: Message) -> int:
 
 
 def find_part(ranges: Sequence[OwnedRange], hash16: int) -> OwnedRange | None:
-    """Return the range that has a hash, among sorted ranges of one segment."""
+    """Return the range that has a bucket hash, or None. `ranges` are sorted, and belong to one segment."""
+    # With `maxsize`, the search also passes a range that begins exactly at the hash.
     index = bisect_right(ranges, (hash16, maxsize), key=_hashes)
     if index == 0:
         return None
@@ -553,7 +605,7 @@ def find_part(ranges: Sequence[OwnedRange], hash16: int) -> OwnedRange | None:
 
 
 def _hash_messages(messages: Iterable[Message]) -> list[int | None]:
-    """An encrypted message can be a batch with several keys, so it has no key id."""
+    """Return the key ids. An encrypted message can be a batch with several keys, so its id is None."""
     return [None if message.encrypted else key_id_of(message) for message in messages]
 
 
@@ -566,6 +618,7 @@ def _defer_hashing(
     the list of key ids instead.
     """
     for block in blocks:
+        # `any(block.properties)` quickly rules out the usual block, in which no message has properties.
         if any(block.properties) and any(map(contains, block.properties, repeat(reserved.ENCRYPTION))):
             return _hash_messages(messages)
 
@@ -585,6 +638,7 @@ def _hash_keys(
         keys_by_position += zip(positions, block_keys, strict=True)
     keys_by_position.sort()
 
+    # `deliver` may have dropped the batch's first messages, which it had fetched before.
     keys = map(itemgetter(1), keys_by_position[-len(offsets) :])
     locations = zip(repeat(segment_id), offsets)
     return list(map(identify_key, keys, locations))
@@ -598,7 +652,11 @@ def decode_messages(delivery: Delivery, topic: TopicName) -> list[Message]:
 def _build_messages(
     delivery: Delivery, topic: TopicName, header: BatchHeader, blocks: Sequence[Columns]
 ) -> list[Message]:
-    """`map` builds the messages without running Python code for each."""
+    """Return the messages of a decoded batch, in the order in which they were published.
+
+    A batch consists of blocks. Each block has some of the records, as one list per field. `map` builds the
+    messages from those lists without running Python code for each message.
+    """
 
     def build(columns: Columns) -> Iterator[Message]:
         indexes = columns.positions

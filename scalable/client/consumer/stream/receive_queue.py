@@ -3,10 +3,25 @@
 A consumer gets assignments and claimed messages from the topic's leader, and the messages of its key ranges
 from any number of nodes. When a key fails, its later messages can be in any of those sockets. The rule of
 ordered delivery is therefore applied here, at the moment when the application takes a message.
-`scalable.domain.subscriptions.pending` has the rule, and defines *pending*, *held* and *blocked*.
 
 A message is *unfinished* from that moment until the application acknowledges it. It belongs to an
 `OwnedRange`, or to a `HeldRange` once it is pending. `find` tells which.
+
+Terms (`scalable.domain.subscriptions.pending` has the rule, and docs/design/ordered-delivery.md the rest):
+
+* A *key range* is the part of a segment's message keys that one consumer reads. The `key` of a range object
+  is its `KeyRange`. A *key id* is the hash of a message's key.
+* A *generation* numbers one period of ownership of a range. A range that is *divided* passes it to its
+  *parts*. A range is *releasing* while it is being handed over.
+* A *pending* message is unacknowledged, but its range has passed it. It is *held* while a consumer has it.
+  Otherwise it waits on the server until the key's owner *claims* it. A holder can *give back* a message.
+* A key is *blocked* while it has waiting messages or another holder. The owner *sets aside* the key's next
+  messages, which makes them wait on the server too.
+* A *sync* request reports these changes to the leader, and claims messages.
+* A message is *reserved* while an open transaction has acknowledged it. An abort *rewinds* the range, which
+  drops its messages and has them delivered again.
+* A *turn* is a run of messages that the application has received from one range. See `turns`.
+* A *worker* is the SDK's runner of concurrent handlers, which takes its messages from this queue.
 
 Invariants:
 
@@ -88,7 +103,7 @@ class RangePosition(NamedTuple):
 
 
 class _AssignmentVersion(NamedTuple):
-    """Orders assignments. A newer one compares greater."""
+    """Orders assignments. The fields count changes of the leader, the owners and the topic's layout."""
 
     term: int
     generation: int
@@ -126,8 +141,11 @@ class StreamReceiveQueue:
         self._version = _AssignmentVersion(term=-1, generation=-1, epoch=-1)
         self.restored = 0
         self.standby = False
+        """Whether the leader has left this consumer idle."""
         self._is_exclusive = False
+        """Whether handovers wait for acknowledgements (PIP-468), instead of making messages pending."""
         self._has_suspects = False
+        """Whether any assigned range has messages that may have crashed its previous owner."""
 
         self.owned: dict[KeyRange, OwnedRange] = {}
         self.segments: dict[int, Sequence[OwnedRange]] = {}
@@ -141,6 +159,7 @@ class StreamReceiveQueue:
         self._are_claims_paused = False
 
         self._releasable: dict[OwnedRange, None] = {}
+        """The ranges that `take_releasable` should look at, as an ordered set."""
         self.released: list[Released] = []
         """The releases that the assignment does not reflect yet."""
         self.rewound: list[OwnedRange] = []
@@ -186,6 +205,8 @@ class StreamReceiveQueue:
         self._is_exclusive = assignment.exclusive
         self._has_suspects = any(assigned.suspect_end for assigned in assignment.segments)
 
+        # The member epoch changes with a new session, or with a seek that finds pending messages. The
+        # consumer has then lost everything that it held.
         if assignment.member_epoch != self.pending.member_epoch:
             self.discard_all()
             self.pending.reset(assignment.member_epoch)
@@ -208,6 +229,7 @@ class StreamReceiveQueue:
 
         for assigned in new_ranges:
             owned = self._make_range(assigned)
+            # The range is not read until the response to this request lists its blocked keys.
             if assignment.has_pending:
                 owned.keys_sync_id = self.pending.load_keys()
             self._replace(assigned.segment_id, None, [owned])
@@ -245,8 +267,13 @@ class StreamReceiveQueue:
         return unreleased
 
     def _update(self, owned: OwnedRange, parts: Sequence[AssignedSegment]) -> None:
-        """Continue a range. `parts` is what the assignment lists of it: the range itself, or its parts."""
+        """Continue an owned range under a new assignment.
+
+        `parts` is what the assignment lists of the range: the range itself, or those of its parts that this
+        consumer still owns. All parts have the same node, so the first part stands for them.
+        """
         first_part = parts[0]
+        # If another node now serves the segment, the range must attach there.
         if owned.assigned.url != first_part.url:
             owned.on_connection_lost()
 
@@ -259,15 +286,20 @@ class StreamReceiveQueue:
         self._drop_skipped(owned, merge_ranges(skipped_runs))
 
         has_lost_part = sum(_key_of(part).size for part in parts) < owned.key.size
-        # If a part is gone and its messages cannot be separated from the rest, all must be read again.
+        # Another consumer owns the lost part. If the unfinished messages cannot be sorted into parts, this
+        # consumer cannot tell which are still its own, so it reads them all again.
         if has_lost_part and not owned.is_divisible:
             self.rewind(owned)
         else:
             self.review(owned)
 
     def _drop_skipped(self, owned: OwnedRange, skipped: Ranges) -> None:
-        """Treat the offsets that an operator has newly skipped as acknowledged, wherever they are."""
+        """Treat the offsets that an operator has newly skipped as acknowledged, wherever they are.
+
+        `skipped` has all skipped runs [first, end) of the range, including those that were applied before.
+        """
         for first, end in subtract_ranges(skipped, owned.skipped):
+            # A cumulative acknowledgement is right only if no unacknowledged message precedes the run.
             if first <= owned.acknowledged:
                 owned.acknowledge(end)
             else:
@@ -281,7 +313,8 @@ class StreamReceiveQueue:
             # The skip may also cover claimed messages that the application has not received.
             self.held.give_back(self.held.buffer)
 
-            if end > owned.consumed:  # The server leaves them out when the range is attached again.
+            # The buffer may have skipped messages. The node leaves them out when the range attaches again.
+            if end > owned.consumed:
                 self._clear_buffer(owned)
 
         owned.skipped = skipped
@@ -315,7 +348,7 @@ class StreamReceiveQueue:
             self.review(owned)
 
     def discard(self, owned: OwnedRange) -> None:
-        """Drop a range and its buffered messages."""
+        """Drop a range whose unfinished messages can no longer be acknowledged, and tell the observer so."""
         if self.has(owned):
             self.observer.on_lost(owned)
             self._replace(owned.segment_id, owned, ())
@@ -330,6 +363,7 @@ class StreamReceiveQueue:
         self.pending.reset(self.pending.member_epoch)
 
     def has(self, owned: OwnedRange) -> bool:
+        """Return whether this object is still in use, and was not dropped, divided or replaced."""
         return self.owned.get(owned.key) is owned
 
     def is_current(self, key_range: AnyRange) -> bool:
@@ -343,10 +377,12 @@ class StreamReceiveQueue:
 
     def find(self, message: Message) -> AnyRange | None:
         """Return a message's range, if the message can still be acknowledged. Any thread may call this."""
-        # The event loop can hold the message and release its range between the first two lookups.
+        # The third lookup is for other threads. Between the first two, the event loop can make the message
+        # held and release its range, so that both miss it.
         return self.held.find(message) or self._find_owned(message) or self.held.find(message)
 
     def _find_owned(self, message: Message) -> OwnedRange | None:
+        """Return the owned range that delivered a message, unless the range is gone, restarted or rewound."""
         ranges = self.segments.get(message.message_id.segment_id)
         if ranges is None:
             return None
@@ -357,7 +393,7 @@ class StreamReceiveQueue:
         return owned
 
     def find_parts(self, key: KeyRange, generation: int) -> list[AnyRange]:
-        """Return what is left of a range that may have been divided or released."""
+        """Return what is left of the key range `key` in a generation: itself, its parts and held messages."""
         candidates = [self.owned[key]] if key in self.owned else self.segments.get(key.segment_id, ())
         parts: list[AnyRange] = [
             owned for owned in candidates if owned.generation == generation and not owned.rewound
@@ -379,6 +415,8 @@ class StreamReceiveQueue:
                 offsets_by_range[whole_range].append(message_id.offset)
             elif key_range := self.find(message):
                 offsets_by_range.setdefault(key_range, []).append(message_id.offset)
+                # A held message keeps its range's generation, so the shortcut would put it in the wrong
+                # range.
                 if isinstance(key_range, OwnedRange) and key_range.is_whole and not self.held.ranges:
                     whole_ranges[key_range.segment_id] = key_range
             else:
@@ -391,10 +429,14 @@ class StreamReceiveQueue:
     def review(self, owned: AnyRange) -> None:
         """Take the next step of a range's division or handover, if its state now allows one.
 
-        A division comes first, because only some parts may have to move. A range that is releasing or has
-        ended gets a timer for `check_waits`. Once a releasing range has no unfinished messages,
-        `take_releasable` returns it. The segments of a checkpoint consumer have no acknowledgements, so that
-        consumer releases them itself.
+        Call this after anything that a range may be waiting for, such as an acknowledgement or a response.
+
+        * A division comes first, because only some parts may have to move.
+        * A range that is releasing or has ended gets a timer for `check_waits`.
+        * A releasing range without unfinished messages is offered to `take_releasable`.
+
+        The last two steps do not apply to a checkpoint consumer (`acknowledges` is False), which releases its
+        segments itself.
         """
         if isinstance(owned, HeldRange) or not self.has(owned):
             return
@@ -433,6 +475,8 @@ class StreamReceiveQueue:
         owned.is_releasing = is_releasing
         if is_releasing:
             self._clear_buffer(owned)
+            # Claimed messages can have keys of this range too. Those that the application has not received go
+            # back to the server now, and a worker gives back those that it has not started.
             self.held.give_back(self.held.buffer)
             for held in self.held:
                 held.recall(owned)
@@ -440,10 +484,16 @@ class StreamReceiveQueue:
 
     @property
     def has_waits(self) -> bool:
+        """Whether `check_waits` has work: a range has a timer, or another consumer waits for a held key."""
         return bool(self.waits or self.pending.is_awaited)
 
     def check_waits(self, now: float) -> None:
-        """Hold the unfinished messages that delay a handover or the children of a segment."""
+        """Update the timers, and hold the unfinished messages that have delayed others for a second.
+
+        Such messages delay the next owner of a releasing range, or the children of a sealed segment. Once
+        they are held, the range can pass them. They stay in their range if the subscription is exclusive, or
+        if a transaction has reserved any, because an abort must be able to rewind the range.
+        """
         for owned, wait in self.waits.items():
             is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
             has_reservations = owned.reserved_from != maxsize
@@ -456,6 +506,7 @@ class StreamReceiveQueue:
                 self._hold_unfinished(owned)
 
         # Another consumer may wait for a key that this consumer holds. `list_overdue` reports that wait too.
+        # Any change in the number of held messages, and any received message, counts as progress.
         progress = None
         if self.pending.is_awaited and self.held.ranges:
             progress = self.pending.held_count, sum(owned.consumed for owned in self.owned.values())
@@ -463,11 +514,13 @@ class StreamReceiveQueue:
 
     def _hold_unfinished(self, owned: OwnedRange) -> None:
         """Hold all of a range's unfinished messages, or none if they are too many or a key is unknown."""
-        # Overtaken messages do not count towards the range's limit: the cursor already has rows for them.
+        # Overtaken messages, which are unfinished although a later one is acknowledged, do not count towards
+        # the range's limit. The server's cursor already has rows for them.
         range_limit = MAX_HELD_PER_RANGE + len(owned.ledger.overtaken)
         consumer_room = MAX_HELD_MESSAGES - self.pending.held_count
         limit = max(0, min(range_limit, consumer_room))
 
+        # One message more than the limit is enough to tell that there are too many.
         unfinished = list(islice(owned.ledger.unfinished(owned.consumed), limit + 1))
         key_ids = {offset: key_id for offset, key_id in unfinished if key_id is not None}
         knows_all_keys = len(key_ids) == len(unfinished)
@@ -493,7 +546,10 @@ class StreamReceiveQueue:
         return [owned for owned in releasable if owned.may_be_released and self.observer.may_release(owned)]
 
     def release(self, owned: OwnedRange, position: int | None = None) -> Released:
-        """Give up a range for the rest of its generation. Return the frame that says so."""
+        """Give up a range for the rest of its generation. Return the frame for the caller to send.
+
+        A checkpoint consumer passes the `position` at which the next owner resumes.
+        """
         if self.has(owned):
             self._replace(owned.segment_id, owned, ())
 
@@ -504,10 +560,12 @@ class StreamReceiveQueue:
             position=position,
         )
         self.released.append(frame)
+        # The consumer's timer loop repeats the frame for as long as it stays in `released`.
         self.on_wait()
         return frame
 
     def set_segment_paused(self, segment_id: int, paused: bool) -> None:
+        """Stop or resume reading a segment for a worker. Pausing drops the segment's buffered messages."""
         if paused:
             self._paused_segments.add(segment_id)
         else:
@@ -522,7 +580,12 @@ class StreamReceiveQueue:
         self.on_sync_due()
 
     def rewind(self, owned: AnyRange) -> None:
-        """Drop the buffered messages and ignore later ones, so that none overtakes the redelivery."""
+        """Prepare the redelivery of a range's unfinished messages after a transaction has aborted.
+
+        The range drops its buffer and ignores further deliveries, so that no message overtakes the
+        redelivered ones. `StreamReservations.request_redelivery` then asks the server to start again. Held
+        messages have no range to start again, so they are given back instead.
+        """
         if isinstance(owned, HeldRange):
             self._rewind_all()
             return
@@ -547,7 +610,10 @@ class StreamReceiveQueue:
     # In these methods, `messages` are the oldest unfinished messages of one key, in order.
 
     def hold(self, messages: Sequence[Message]) -> None:
-        """Make messages pending, with this consumer as their holder."""
+        """Make the oldest unfinished messages of one key pending, with this consumer as their holder.
+
+        Messages that are already held, acknowledged or lost are left as they are.
+        """
         offsets_by_range, _ = self.group(messages)
         for owned, offsets in offsets_by_range.items():
             if isinstance(owned, HeldRange):
@@ -569,7 +635,8 @@ class StreamReceiveQueue:
         return key_range is None or not key_range.is_unacknowledged(offset) or key_range.is_recalled(offset)
 
     def give_back(self, messages: Sequence[Message], *, keep: int = 0) -> None:
-        """Keep the first `keep` messages. Leave the rest of the key's messages to whoever claims the key."""
+        """Hold the first `keep` of one key's unfinished messages. Leave the rest to its next claim."""
+        # Only a pending message can be given back.
         self.hold(messages)
         unwanted = filter(self.is_unfinished, messages[keep:])
         self.held.give_back(map(locate, unwanted))
@@ -599,15 +666,17 @@ class StreamReceiveQueue:
             self.pending.record_attempt(key_id_of(message), stored, attempt.due_at)
 
     def take_history(self, message: Message) -> tuple[bool, Attempt | None]:
-        """Return whether a message may have crashed a consumer, and its last attempt.
+        """Return whether a message is a *suspect*, and the last attempt to process it, if any is recorded.
 
-        A claimed message brings both facts from the server. A message of a range has had no recorded attempt.
-        It is a suspect if the range's last owner vanished, and it is among the first few before
-        `suspect_end`. Each call counts towards those few, so ask only once per message.
+        A suspect is a message that may have crashed a consumer. A claimed message brings both facts from the
+        server. A message of a range has no recorded attempt. It is a suspect if the range's last owner
+        vanished, and it is among the first few before `suspect_end`. Each call counts towards those few, so
+        ask only once per message.
         """
         if self.held.claims and self.held.find(message):
             claim = self.held.claims.get(locate(message))
             if claim is not None:
+                # An attempt that is still "running" or "stuck" never reported its outcome.
                 was_interrupted = claim.attempt is not None and claim.attempt.state != "waiting"
                 return claim.is_suspect or was_interrupted, claim.attempt
 
@@ -623,7 +692,10 @@ class StreamReceiveQueue:
     # Requests about pending messages
 
     def take_acks(self, owned: OwnedRange) -> list[Ack]:
-        """Return a range's unsent acknowledgements, unless they must go with `start_sync`."""
+        """Return a range's unsent acknowledgements, unless they must go with `start_sync`.
+
+        They may pass a pending message that the server has not stored yet, and would then lose that message.
+        """
         return owned.take_acks() if self.pending.is_confirmed else []
 
     @property
@@ -636,7 +708,11 @@ class StreamReceiveQueue:
 
     @property
     def _is_turn_of_ranges(self) -> bool:
-        """Whether the ranges have not had their share since the last claim, and one of them can go on."""
+        """Whether the next claim must wait, so that claimed messages do not starve the ranges.
+
+        After a claim, the ranges may deliver `owed_messages` messages. The claim waits for that only while
+        the next message of some range can be delivered or set aside.
+        """
         if self.pending.owed_messages <= 0:
             return False
 
@@ -661,7 +737,11 @@ class StreamReceiveQueue:
         return self.pending.start_request(ranges, max_messages=max_claimed, now=now)
 
     def _take_progress(self, owned: OwnedRange) -> list[RangeProgress]:
-        """Describe a range for a request, with its unconfirmed acknowledgements if there are changes."""
+        """Describe a range for a `sync` request. Many acknowledgements need several entries.
+
+        If the request has changes to pending messages, it carries all of the range's unconfirmed
+        acknowledgements. Otherwise it only names the range, with position 0, which acknowledges nothing.
+        """
         acks = []
         if not self.pending.is_confirmed:
             owned.ledger.resend()
@@ -673,12 +753,18 @@ class StreamReceiveQueue:
         return [RangeProgress(segment_id, hashes, owned.generation, ack.position, ack.ranges) for ack in acks]
 
     def on_synced(self, response: SyncResponse, deliveries: Iterable[Delivery], now: float) -> None:
-        """Apply a response: buffer its claimed messages, and resume the ranges that waited for it.
+        """Apply the response to a `sync` request, whose claimed messages are in `deliveries`.
 
-        If the response has `lost` records, the server stored nothing. The ranges of those records are
-        dropped, and the other ranges send their acknowledgements again.
+        Normally, this buffers the claimed messages, confirms the acknowledgements in the request, and resumes
+        the ranges that waited for the response. In two cases, the server has stored nothing:
+
+        * The response `is_fenced`: the server no longer counts this consumer as the holder of anything, so
+          the consumer drops all its ranges and messages.
+        * The response has `lost` records: messages that were to become pending, but whose ranges have a new
+          generation. Those ranges are dropped, and the others send their acknowledgements again.
         """
         request = self.pending.request
+        # The request may have been answered already, or cancelled by `discard_all`.
         if request is None or request.request_id != response.request_id:
             return
         if response.is_fenced:
@@ -686,6 +772,7 @@ class StreamReceiveQueue:
             return
 
         claims = self.pending.on_response(response, now)
+        # The negated request id is a generation that no range and no other claim has.
         self._add_claims(claims, deliveries, generation=-response.request_id)
         for record in response.lost:
             self._drop_lost(record)
@@ -713,10 +800,10 @@ class StreamReceiveQueue:
             self.discard(owned)
 
     def _add_claims(self, claims: Sequence[Claim], deliveries: Iterable[Delivery], generation: int) -> None:
-        """Buffer claimed messages.
+        """Decode and buffer claimed messages, and mark them with the negative `generation`.
 
-        No range has their negative `generation`, so the application cannot acknowledge them with a copy from
-        an earlier delivery.
+        The application may still have a copy of such a message from an earlier delivery. That copy has
+        another generation, so acknowledging it has no effect.
         """
         messages = []
         for delivery in deliveries:
@@ -724,13 +811,17 @@ class StreamReceiveQueue:
                 messages += decode_messages(replace(delivery, generation=generation), self._topic)
 
         if claims:
+            # The claimed messages get turns of their own, after everything that was received so far.
             self._end_turns()
             self.held.add_claims(claims, messages, self._turn_numbers)
 
     # Messages
 
     def share_prefetch(self, owned: OwnedRange, prefetch: int) -> int:
-        """Return a range's part of its segment's limit. Half is divided evenly, and half by size."""
+        """Return a range's part of `prefetch`, the limit on its segment's buffered messages.
+
+        The result is the mean of an even share among the owned ranges, and a share by the number of hashes.
+        """
         even_share = prefetch // len(self.segments[owned.segment_id])
         share_by_size = prefetch * owned.key.size // KEYSPACE_SIZE
         return max(1, (even_share + share_by_size) // 2)
@@ -770,12 +861,20 @@ class StreamReceiveQueue:
 
     @property
     def _is_screening(self) -> bool:
-        """Whether pending messages affect what comes next. If so, `peek` can set messages aside."""
+        """Whether messages must be checked one by one, because pending messages affect what comes next.
+
+        That is so if claimed messages are buffered, a key is blocked, the subscription has reached a `bound`
+        on its pending messages, or the ranges' deliveries are counted until the next claim (`owed_messages`).
+        """
         pending = self.pending
         return bool(self.held.buffer or pending.blocked or pending.bound or pending.owed_messages)
 
     def peek(self, limit: int) -> list[Message]:
-        """Return the messages that `next_messages` would, and leave them in the buffer."""
+        """Return up to `limit` messages that the application may receive next, and leave them buffered.
+
+        Claimed messages come first, and are never mixed with those of ranges. Messages of blocked keys are
+        left out, and may be set aside by this call. Call `take` for the messages that the application gets.
+        """
         if self.held.buffer:
             return list(islice(self.held.buffer.values(), limit))
 
@@ -787,11 +886,12 @@ class StreamReceiveQueue:
         return list(islice(chain.from_iterable(buffers), limit))
 
     def _screen(self, owned: OwnedRange) -> Iterator[Message]:
-        """Yield the buffered messages that the rule allows. Set the others aside as late as possible.
+        """Yield a range's buffered messages whose keys are not blocked, until a message must wait.
 
-        Only the head of a buffer can be set aside, and the application may not take all that it has peeked
-        at. Suppose that the buffer has 0, 1 and 2, of which only 1 is deliverable. This call sets 0 aside and
-        yields 1. Message 2 stays in the buffer until `take` or a later call reaches it.
+        The messages of blocked keys are set aside, but as late as possible: only the head of a buffer can be
+        set aside, and the application may not take all that it has peeked at. Suppose that the buffer has 0,
+        1 and 2, of which only 1 is deliverable. This call sets 0 aside and yields 1. Message 2 stays in the
+        buffer until `take` or a later call reaches it.
         """
         decide = self.pending.decide
         while owned.buffer and decide(key_id_of(owned.buffer[0])) is Verdict.SET_ASIDE:
@@ -808,11 +908,13 @@ class StreamReceiveQueue:
         """Make the first buffered message pending, and let its range pass it."""
         message = self._pop(owned)
         self.pending.set_aside(Record(locate(message), owned.generation, key_id_of(message)))
+        # The range's progress counts as unconfirmed until the `sync` request with this record is stored.
         owned.records_sync_id = self.pending.covering_id
         owned.acknowledge_one(message.message_id.offset)
 
     def _pop(self, owned: OwnedRange) -> Message:
         """Remove the first buffered message of a range, wherever that range is in the rotation."""
+        # `_rotate` expects the range at the front.
         self._rotation.rotate(-self._rotation.index(owned))
         before_bytes = owned.buffered_bytes
         message = owned.pop_message()
@@ -858,7 +960,7 @@ class StreamReceiveQueue:
         before_bytes = owned.buffered_bytes
         try:
             return owned.pop_message()
-        finally:
+        finally:  # Even after an error, the rotation must not keep a range with an empty buffer.
             self._rotate(owned, before_bytes)
 
     def next_messages(self, limit: int) -> list[Message]:
@@ -877,7 +979,7 @@ class StreamReceiveQueue:
             before_bytes = owned.buffered_bytes
             try:
                 messages += owned.pop_messages(limit - len(messages))
-            finally:
+            finally:  # Even after an error, the rotation must not keep a range with an empty buffer.
                 self._rotate(owned, before_bytes)
         return messages
 
@@ -919,17 +1021,20 @@ class StreamReceiveQueue:
     def find_covered(self, offsets_by_range: Mapping[AnyRange, Iterable[int]]) -> dict[AnyRange, int]:
         """Return the position to which a cumulative acknowledgement of these offsets moves each range.
 
-        The acknowledgement covers what the application received earlier from any range of the same segment.
-        Offsets do not tell what was earlier, but the ranges' `turns` do.
+        The acknowledgement covers three kinds of messages:
 
-        It also covers the earlier held messages of segments that have ended or moved. No later message may
-        come from such a segment, so nothing else would ever cover them.
+        * In the ranges of the given offsets, everything up to those offsets.
+        * In the other owned or held ranges of the same segments (the *neighbours*), what the application
+          received earlier. Offsets do not tell what was earlier, but the ranges' `turns` do.
+        * The earlier held messages of segments that have ended or moved. No later message may come from such
+          a segment, so nothing else would ever cover them.
         """
         positions = {key_range: max(offsets) + 1 for key_range, offsets in offsets_by_range.items()}
         if not positions:
             return positions
 
-        # For each segment, this is when the application received the last of the acknowledged messages.
+        # For each segment, this is when the application received the last of the acknowledged messages. A
+        # moment is a turn's number and a position in that turn.
         moments: dict[int, Moment] = {}
         for key_range, position in positions.items():
             moment = key_range.turns.find_moment(position - 1)
@@ -945,6 +1050,7 @@ class StreamReceiveQueue:
         for held in self.held:
             owned_ranges = self.segments.get(held.segment_id, ())
             is_segment_live = any(owned.assigned.state == "ACTIVE" for owned in owned_ranges)
+            # `last_turn` tells whether these held messages were received before the last acknowledged one.
             if not is_segment_live and held.last_turn < max(turn for turn, _ in moments.values()):
                 positions[held] = held.consumed
             elif held.segment_id in moments:
@@ -959,8 +1065,8 @@ class StreamReceiveQueue:
     def acknowledge(self, message: Message) -> bool:
         """Acknowledge cumulatively. Return False if the message's range has been reassigned.
 
-        Usually, one range has the whole segment and nothing is held, so only its position moves. All other
-        cases take the general path.
+        This is a shortcut for `acknowledge_messages`. Usually, one range has the whole segment and nothing is
+        held or being handed over, so only that range's position moves.
         """
         message_id = message.message_id
         ranges = self.segments.get(message_id.segment_id)

@@ -8,6 +8,15 @@ reserves it, and after an abort gives back only that key.
 
 A reserved message need not be pending. If it is, the consumer holds it, and its range is a `HeldRange`.
 
+Terms (see docs/design/ordered-delivery.md):
+
+* A transaction's *input* is the messages that it has acknowledged. Each open transaction has an `entry` of
+  type `_Input` here. `work` is the transaction's state in this process.
+* A message is *unfinished* if the application has received it, and no acknowledgement has taken effect.
+* A *pending* message is unacknowledged, but its key range has passed it. It can be retried on its own.
+* A *handler* is the application's function that a worker calls for each message.
+* An abort is *early* if the transaction had not acknowledged anything yet.
+
 Invariants:
 
 * A message is reserved by at most one transaction. A conflict makes the later one's commit fail.
@@ -59,6 +68,7 @@ class _Input:
     rewind_on_abort: set[AnyRange] = field(default_factory=set)
     """Further ranges whose unfinished messages the application may drop when the transaction fails."""
     is_cumulative: bool = False
+    """Whether the transaction has acknowledged cumulatively, in any topic of the consumer."""
     is_of_handler: bool = False
     """Whether a worker retries the messages after an abort, before any later messages of their keys."""
 
@@ -79,8 +89,9 @@ class StreamReservations:
         self._on_change = on_change
 
         self._inputs: dict[str, _Input] = {}
+        """The input of each open transaction, by transaction id."""
         self._outcomes: deque[tuple[_Input, bool]] = deque()
-        """Ended transactions. The consumer must call `before_receive` before it returns another message."""
+        """The inputs of ended transactions, and whether each has committed. `apply_outcomes` takes them."""
         self._peers: WeakSet[StreamReservations] = WeakSet([self])
         """The reservations of all topics of the consumer, including this topic."""
 
@@ -90,6 +101,7 @@ class StreamReservations:
         """The last transaction in which each running handler has acknowledged its message."""
 
         self._last_abort = aborts.last
+        """The number of the last abort that this consumer has noticed. `aborts` counts per process."""
         self.is_transactional = False
         """Whether the application has ever acknowledged a message of this consumer in a transaction."""
         self._should_redeliver = False
@@ -111,11 +123,15 @@ class StreamReservations:
         return self._reserve(list(messages), work, cumulative=cumulative)
 
     def defer(self, messages: list[Message], work: TransactionWork, worker: WorkerLoop) -> bool:
-        """Reserve a handler's messages only when the transaction is flushed or about to commit."""
+        """Accept a handler's acknowledgement, but reserve only when the transaction is flushed or committed.
+
+        Return True, unless the messages had to be reserved at once and had a conflict.
+        """
         unfinished = list(filter(self._queue.is_unfinished, messages))
         self._running |= {message.message_id: work for message in unfinished}
 
-        # A joined transaction can be committed elsewhere at any time.
+        # Another process can commit a joined transaction at any time, so its reservations cannot wait. And if
+        # a message is no longer unfinished, reserving now reports that conflict to the handler.
         if work.is_joined or len(unfinished) < len(messages):
             return self._reserve_for_handler(messages, work)
 
@@ -126,7 +142,11 @@ class StreamReservations:
         return True
 
     async def end_handler(self, message: Message) -> TransactionWork | None:
-        """Return the transaction in which a handler acknowledged its message, if that is still unfinished.
+        """Finish the bookkeeping for a handler that has returned or raised.
+
+        Return the transaction in which the handler acknowledged its message, if the message is still
+        unfinished because no commit is known. Return None if there was no such transaction, or if the message
+        is finished or lost.
 
         If the transaction is still open, first reserve the message, so that nobody can claim the message
         before the outcome.
@@ -150,7 +170,11 @@ class StreamReservations:
             self._reserve_for_handler(messages, work)
 
     def _reserve_for_handler(self, messages: list[Message], work: TransactionWork) -> bool:
-        """Make the messages pending first, or an abort would rewind the other keys of their ranges."""
+        """Reserve a handler's messages individually. Return False if any of them has a conflict.
+
+        The messages become pending first. Otherwise an abort would rewind the other keys of their ranges.
+        """
+        # `hold` takes the messages of only one key.
         for message in messages:
             self._queue.hold([message])
 
@@ -166,9 +190,11 @@ class StreamReservations:
         self.apply_outcomes()
 
         request = self._sender.next_request(work)
+        # The sender waits for this `sync` request, so that the server knows which messages are pending.
         request.sync_id = self._queue.pending.flush()
         entry = self._enlist(work)
         entry.requests.add(request.stored)
+        # The transaction can also end by its timeout, or through another client.
         self._sender.watch(work.transaction_id, partial(self._on_reported_end, work.transaction_id))
 
         offsets_by_range, lost_segment_ids = self._queue.group(messages)
@@ -195,10 +221,16 @@ class StreamReservations:
     def _reserve_in_range(
         self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
     ) -> str | None:
-        """Reserve a range's `offsets`, and all before `position`. Return the cause of a conflict, if any."""
+        """Reserve a range's `offsets`, and all before `position`. Return the cause of a conflict, if any.
+
+        `offsets` are the messages that the application has named. The list is empty for a range that a
+        cumulative acknowledgement covers only because of another range's message. `position` is 0 for
+        individual acknowledgements.
+        """
         first_named = min(offsets, default=position)
 
-        # The request must name the last message that the position covers.
+        # A request's position cannot pass its last offset, so add the last unfinished message that the
+        # position covers. The `deque` keeps only the last offset of the iterator, if there is one.
         if position and position - 1 not in offsets:
             reserved_until = entry.reserved.get(owned, ReservedOffsets()).position
             last_covered = deque(owned.unfinished_offsets(reserved_until, position), maxlen=1)
@@ -211,6 +243,8 @@ class StreamReservations:
         if conflict is None:
             self._add_reservation(entry, request, owned, offsets, position)
         elif self._has_unreserved(owned, offsets):
+            # The conflict will abort the transaction. The server has no reservation for these messages, and
+            # would not deliver them again by itself.
             entry.rewind_on_abort.add(owned)
         return conflict
 
@@ -219,7 +253,9 @@ class StreamReservations:
     ) -> None:
         """Note a reservation in the unsent `request`, and in `entry`, which awaits the outcome."""
         reserved = entry.reserved.setdefault(owned, ReservedOffsets())
-        if isinstance(owned, HeldRange):  # A position would cover the messages of other consumers.
+        # Held messages are named one by one, because a position would also cover the messages of other
+        # consumers. They belong to no range, so the member epoch proves ownership in place of a generation.
+        if isinstance(owned, HeldRange):
             offsets += owned.unfinished_offsets(reserved.position, position)
             source = Source(owned.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
             unsent = request.sources.setdefault(source, ReservedOffsets(is_pending=True))
@@ -227,6 +263,7 @@ class StreamReservations:
             source = Source(owned.segment_id, owned.key.hashes, owned.generation)
             unsent = request.sources.setdefault(source, ReservedOffsets())
             unsent.position = max(unsent.position, position)
+            # An abort must not undo the ordinary acknowledgements, so the request carries their position.
             unsent.acknowledged = owned.acknowledged
 
         unsent.offsets.update(offsets)
@@ -245,23 +282,29 @@ class StreamReservations:
         return entry
 
     def _enlist_all_ranges(self, work: TransactionWork) -> None:
-        # A handler can fail halfway through a batch. The next cumulative acknowledgement would skip the rest.
+        """Have an abort rewind every range with unfinished messages, in all topics of the consumer.
+
+        The application can fail halfway through a batch of messages, and drop the rest. Without a rewind, its
+        next cumulative acknowledgement would skip those messages.
+        """
         for peer in self._peers:
             entry = peer._enlist(work)
             entry.is_cumulative = True
             entry.rewind_on_abort.update(peer._queue.list_ranges())
 
     def _list_reserved(self, owned: AnyRange) -> list[ReservedOffsets]:
+        """Return what each open transaction has reserved in a range."""
         return [entry.reserved[owned] for entry in self._inputs.values() if owned in entry.reserved]
 
     def _find_conflict(
         self, entry: _Input, owned: AnyRange, offsets: list[int], position: int, first_named: int
     ) -> str | None:
-        """Return why the transaction cannot reserve the offsets and all before `position`, if it cannot.
+        """Return None if the transaction can reserve `offsets` and all before `position`, or else the cause.
 
-        The cause is "acknowledged" if a message is acknowledged already, and "held" if another transaction
-        has reserved one. It is "skipped" if the position would pass the input of an aborted transaction,
-        before the first offset that the application has named.
+        * "acknowledged": one of the messages is acknowledged already.
+        * "held": another transaction has reserved one of the messages. This is the protocol's word.
+        * "skipped": the position would pass a message that the application may have dropped in an abort. Only
+          messages before `first_named`, the first offset that the application itself has named, count.
         """
         if not all(map(owned.is_unacknowledged, offsets)):
             return "acknowledged"
@@ -278,47 +321,55 @@ class StreamReservations:
         return None
 
     def before_receive(self) -> None:
-        """Apply the ended transactions, and rewind past messages whose transaction aborted early.
+        """Apply the outcomes of transactions. The consumer calls this before it returns another message.
 
-        A transaction that aborts before it acknowledges anything has reserved nothing. The server
-        therefore redelivers nothing, and the consumer has to ask for those messages again.
+        An early abort has reserved nothing, so the server redelivers nothing. If the receiving task or thread
+        had such an abort, this method rewinds the ranges in which it may have dropped messages.
         """
         if self._outcomes:
             self.apply_outcomes()
         if self._last_abort != aborts.last:
             self._notice_aborts()
 
-        # A consumer that has never used a transaction may be unrelated, and must not get duplicates.
+        # A consumer that has never used a transaction may be unrelated to the abort, and must not get
+        # duplicates. While transactions are open (`_inputs`), the rewind is postponed.
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
             for owned in filter(self._queue.is_current, self._queue.list_ranges()):
+                # If the application has gone on in a range, `_find_conflict` guards the dropped messages.
                 has_received_since_abort = owned.consumed != owned.consumed_at_abort
                 if not has_received_since_abort and self._has_aborted_input(owned, before=owned.consumed):
                     self._queue.rewind(owned)
             self._sender.call_soon(self._on_change)
 
     def _notice_aborts(self) -> None:
-        """Remember how far the application had read when a transaction aborted.
+        """If a transaction has aborted since the last call, remember how far the application has read.
 
-        A handler can receive message 5, begin a transaction and fail before it acknowledges 5. A later
-        cumulative acknowledgement of 6 would then skip 5. `consumed_at_abort` lets us detect that.
+        The application can receive message 5, begin a transaction and fail before it acknowledges 5. A later
+        cumulative acknowledgement of 6 would then skip 5. `consumed_at_abort` lets `_has_aborted_input`
+        detect that.
         """
         last_noticed = self._last_abort
         self._last_abort = aborts.last
         caller = current_caller()
 
-        # Only the caller's own aborts count, and any abort of a transaction without acknowledgements.
+        # Two kinds of abort can concern this consumer: those of the calling task or thread, and early aborts
+        # of anyone, because nothing shows which messages an early abort was processing.
         last_relevant = max(aborts.last_early, aborts.last_by_caller.get(caller, 0))
         if last_relevant <= last_noticed:
             return
 
+        # Only the caller's own early abort is reason enough to deliver messages again.
         if aborts.last_early_by_caller.get(caller, 0) > last_noticed:
             self._should_redeliver = True
         for owned in self._queue.list_ranges():
             owned.consumed_at_abort = owned.consumed
 
     def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
-        """Return whether a message from before the last abort is neither acknowledged nor reserved."""
+        """Return whether the application may have dropped a message below the offset `before` in an abort.
+
+        Such a message was received before the last abort, and is neither acknowledged nor reserved.
+        """
         reserved_positions = [reserved.position for reserved in self._list_reserved(owned)]
         start = max([owned.acknowledged, *reserved_positions])
         end = min(before, owned.consumed_at_abort)
@@ -347,29 +398,33 @@ class StreamReservations:
         self._on_change()
 
     def apply_outcomes(self) -> None:
-        """Finish the input of committed transactions, and rewind the rest. An unknown outcome is an abort.
+        """Acknowledge the input of committed transactions, and rewind the input of the others.
 
-        A handler's input is not rewound: it is pending, and the worker gives back only its key.
+        An unknown outcome counts as an abort. A handler's input is not rewound: it is pending, and the worker
+        gives back only its key.
         """
         while self._outcomes:
             entry, committed = self._outcomes.popleft()
+            # An end can be reported twice: by the transaction itself, and by the server.
             if self._inputs.get(entry.transaction_id) is not entry:
                 continue
             del self._inputs[entry.transaction_id]
             self._sender.unwatch(entry.transaction_id)
 
-            # Another client's commit can overtake a request. Reading from the cursor again is always safe.
+            # Another client can commit before all reservations have arrived. That case is treated as an
+            # abort, because reading from the cursor again is always safe.
             if committed and entry.is_stored:
                 self._commit(entry)
             elif not entry.is_of_handler:
                 self._rewind(entry)
 
     def _commit(self, entry: _Input) -> None:
-        """Mark the input as acknowledged. Cumulative acknowledgements go on to the next reservation."""
+        """Mark a committed input as acknowledged, and resume the acknowledgements that waited for it."""
         for owned, reserved in entry.reserved.items():
             if not self._queue.is_current(owned):
                 continue
 
+            # Cumulative acknowledgements now stop at the first message that another transaction has reserved.
             first_offsets = [min(remaining.offsets) for remaining in self._list_reserved(owned)]
             owned.reserved_from = min(first_offsets, default=maxsize)
             owned.on_committed(reserved.position, reserved.offsets)
