@@ -64,7 +64,7 @@ class Announcer(RangeObserver):
         """Keys that have left with all their messages finished. `on_revoked` is due for them."""
         self._lost: list[KeyArea] = []
         """Keys that have left with unfinished messages, which will be delivered again."""
-        self._assignment: Notice | None = None
+        self._assigned_notice: Notice | None = None
         """The call of `on_assigned` that has not returned yet."""
 
         queue.observer = self
@@ -93,9 +93,9 @@ class Announcer(RangeObserver):
         kept_spans = merge_ranges(map(_span_of, new))
         for first, end in subtract_ranges([_span_of(old)], kept_spans):
             area = old_area._replace(key=KeyRange(old.segment_id, (first, end - 1)))
-            key_ids = (key_id for _, key_id in old.ledger.unfinished(old.consumed))
+            unfinished_key_ids = (key_id for _, key_id in old.ledger.unfinished(old.consumed))
             # A message whose key id is unknown (None) could belong to this area.
-            if any(key_id is None or first <= bucket_hash(key_id) < end for key_id in key_ids):
+            if any(key_id is None or first <= bucket_hash(key_id) < end for key_id in unfinished_key_ids):
                 self._lost.append(area)
             else:
                 self._ended.append(area)
@@ -153,7 +153,7 @@ class Announcer(RangeObserver):
         is_due = (
             self._lost
             or self._ended
-            or self._assignment
+            or self._assigned_notice
             or (self._queue.waits and any(self._find_leaving()))
             or (self._unannounced and any(self._find_arriving()))
         )
@@ -199,7 +199,7 @@ class Announcer(RangeObserver):
 
     def revoke_all(self, *, is_lost: bool) -> None:
         """Ask for the last `on_revoked` of a closing consumer. Without a lease, its keys count as lost."""
-        self._assignment = None
+        self._assigned_notice = None
         if is_lost or not self._is_member():
             self.on_all_lost()
         if self._lost or self._ended or self._announced:
@@ -211,8 +211,8 @@ class Announcer(RangeObserver):
         A call of `on_assigned` that has not returned is repeated first. Then come `on_revoked` for lost keys,
         `on_revoked` for leaving keys, and `on_assigned` for new ranges.
         """
-        if self._assignment:
-            return self._assignment
+        if self._assigned_notice:
+            return self._assigned_notice
 
         if self._lost:
             self._give_back_lost()
@@ -231,8 +231,8 @@ class Announcer(RangeObserver):
             self._unannounced.difference_update(arriving)
             self._announced |= arriving
             keys = KeySet(self._topic, arriving.values())
-            self._assignment = Notice(self._callbacks.on_assigned, keys, self._confirm_assigned)
-        return self._assignment
+            self._assigned_notice = Notice(self._callbacks.on_assigned, keys, self._confirm_assigned)
+        return self._assigned_notice
 
     def _give_back_lost(self) -> None:
         """Give back the held messages of the lost keys.
@@ -257,7 +257,7 @@ class Announcer(RangeObserver):
         return Notice(self._callbacks.on_revoked, keys, partial(self._confirm_revoked, areas))
 
     def _confirm_assigned(self) -> None:
-        self._assignment = None
+        self._assigned_notice = None
         self._on_change()
 
     def _confirm_revoked(self, areas: Sequence[KeyArea]) -> None:

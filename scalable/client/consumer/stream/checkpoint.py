@@ -183,12 +183,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         self.skipped: list[Skipped] = []
         """The segments whose unread messages were deleted, each with the segments where reading resumed."""
         self._initial_registration = registration(self._initial_position, kind="CHECKPOINT")
-        self._finished: dict[int, int] = {}
+        self._reached: dict[int, int] = {}
         """The offset after the last received message of each segment, even if that is no longer owned."""
         self._pruned: dict[int, None] = {}
         """The ids in `_reached` that commits have shown to be pruned, in that order."""
 
-        self._requests: dict[int, asyncio.Future[Committed]] = {}
+        self._responses: dict[int, asyncio.Future[Committed]] = {}
         """The responses that callers of `commit` and `restore` wait for, by request id."""
         self._unanswered: dict[int, Commit | Restore] = {}
         """The requests to send again after a reconnect, by request id."""
@@ -218,10 +218,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         if self._membership.incarnation is None:
             raise ConnectionLost(1000, "the consumer was not started")
 
-        owned_positions = {key.segment_id: position for key, _, position in self._receive_queue.positions()}
+        owned_positions = {
+            key_range.segment_id: position for key_range, _, position in self._receive_queue.positions()
+        }
         return Checkpoint(
             self._membership.incarnation,
-            self._finished | owned_positions,
+            self._reached | owned_positions,
             self._restored,
             # The timeline identifies the current run of the database. With it, the server can reject
             # positions that a failover or a restored backup has lost.
@@ -247,12 +249,12 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     def _forget_pruned(self, segment_ids: set[int]) -> None:
         """Note that segments are pruned, and drop the positions of all but the latest such segments."""
-        newly_pruned = sorted(segment_ids & self._finished.keys())
+        newly_pruned = sorted(segment_ids & self._reached.keys())
         self._pruned |= dict.fromkeys(newly_pruned)
 
         for segment_id in list(self._pruned)[:-MAX_PRUNED_ENTRIES]:
             del self._pruned[segment_id]
-            self._finished.pop(segment_id, None)
+            self._reached.pop(segment_id, None)
 
     async def restore(
         self, checkpoint: Checkpoint, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS
@@ -283,7 +285,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     async def _request(self, frame: Commit | Restore) -> Committed:
         """Have `_release_segments` send a request to the controller, and wait for the response."""
         response: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
-        self._requests[frame.request_id] = response
+        self._responses[frame.request_id] = response
         self._unanswered[frame.request_id] = frame
         self._outgoing.append(frame)
         self._notify()
@@ -298,7 +300,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                 await self._changed.wait()
         finally:
             # An abandoned request must not be sent after a reconnect.
-            self._requests.pop(frame.request_id, None)
+            self._responses.pop(frame.request_id, None)
             self._unanswered.pop(frame.request_id, None)
             self._outgoing = [queued for queued in self._outgoing if queued is not frame]
 
@@ -320,13 +322,13 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
         It differs from `checkpoint()` by stopping before the messages that the application received last.
         """
-        if not self._finished:
+        if not self._reached:
             return None
 
         checkpoint = self.checkpoint()
         positions = dict(checkpoint.positions)
         # A restore clears `_reached`, and an offset from before the restore must not be used.
-        for segment_id in self._processing.keys() & self._finished.keys():
+        for segment_id in self._processing.keys() & self._reached.keys():
             positions[segment_id] = self._processing[segment_id]
         return replace(checkpoint, positions=positions)
 
@@ -355,7 +357,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     def _on_frame(self, frame: Frame) -> None:
         if isinstance(frame, Committed):
             self._record_skipped(frame, self._unanswered.pop(frame.request_id, None))
-            response = self._requests.pop(frame.request_id, None)
+            response = self._responses.pop(frame.request_id, None)
             if response is not None and not response.done():
                 response.set_result(frame)
             self._notify()
@@ -376,7 +378,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
             return
 
         self._unanswered.pop(frame.request_id, None)
-        response = self._requests.pop(frame.request_id, None)
+        response = self._responses.pop(frame.request_id, None)
         if response is not None and not response.done():
             response.set_exception(error_from_frame(frame))
             self._notify()
@@ -386,7 +388,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         previously_owned = dict(self._receive_queue.owned)
         if assignment.restored > self._restored:  # A restore invalidates all earlier progress.
             self._restored = assignment.restored
-            self._finished.clear()
+            self._reached.clear()
             previously_owned.clear()
 
         super()._on_assignment(assignment)
@@ -399,7 +401,9 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         }
 
         revoked = [
-            segment for key, segment in previously_owned.items() if key not in self._receive_queue.owned
+            segment
+            for key_range, segment in previously_owned.items()
+            if key_range not in self._receive_queue.owned
         ]
         self._check_pruned(revoked)
 
@@ -433,7 +437,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         resumes from its own position, because the application has already processed those messages.
         """
         segment = CheckpointSegment(assigned, self.skipped.append, self._ended.add)
-        own_position = self._finished.get(assigned.segment_id, 0)
+        own_position = self._reached.get(assigned.segment_id, 0)
         segment.fetched = segment.consumed = max(segment.fetched, own_position)
         return segment
 
@@ -474,7 +478,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
     def _record_received(self, message: Message) -> None:
         # Record the position now, because the fetcher can drop the segment before the new assignment arrives.
         message_id = message.message_id
-        self._finished[message_id.segment_id] = message_id.offset + 1
+        self._reached[message_id.segment_id] = message_id.offset + 1
         self._processing.setdefault(message_id.segment_id, message_id.offset)
 
     def _finish_processed(self, keep: Collection[int] = ()) -> None:
@@ -484,8 +488,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
         the application is still processing their latest messages.
         """
         # A checkpoint group never divides a segment, so the segment id alone gives its key range.
-        processed_keys = map(KeyRange, self._processing)
-        segments = [*self._ended, *map(self._receive_queue.owned.get, processed_keys)]
+        processed_ranges = map(KeyRange, self._processing)
+        segments = [*self._ended, *map(self._receive_queue.owned.get, processed_ranges)]
         self._ended.clear()
         self._processing.clear()
 
@@ -511,7 +515,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
             if isinstance(segment, CheckpointSegment) and segment.end_due and not segment.end_reported:
                 segment.end_reported = True
-                self._finished[segment.segment_id] = segment.consumed
+                self._reached[segment.segment_id] = segment.consumed
                 await connection.send(
                     SegmentEnded(
                         segment_id=segment.segment_id,
@@ -529,7 +533,7 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
 
     async def _release(self, connection: Connection, segment: OwnedRange) -> None:
         """Hand a segment over. Its next owner starts at the first message that is not processed."""
-        self._finished[segment.segment_id] = segment.consumed
+        self._reached[segment.segment_id] = segment.consumed
         position = self._processing.get(segment.segment_id, segment.consumed)
         await connection.send(self._receive_queue.release(segment, position))
 

@@ -53,8 +53,8 @@ class Positions(Mapping[int, int]):
         self.ranges = tuple(ranges)
         """For each key range, a tuple of the range, its assignment generation and the offset."""
         self._offsets: dict[int, int] = {}
-        for key, _, position in self.ranges:
-            self._offsets[key.segment_id] = max(position, self._offsets.get(key.segment_id, 0))
+        for key_range, _, position in self.ranges:
+            self._offsets[key_range.segment_id] = max(position, self._offsets.get(key_range.segment_id, 0))
 
     def __getitem__(self, segment_id: int) -> int:
         return self._offsets[segment_id]

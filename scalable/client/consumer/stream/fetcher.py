@@ -409,13 +409,13 @@ class StreamFetcher:
         A confirmation is true whichever node sends it. The other frames describe one attachment, and count
         only if the range still reads from it.
         """
-        key = KeyRange(frame.segment_id, frame.hashes)
-        owned = self._receive_queue.owned.get(key)
+        key_range = KeyRange(frame.segment_id, frame.hashes)
+        owned = self._receive_queue.owned.get(key_range)
         # Ask this first, because a `detached` frame ends the attachment below.
         reads_from_here = owned is not None and self._accepts_deliveries(owned)
 
         if isinstance(frame, Detached):
-            self._end_attachment(key, frame.generation)
+            self._end_attachment(key_range, frame.generation)
             if owned is not None:
                 # The range may have waited for this frame to attach again.
                 self.send_now(owned)
@@ -433,12 +433,12 @@ class StreamFetcher:
                 owned.end_at(frame.end_offset)
         self._receive_queue.review(owned)
 
-    def _end_attachment(self, key: KeyRange, generation: int) -> None:
+    def _end_attachment(self, key_range: KeyRange, generation: int) -> None:
         """Forget an attachment that the node has ended, unless it belongs to another generation."""
-        attached = self._attachments.get(key)
+        attached = self._attachments.get(key_range)
         if attached is not None and attached.generation == generation:
-            del self._attachments[key]
-            self._detaching.discard(key)
+            del self._attachments[key_range]
+            self._detaching.discard(key_range)
 
     def _on_error(self, frame: ErrorFrame) -> None:
         """Handle an error from the node. An error about one range normally pauses that range for a second.
@@ -453,12 +453,12 @@ class StreamFetcher:
             self._receive_queue.discard_all()
             raise error
 
-        key = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.hashes)
-        owned = None if key is None else self._receive_queue.owned.get(key)
+        key_range = None if frame.segment_id is None else KeyRange(frame.segment_id, frame.hashes)
+        owned = None if key_range is None else self._receive_queue.owned.get(key_range)
 
         if owned is None or frame.generation not in (None, owned.generation):
             # Errors about an earlier generation are normal during a handover.
-            level = logging.INFO if key is None else logging.DEBUG
+            level = logging.INFO if key_range is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
         elif isinstance(error, GenerationSuperseded) and error.generation >= owned.generation:
             # The range has a new owner. Stop delivering now, before the assignment arrives.

@@ -394,14 +394,16 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         """Keep a session. If the leader evicts a stalled application, rejoin once the application resumes."""
         while True:
             try:
-                await run_with_retries(self._session, backoff=self._backoff, label=f"consumer {self.name}")
+                await run_with_retries(
+                    self._serve_connection, backoff=self._backoff, label=f"consumer {self.name}"
+                )
                 return
             except ConsumerStalled as error:
                 logger.warning("%s: %s %s", self.topic, error.reason, error.hint)
                 await self._poll_timer.wait_while_expired()
                 self._session_state = SessionState.OPEN
 
-    async def _session(self) -> None:
+    async def _serve_connection(self) -> None:
         """Serve one connection to the topic's leader. Return only when the consumer has left.
 
         Every other end raises an error, on which `run_with_retries` decides whether to connect again. If the

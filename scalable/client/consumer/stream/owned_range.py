@@ -417,8 +417,8 @@ class OwnedRange:
             return
 
         # The next owner waits for a releasing range, and the child segments wait for an exhausted one.
-        is_awaited = self.is_releasing or self.is_exhausted
-        if is_awaited and not self.has_unfinished:
+        are_others_waiting = self.is_releasing or self.is_exhausted
+        if are_others_waiting and not self.has_unfinished:
             self.sender.send_now(self)
         elif not self._is_ack_requested:
             self._is_ack_requested = True
@@ -440,7 +440,7 @@ class OwnedRange:
         """
         self._is_ack_requested = False
         position = self.acknowledged
-        if (ranges := self.ledger.take_unsent()) is None:
+        if (runs := self.ledger.take_unsent()) is None:
             return []
 
         # Without any such runs, one frame must still carry the position.
@@ -450,9 +450,9 @@ class OwnedRange:
                 generation=self.generation,
                 position=position,
                 hashes=self.key.hashes,
-                ranges=list(ranges[start : start + MAX_ACK_RANGES]),
+                ranges=list(runs[start : start + MAX_ACK_RANGES]),
             )
-            for start in range(0, len(ranges) or 1, MAX_ACK_RANGES)
+            for start in range(0, len(runs) or 1, MAX_ACK_RANGES)
         ]
 
     def on_acked(self, acked: Acked) -> None:

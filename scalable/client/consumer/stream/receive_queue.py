@@ -495,10 +495,10 @@ class StreamReceiveQueue:
         if a transaction has reserved any, because an abort must be able to rewind the range.
         """
         for owned, wait in self.waits.items():
-            is_awaited = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
+            delays_others = (owned.is_releasing or owned.is_exhausted) and not owned.rewound
             has_reservations = owned.reserved_from != maxsize
             blocking_offset = None
-            if is_awaited and not has_reservations:
+            if delays_others and not has_reservations:
                 blocking_offset = next(owned.unfinished_offsets(), None)
             wait.observe(blocking_offset, now)
 
@@ -702,12 +702,12 @@ class StreamReceiveQueue:
     def _has_room(self) -> bool:
         """Whether the consumer should claim more pending messages now."""
         is_paused = self._paused_segments or self._are_claims_paused
-        if self.held.buffer or is_paused or self._is_turn_of_ranges:
+        if self.held.buffer or is_paused or self._ranges_go_first:
             return False
         return self.observer.may_claim()
 
     @property
-    def _is_turn_of_ranges(self) -> bool:
+    def _ranges_go_first(self) -> bool:
         """Whether the next claim must wait, so that claimed messages do not starve the ranges.
 
         After a claim, the ranges may deliver `owed_messages` messages. The claim waits for that only while
@@ -1084,27 +1084,27 @@ class StreamReceiveQueue:
     def acknowledge_messages(self, messages: Iterable[Message]) -> bool:
         """Acknowledge cumulatively. Return False if the range of any message has been reassigned."""
         offsets_by_range, lost_segment_ids = self.group(messages)
-        for owned, position in self.find_covered(offsets_by_range).items():
-            self._acknowledge(owned, position)
+        for key_range, position in self.find_covered(offsets_by_range).items():
+            self._acknowledge(key_range, position)
         return not lost_segment_ids
 
     def acknowledge_positions(self, positions: Iterable[RangePosition]) -> None:
-        for key, generation, position in positions:
-            for owned in self.find_parts(key, generation):
-                self._acknowledge(owned, position)
+        for key_range, generation, position in positions:
+            for part in self.find_parts(key_range, generation):
+                self._acknowledge(part, position)
 
-    def _acknowledge(self, owned: AnyRange, position: int) -> None:
-        owned.acknowledge(position)
-        if isinstance(owned, OwnedRange) and owned.is_releasing:
-            self.review(owned)
+    def _acknowledge(self, key_range: AnyRange, position: int) -> None:
+        key_range.acknowledge(position)
+        if isinstance(key_range, OwnedRange) and key_range.is_releasing:
+            self.review(key_range)
 
     def acknowledge_individually(self, message: Message) -> bool:
-        if (owned := self.find(message)) is None:
+        if (key_range := self.find(message)) is None:
             return False
 
-        owned.acknowledge_one(message.message_id.offset)
-        if isinstance(owned, OwnedRange) and owned.is_releasing:
-            self.review(owned)
+        key_range.acknowledge_one(message.message_id.offset)
+        if isinstance(key_range, OwnedRange) and key_range.is_releasing:
+            self.review(key_range)
         return True
 
     @property

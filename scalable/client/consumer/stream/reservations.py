@@ -208,10 +208,10 @@ class StreamReservations:
         else:
             positions = dict.fromkeys(offsets_by_range, 0)
 
-        for owned, position in positions.items():
-            offsets = offsets_by_range.get(owned, [])
-            if conflict := self._reserve_in_range(entry, request, owned, offsets, position):
-                report_conflict(work, owned.segment_id, conflict)
+        for key_range, position in positions.items():
+            offsets = offsets_by_range.get(key_range, [])
+            if conflict := self._reserve_in_range(entry, request, key_range, offsets, position):
+                report_conflict(work, key_range.segment_id, conflict)
                 accepted = False
 
         if cumulative and entry.reserved and not entry.is_cumulative:
@@ -219,7 +219,12 @@ class StreamReservations:
         return accepted
 
     def _reserve_in_range(
-        self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
+        self,
+        entry: _Input,
+        request: ReservationRequest,
+        key_range: AnyRange,
+        offsets: list[int],
+        position: int,
     ) -> str | None:
         """Reserve a range's `offsets`, and all before `position`. Return the cause of a conflict, if any.
 
@@ -232,44 +237,49 @@ class StreamReservations:
         # A request's position cannot pass its last offset, so add the last unfinished message that the
         # position covers. The `deque` keeps only the last offset of the iterator, if there is one.
         if position and position - 1 not in offsets:
-            reserved_until = entry.reserved.get(owned, ReservedOffsets()).position
-            last_covered = deque(owned.unfinished_offsets(reserved_until, position), maxlen=1)
+            reserved_until = entry.reserved.get(key_range, ReservedOffsets()).position
+            last_covered = deque(key_range.unfinished_offsets(reserved_until, position), maxlen=1)
             offsets += last_covered
         if not offsets:
             return None
         position = min(position, max(offsets) + 1)
 
-        conflict = self._find_conflict(entry, owned, offsets, position, first_named)
+        conflict = self._find_conflict(entry, key_range, offsets, position, first_named)
         if conflict is None:
-            self._add_reservation(entry, request, owned, offsets, position)
-        elif self._has_unreserved(owned, offsets):
+            self._add_reservation(entry, request, key_range, offsets, position)
+        elif self._has_unreserved(key_range, offsets):
             # The conflict will abort the transaction. The server has no reservation for these messages, and
             # would not deliver them again by itself.
-            entry.rewind_on_abort.add(owned)
+            entry.rewind_on_abort.add(key_range)
         return conflict
 
     def _add_reservation(
-        self, entry: _Input, request: ReservationRequest, owned: AnyRange, offsets: list[int], position: int
+        self,
+        entry: _Input,
+        request: ReservationRequest,
+        key_range: AnyRange,
+        offsets: list[int],
+        position: int,
     ) -> None:
         """Note a reservation in the unsent `request`, and in `entry`, which awaits the outcome."""
-        reserved = entry.reserved.setdefault(owned, ReservedOffsets())
+        reserved = entry.reserved.setdefault(key_range, ReservedOffsets())
         # Held messages are named one by one, because a position would also cover the messages of other
         # consumers. They belong to no range, so the member epoch proves ownership in place of a generation.
-        if isinstance(owned, HeldRange):
-            offsets += owned.unfinished_offsets(reserved.position, position)
-            source = Source(owned.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
+        if isinstance(key_range, HeldRange):
+            offsets += key_range.unfinished_offsets(reserved.position, position)
+            source = Source(key_range.segment_id, ALL_HASHES, self._queue.pending.member_epoch)
             unsent = request.sources.setdefault(source, ReservedOffsets(is_pending=True))
         else:
-            source = Source(owned.segment_id, owned.key.hashes, owned.generation)
+            source = Source(key_range.segment_id, key_range.key.hashes, key_range.generation)
             unsent = request.sources.setdefault(source, ReservedOffsets())
             unsent.position = max(unsent.position, position)
             # An abort must not undo the ordinary acknowledgements, so the request carries their position.
-            unsent.acknowledged = owned.acknowledged
+            unsent.acknowledged = key_range.acknowledged
 
         unsent.offsets.update(offsets)
         reserved.offsets.update(offsets)
         reserved.position = max(reserved.position, position)
-        owned.reserved_from = min(owned.reserved_from, *offsets)
+        key_range.reserved_from = min(key_range.reserved_from, *offsets)
 
     def _enlist(self, work: TransactionWork) -> _Input:
         """Return the transaction's input. On first use, ask to be told of its outcome."""
@@ -292,12 +302,12 @@ class StreamReservations:
             entry.is_cumulative = True
             entry.rewind_on_abort.update(peer._queue.list_ranges())
 
-    def _list_reserved(self, owned: AnyRange) -> list[ReservedOffsets]:
+    def _list_reserved(self, key_range: AnyRange) -> list[ReservedOffsets]:
         """Return what each open transaction has reserved in a range."""
-        return [entry.reserved[owned] for entry in self._inputs.values() if owned in entry.reserved]
+        return [entry.reserved[key_range] for entry in self._inputs.values() if key_range in entry.reserved]
 
     def _find_conflict(
-        self, entry: _Input, owned: AnyRange, offsets: list[int], position: int, first_named: int
+        self, entry: _Input, key_range: AnyRange, offsets: list[int], position: int, first_named: int
     ) -> str | None:
         """Return None if the transaction can reserve `offsets` and all before `position`, or else the cause.
 
@@ -306,17 +316,17 @@ class StreamReservations:
         * "skipped": the position would pass a message that the application may have dropped in an abort. Only
           messages before `first_named`, the first offset that the application itself has named, count.
         """
-        if not all(map(owned.is_unacknowledged, offsets)):
+        if not all(map(key_range.is_unacknowledged, offsets)):
             return "acknowledged"
 
-        own_reservation = entry.reserved.get(owned)
-        for reserved in self._list_reserved(owned):
+        own_reservation = entry.reserved.get(key_range)
+        for reserved in self._list_reserved(key_range):
             if reserved is own_reservation:
                 continue
             if min(reserved.offsets) < position or any(map(reserved.covers, offsets)):
                 return "held"
 
-        if position and self._has_aborted_input(owned, before=first_named):
+        if position and self._has_aborted_input(key_range, before=first_named):
             return "skipped"
         return None
 
@@ -335,11 +345,13 @@ class StreamReservations:
         # duplicates. While transactions are open (`_inputs`), the rewind is postponed.
         if self._should_redeliver and self.is_transactional and not self._inputs:
             self._should_redeliver = False
-            for owned in filter(self._queue.is_current, self._queue.list_ranges()):
+            for key_range in filter(self._queue.is_current, self._queue.list_ranges()):
                 # If the application has gone on in a range, `_find_conflict` guards the dropped messages.
-                has_received_since_abort = owned.consumed != owned.consumed_at_abort
-                if not has_received_since_abort and self._has_aborted_input(owned, before=owned.consumed):
-                    self._queue.rewind(owned)
+                has_received_since_abort = key_range.consumed != key_range.consumed_at_abort
+                if has_received_since_abort:
+                    continue
+                if self._has_aborted_input(key_range, before=key_range.consumed):
+                    self._queue.rewind(key_range)
             self._sender.call_soon(self._on_change)
 
     def _notice_aborts(self) -> None:
@@ -362,24 +374,25 @@ class StreamReservations:
         # Only the caller's own early abort is reason enough to deliver messages again.
         if aborts.last_early_by_caller.get(caller, 0) > last_noticed:
             self._should_redeliver = True
-        for owned in self._queue.list_ranges():
-            owned.consumed_at_abort = owned.consumed
+        for key_range in self._queue.list_ranges():
+            key_range.consumed_at_abort = key_range.consumed
 
-    def _has_aborted_input(self, owned: AnyRange, *, before: int) -> bool:
+    def _has_aborted_input(self, key_range: AnyRange, *, before: int) -> bool:
         """Return whether the application may have dropped a message below the offset `before` in an abort.
 
         Such a message was received before the last abort, and is neither acknowledged nor reserved.
         """
-        reserved_positions = [reserved.position for reserved in self._list_reserved(owned)]
-        start = max([owned.acknowledged, *reserved_positions])
-        end = min(before, owned.consumed_at_abort)
-        return start < end and self._has_unreserved(owned, owned.unfinished_offsets(start, end))
+        reserved_positions = [reserved.position for reserved in self._list_reserved(key_range)]
+        start = max([key_range.acknowledged, *reserved_positions])
+        end = min(before, key_range.consumed_at_abort)
+        return start < end and self._has_unreserved(key_range, key_range.unfinished_offsets(start, end))
 
-    def _has_unreserved(self, owned: AnyRange, offsets: Iterable[int]) -> bool:
+    def _has_unreserved(self, key_range: AnyRange, offsets: Iterable[int]) -> bool:
         """Return whether any of these messages is unfinished, and reserved by no transaction."""
-        reservations = self._list_reserved(owned)
+        reservations = self._list_reserved(key_range)
         return any(
-            owned.is_unacknowledged(offset) and not any(reserved.covers(offset) for reserved in reservations)
+            key_range.is_unacknowledged(offset)
+            and not any(reserved.covers(offset) for reserved in reservations)
             for offset in offsets
         )
 
@@ -420,15 +433,15 @@ class StreamReservations:
 
     def _commit(self, entry: _Input) -> None:
         """Mark a committed input as acknowledged, and resume the acknowledgements that waited for it."""
-        for owned, reserved in entry.reserved.items():
-            if not self._queue.is_current(owned):
+        for key_range, reserved in entry.reserved.items():
+            if not self._queue.is_current(key_range):
                 continue
 
             # Cumulative acknowledgements now stop at the first message that another transaction has reserved.
-            first_offsets = [min(remaining.offsets) for remaining in self._list_reserved(owned)]
-            owned.reserved_from = min(first_offsets, default=maxsize)
-            owned.on_committed(reserved.position, reserved.offsets)
-            self._queue.review(owned)
+            first_offsets = [min(remaining.offsets) for remaining in self._list_reserved(key_range)]
+            key_range.reserved_from = min(first_offsets, default=maxsize)
+            key_range.on_committed(reserved.position, reserved.offsets)
+            self._queue.review(key_range)
 
     def _rewind(self, entry: _Input) -> None:
         """Have an aborted transaction's input delivered again.
@@ -436,8 +449,8 @@ class StreamReservations:
         A range may have been divided meanwhile. Each part is rewound if the transaction has reserved messages
         in it, or if the part has unfinished messages that no other transaction will acknowledge.
         """
-        for owned in entry.rewind_on_abort.union(entry.reserved):
-            parts = self._queue.find_parts(owned.key, owned.generation)
+        for key_range in entry.rewind_on_abort.union(entry.reserved):
+            parts = self._queue.find_parts(key_range.key, key_range.generation)
             for part in filter(self._queue.is_current, parts):
                 if part in entry.reserved or self._has_unreserved(part, part.unfinished_offsets()):
                     self._queue.rewind(part)
