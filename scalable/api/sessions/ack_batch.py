@@ -11,11 +11,11 @@ class AckBatch:
     """The queued writes for one segment."""
 
     acknowledged: dict[int, list[Range]] = field(default_factory=dict)
-    """Keyed by cursor incarnation."""
+    """The offsets by the *incarnation* of the cursor that delivered them, which every seek changes."""
     returned: dict[tuple[int, bool, bool], list[Range]] = field(default_factory=dict)
-    """Keyed by the `delay_ms`, `count_delivery` and `suspect` of the frames."""
+    """The offsets to deliver again, by the `delay_ms`, `count_delivery` and `suspect` of their frames."""
     renewals: dict[bool, list[Renew]] = field(default_factory=dict)
-    """Keyed by whether they report an attempt."""
+    """The requests to extend claims, by whether the application is about to process the messages."""
 
     def acknowledge(self, frame: QueueAck) -> None:
         self.acknowledged.setdefault(frame.incarnation, []).extend(frame.ranges)

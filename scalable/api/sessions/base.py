@@ -54,17 +54,17 @@ class DeliverySink(Sink, Protocol):
 
 class StreamSink(DeliverySink, Protocol):
     def deliver(self, deliveries: Sequence[Delivery]) -> None:
-        """Take the batches of one round."""
+        """Take the batches that the stream dispatcher has collected for one frame."""
 
 
 class QueueSink(DeliverySink, Protocol):
     def deliver_claims(
         self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
     ) -> None:
-        """Take the batches of one claim.
+        """Take the batches that one statement has claimed for this queue consumer.
 
-        A sink that still holds them at `deadline` (monotonic seconds) discards them and calls `on_late`,
-        unless it renews their claims.
+        A claim expires, so the batches must not wait for long. A sink that still has them at `deadline`
+        (monotonic seconds) discards them and calls `on_late`, unless the sink renews their claims.
         """
 
 
@@ -110,6 +110,7 @@ class SubscriptionSession(Session):
         self.topic = topic
         self.subscription_name = subscription_name
         self.incarnation = 0
+        """The topic's id, which tells it from a deleted topic of the same name. It is 0 until it is known."""
 
     async def authorize(self) -> None:
         """Check the permission to consume, now and after each change, unless the connection does that."""
@@ -138,7 +139,8 @@ class SubscriptionSession(Session):
         """Await `work`, and send `topic_deleted` if it fails because the topic was deleted.
 
         A deletion can surface as SubscriptionNotFound, TermSuperseded or TopicNotFound. These errors
-        propagate if the topic still exists. TopicNotFound also propagates if the session is not bound yet.
+        propagate if the topic still exists. TopicNotFound also propagates while the session has no
+        `incarnation`, because the topic may never have existed.
         """
         try:
             await work

@@ -11,6 +11,18 @@ Example: segment 0 has batches with the timestamps 10 and 20, and has split. Its
 and its child 2 has one at 30. The reader delivers 10, 20, 30 and 40, and then drops segment 0 from its
 window.
 
+Terms:
+
+* A *log* has the messages of one segment, and a *page* has the batches that one read returns.
+* An *entry id* is Pulsar's id of a batch. It consists of the commit timestamp, the segment and the offset.
+* A *cursor* is a subscription's stored position in one log. A *seek* moves it, and gives it a new
+  *incarnation*. The topic's incarnation is a different number: the topic's id.
+* A window is *settled* once it starts at the first batch that is retained and unacknowledged.
+* A batch's *unread* offsets are those to deliver. An aborted or acknowledged batch has none.
+* A *covered* message must not be delivered, because a replica of the subscription has acknowledged it, or
+  because it was published again for another subscription.
+* A *permit* lets the node send the client one more message.
+
 See docs/design/commit-timestamps.md.
 """
 
@@ -68,7 +80,10 @@ class CommitOrderSink(Protocol):
 
 @dataclass(slots=True)
 class _CommitOrderRead:
-    """Reads the next batches, and acknowledges the covered messages instead of delivering them."""
+    """Reads the next batches, and acknowledges the covered messages instead of delivering them.
+
+    `DeliveryStages.read` calls `fetch`, prepares each fetched batch, and passes the results to `assemble`.
+    """
 
     topic: TopicName
     incarnation: int
@@ -79,6 +94,7 @@ class _CommitOrderRead:
     _page: CommitOrderPage = field(init=False)
 
     def fetch(self) -> list[tuple[int, StoredBatch]]:
+        """Read the next page. Return the batches that have unread messages, each with its segment id."""
         self._page = commit_order.read(
             name=self.topic,
             incarnation=self.incarnation,
@@ -90,13 +106,18 @@ class _CommitOrderRead:
         return [(segment_id, stored) for segment_id, stored, unread in self._page.batches if unread]
 
     def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> CommitOrderPage:
-        """Build the page. It ends before an unreadable batch, or raises that batch's error if it is first."""
+        """Return the fetched page with its payloads and without its covered messages, and acknowledge those.
+
+        `prepared` has an item for each batch that `fetch` returned. The page ends before an unreadable batch.
+        If that batch is the first, its error is raised.
+        """
         batches: list[CommitOrderBatch] = []
         covered_by_segment: dict[int, list[tuple[int, int]]] = {}
         for segment_id, stored, unread in self._page.batches:
             # A batch without unread messages was not fetched, but the reader must still move past it.
             prepared_batch = next(prepared, None) if unread else Prepared(stored)
-            if prepared_batch is None:  # The filter has used up its budget.
+            if prepared_batch is None:
+                # The search for covered messages has used up its budget. The next read continues here.
                 break
 
             batch, covered, error = prepared_batch
@@ -117,6 +138,7 @@ class _CommitOrderRead:
 
 
 def _cursor_incarnations(logs: Mapping[int, CommitOrderLog]) -> dict[int, int]:
+    """Return the incarnation of each log's cursor by segment id, or 0 for a read without a subscription."""
     return {segment_id: log.cursor_incarnation or 0 for segment_id, log in logs.items()}
 
 
@@ -153,7 +175,7 @@ class CommitOrderReader:
         """Whether `_unacknowledged` may include sealed logs, which acknowledgements can finish."""
 
     async def settle(self, window: LogWindow) -> tuple[LogWindow, dict[int, CommitOrderLog]]:
-        """See `commit_order.settle_window`."""
+        """Return the window moved to its first retained, unacknowledged batch, and the examined logs."""
         return await node.call(
             commit_order.settle_window,
             window,
@@ -173,10 +195,14 @@ class CommitOrderReader:
         return window
 
     async def prepare_cumulative(self, last: EntryId) -> LogWindow:
-        """Return the window for a cumulative acknowledgement. At the tail, this needs no query."""
+        """Return a window with all logs in which a cumulative acknowledgement up to `last` can move a cursor.
+
+        This needs a query only if the window may have sealed logs, which earlier acknowledgements may have
+        finished.
+        """
         if self._has_sealed:
             await self.find_unacknowledged()
-        # The next query then finds all the logs that the acknowledgement has finished.
+        # Keep the wider window, so that the next query finds all logs that this acknowledgement finishes.
         self._unacknowledged = self._unacknowledged.widen(last.timestamp_us)
         return self._unacknowledged
 
@@ -194,10 +220,12 @@ class CommitOrderReader:
                 permits = await sink.wait_for_permits()
                 await self._stages.wait_for_room()
 
+                # The read below sees every change up to now, so only later notifications matter.
                 watch.clear()
                 logs, seek_id, reached_us = await self._deliver_round(window, permits, sink)
                 if seek_id != window.seek_id:
-                    # This raises, unless the seek has moved only cursors that the reader has never seen.
+                    # A seek has made the window invalid. This raises CursorReset, unless the seek has moved
+                    # only cursors that the reader has never seen.
                     window = await self.find_unacknowledged()
                     continue
                 if self.segment_id is not None and logs[self.segment_id].is_finished:
@@ -208,7 +236,8 @@ class CommitOrderReader:
 
                 segment_keys = [segment_key(self.incarnation, segment_id) for segment_id in window.offsets]
                 has_new_log = _watch_only(watch, {*fixed_keys, *segment_keys})
-                # A log that is new in the window is unread, or an append may have preceded its watch.
+                # Wait only after an empty page, for which `reached_us` is 0. A log that is new in the window
+                # needs another read first: it is unread, or an append may have preceded its watch.
                 is_caught_up = not reached_us and not has_new_log
                 if is_caught_up:
                     await watch.wait()
@@ -225,7 +254,12 @@ class CommitOrderReader:
         )
 
     async def find_batch(self, target: EntryId) -> CommitOrderBatch | None:
-        """Return the visible batch that has an id's offset and, on a whole topic, its timestamp."""
+        """Return the batch that contains an id's offset, or None if there is no such batch to deliver.
+
+        A reader of the whole topic also requires the id's timestamp to match. The ids of a reader of one
+        segment have no timestamp.
+        """
+        # A negative entry, as in Pulsar's id for "earliest", names no batch.
         if target.entry < 0 or self.segment_id not in (None, target.segment_id):
             return None
 
@@ -235,10 +269,14 @@ class CommitOrderReader:
                 return None
 
         batch = await self.read_batch(target.segment_id, target.offset)
+        # If the offset is aborted or deleted, the read has returned a later batch.
         return batch if batch and batch.stored.base_offset <= target.offset else None
 
     async def read_batch(self, segment_id: int, offset: int) -> CommitOrderBatch | None:
-        """Return the first visible batch of the page at an offset."""
+        """Read one page from an offset, and return its first batch that is not aborted, if any.
+
+        The read has no subscription, so it also finds acknowledged batches.
+        """
         read = _CommitOrderRead(
             self._topic, self.incarnation, segment_id, None, LogWindow({segment_id: offset}), max_messages=1
         )
@@ -264,7 +302,10 @@ class CommitOrderReader:
                 self._has_sealed = True
 
     async def _forget_pruned(self) -> None:
-        """Forget the cursors of pruned segments. This examines all logs, so it waits for twice as many."""
+        """Remove the deleted segments from `cursor_incarnations`, if it has grown beyond its limit.
+
+        This examines all logs of the topic. To keep that rare, the next limit is twice the number of logs.
+        """
         if len(self.cursor_incarnations) > self._max_incarnations:
             _, logs = await self.settle(LogWindow())
             self._check_cursors(logs)
@@ -301,6 +342,8 @@ class CommitOrderReader:
                 messages = sum(end - first for first, end in unread)
                 size_bytes = len(stored.payload)
                 next_offset = stored.base_offset + stored.count
+                # Pulsar's clients get the records of an *unbatched* batch one by one, so the delivery can end
+                # within such a batch. Any other batch is sent whole, even beyond the permits.
                 if peek_is_unbatched(stored.payload):
                     if messages > room_messages:  # A client without a queue drops what it did not ask for.
                         messages = room_messages
@@ -308,6 +351,7 @@ class CommitOrderReader:
                         _, next_offset = unread[-1]
                     size_bytes = size_bytes * messages // stored.count
 
+                # `run` advances the window to this offset, so the next read starts after what is sent.
                 logs[segment_id] = logs[segment_id]._replace(offset=next_offset)
                 if not messages:
                     continue
@@ -374,10 +418,12 @@ class Member:
         self.is_saturated = False
 
         self._peers = _members.setdefault(subscription.subscription_id, {})
+        """This node's members of the same subscription, including this one."""
         self.name = self._choose_name(name)
         self._peers[self.name] = self
         self._key = subscription.subscription_id, self.name
         self._led: LedTopic | None = None
+        """What this node knows about the topic as its leader. It is None until the member has joined."""
 
     def _choose_name(self, name: str) -> str:
         """Return the name under which the consumer registers.
@@ -388,6 +434,7 @@ class Member:
         incarnation = self._subscription.incarnation
         subscription_id = self._subscription.subscription_id
         for absent_name in sorted(node.leader.list_disconnected(incarnation, subscription_id)):
+            # `_SUFFIX` matches the end of the session id, which the last line adds to a name that is taken.
             if absent_name not in self._peers and name in (absent_name, _SUFFIX.sub("", absent_name)):
                 return absent_name
 
@@ -418,8 +465,10 @@ class Member:
         await node.coalesced.register(leader, self._subscription.subscription_id, session)
 
     async def leave(self) -> None:
+        """Unregister the consumer at once, and free its name on this node."""
         try:
             if self._led is not None:
+                # A node that is no longer the leader cannot unregister the consumer.
                 with suppress(TermSuperseded):
                     await node.leader.leave(self._led, self._key, self)
         finally:
@@ -443,7 +492,11 @@ class SoleMember(Member):
         *,
         accepts_standbys: bool,
     ) -> None:
-        """Raises ConsumerBusy."""
+        """Become the active member if there is none, or else a standby.
+
+        Raises ConsumerBusy if there is an active member, unless both that member and this one accept
+        standbys.
+        """
         active_member = _find_active(subscription)
         if active_member is not None and not (accepts_standbys and active_member._accepts_standbys):
             raise ConsumerBusy(subscription=subscription.name)
@@ -469,7 +522,11 @@ class SoleMember(Member):
         await super().join()
 
     async def wait_for_reservations(self) -> None:
-        """Wait until the transactions of earlier owners have ended. Later calls return at once."""
+        """Wait until no open transaction of an earlier owner can move a cursor. Later calls return at once.
+
+        A *reservation* is an acknowledgement in a transaction, which takes effect when the transaction
+        commits.
+        """
         with notifier.watch(subscription_key(self._subscription.subscription_id)) as watch:
             while not self._has_waited:
                 if not await node.call(commit_order.has_inherited_reservations, self._subscription):
@@ -492,5 +549,6 @@ class SoleMember(Member):
 
 
 def _find_active(subscription: SubscriptionRecord) -> SoleMember | None:
+    """Return the member that arrived first among those still here. The others are its standbys."""
     members = _members.get(subscription.subscription_id, {}).values()
     return next((member for member in members if isinstance(member, SoleMember)), None)

@@ -5,6 +5,21 @@ and reads those through other sessions, possibly on other nodes. It uses this se
 commit checkpoints, to claim pending messages and to leave. The services decide all of that in the database.
 `node.leader` knows which consumers are connected.
 
+Terms (see docs/reference/glossary.md):
+
+* A *key range* is the part of a segment's keys that one consumer reads. Its *generation* rises when its owner
+  changes. The subscription has a generation too, which rises when any of its assignments changes.
+* The *epoch* is the version of the topic's layout. The *incarnation* is the topic's id, which tells the topic
+  from a deleted one of the same name.
+* A *pending* message is an unacknowledged message that its key range has passed. A consumer asks for such
+  messages with a *sync request*.
+* A *group* is a CHECKPOINT subscription. Its members *commit* a checkpoint, which has an offset for each
+  segment, or *restore* one, which moves the whole group there.
+* The *grace period* is the time for which a disconnected consumer keeps its ranges.
+* A *timeline* is one uninterrupted run of the database. A failover or a restored backup starts a new
+  timeline, which may lack the last commits.
+* `led` is what this node keeps in memory about a topic that it leads, such as the consumers' sessions.
+
 The client's frames take three paths, so that slow work cannot delay what is urgent:
 
 * A heartbeat is handled at once. It renews the consumer's *progress deadline*, after which the leader removes
@@ -102,6 +117,7 @@ class _SeenVersion(NamedTuple):
     generation: int
     epoch: int
     node_urls: frozenset[str]
+    """The nodes that are alive, among which the segments are placed."""
 
 
 class ControllerSession(SubscriptionSession):
@@ -128,12 +144,16 @@ class ControllerSession(SubscriptionSession):
         self._has_queued_leave = False
 
         self._syncing: asyncio.Task[None] | None = None
+        """The task that serves the latest sync request."""
         self._sync_parts: SyncRequest | None = None
         """The received parts of a sync request that spans several frames."""
 
         self._heartbeat: Heartbeat | None = None
+        """The consumer's latest heartbeat."""
         self.is_saturated = False
+        """Whether long jobs occupy all of the consumer's handlers, so that others should take its keys."""
         self._is_stalled = False
+        """Whether the consumer has missed its progress deadline."""
 
         self._last_version: _SeenVersion | None = None
         self._last_sent: tuple[object, ...] | None = None
@@ -152,6 +172,7 @@ class ControllerSession(SubscriptionSession):
         self._handler = self.spawn_detached(self.run_unless_deleted(self._handle_frames()))
 
     async def receive(self, frame: Frame) -> None:
+        """Handle a heartbeat at once, start a task for a sync request, and queue any other frame."""
         if isinstance(frame, Heartbeat):  # It bypasses the queue, so that a slow commit cannot delay it.
             self._heartbeat = frame
             self.is_saturated = frame.saturated
@@ -195,6 +216,7 @@ class ControllerSession(SubscriptionSession):
             node.leader.disconnect(self._led, self._key, self)
 
     async def _handle_frames(self) -> None:
+        """Handle the queued frames in order, until the consumer leaves."""
         while True:
             frame = self._lookahead or await self._waiting.get()
             self._lookahead = None
@@ -222,9 +244,15 @@ class ControllerSession(SubscriptionSession):
             yield frame
 
     async def _register(self, frame: Register) -> None:
+        """Join the subscription, register the consumer, and start to send its assignments.
+
+        An earlier connection with the same consumer name is ended with SessionSuperseded.
+        """
         if self._subscription is not None:
             raise FrameInvalid(problem="the consumer is already registered")
 
+        # Only a few clients join at a time. `expect` keeps a returning consumer's grace period from ending
+        # while the consumer waits for its turn.
         with node.leader.expect(self.topic, self.consumer):
             async with take_turn(is_follow_up=self.is_follow_up):
                 led = await node.leader.lead(self.topic, node_id=node.id)
@@ -233,7 +261,8 @@ class ControllerSession(SubscriptionSession):
                 self.incarnation = led.leader.incarnation
                 subscription = await self._join(led, frame)
 
-        # The turn ends here, so that any number of a subscription's consumers can share one rebalance.
+        # The registration is written outside the turn, so that any number of a subscription's consumers can
+        # share one rebalance.
         key = (subscription.subscription_id, self.consumer)
         register = partial(self._write_registration, led, subscription)
         previous = await node.leader.enter(led, key, self, register)
@@ -251,7 +280,11 @@ class ControllerSession(SubscriptionSession):
             self.call_later("progress", self._heartbeat.timeout_ms / 1_000, self._on_stall)
 
     def _grant_lease(self) -> None:
-        """Answer the last heartbeat with a lease, if the consumer may have one."""
+        """Answer the last heartbeat with a lease: the time until which the consumer may start messages.
+
+        Send nothing if the heartbeat has no `clock_ms`, or if the consumer has stalled, left or reconnected.
+        If this node cannot be sure that it is still the leader, try again later.
+        """
         led, heartbeat = self._led, self._heartbeat
         if led is None or heartbeat is None or heartbeat.clock_ms is None:
             return
@@ -277,19 +310,22 @@ class ControllerSession(SubscriptionSession):
             self.spawn(self._remove_stalled(*self._registered))
 
     async def _remove_stalled(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+        """Unregister a consumer that has missed its progress deadline, and end its session."""
         logger.warning(
             "Removing stalled consumer %s from %s of %s", self.consumer, subscription.name, self.topic
         )
         CONSUMER_STALLS.inc()
 
+        # `vanished` means that the consumer did not ask to leave, so one of its messages may be to blame.
         await self.run_unless_deleted(node.leader.leave(led, self._key, self, vanished=True))
         if not self.sink.is_ended:
             self.fail(ConsumerStalled(consumer=self.consumer))
 
     async def _join(self, led: LedTopic, frame: Register) -> SubscriptionRecord:
-        """Find or create the subscription. A checkpoint group starts at its first member's checkpoint.
+        """Return the subscription, which is created if it is missing.
 
-        A reconnecting consumer never recreates a deleted subscription.
+        A checkpoint group starts at its first member's checkpoint. A reconnecting consumer never recreates a
+        deleted subscription.
         """
         kind = SubscriptionType(frame.kind)
         if kind is SubscriptionType.CHECKPOINT and frame.checkpoint is not None:
@@ -314,6 +350,11 @@ class ControllerSession(SubscriptionSession):
         return await node.coalesced.grouped.call(led.leader.incarnation, find_or_create)
 
     async def _join_at_checkpoint(self, led: LedTopic, checkpoint: Checkpoint) -> SubscriptionRecord:
+        """Register the consumer in its checkpoint group, and return the group.
+
+        If the consumer is the only member, the group is restored to the consumer's checkpoint, and the
+        consumer gets a `committed` frame with the resulting positions.
+        """
         joining = asyncio.ensure_future(
             node.call(
                 checkpoints.join,
@@ -326,7 +367,8 @@ class ControllerSession(SubscriptionSession):
                 subject=self.subject,
             )
         )
-        # Track the session even after a disconnect, so that the registration can expire.
+        # The call registers the consumer even if the client disconnects meanwhile. The leader must then know
+        # of the session, or the registration would never expire.
         joining.add_done_callback(partial(self._track_session, led))
 
         try:
@@ -336,12 +378,14 @@ class ControllerSession(SubscriptionSession):
             raise
 
         if committed is not None:
+            # The request id 0 tells the client that its `register` frame caused the restore.
             self.sink.push(_committed_frame(0, committed))
         return group
 
     def _track_session(
         self, led: LedTopic, joining: asyncio.Future[tuple[SubscriptionRecord, CheckpointResult | None]]
     ) -> None:
+        """After a successful join, make the leader track the consumer. It starts as disconnected."""
         if not joining.cancelled() and joining.exception() is None:
             group, _ = joining.result()
             node.leader.session(led, (group.subscription_id, self.consumer))
@@ -350,8 +394,10 @@ class ControllerSession(SubscriptionSession):
         await node.coalesced.register(led.leader, subscription.subscription_id, self._session)
 
     async def _release_all(self, frames: Sequence[Released]) -> None:
+        """Give up the key ranges that the consumer has finished with, so that their next owners can start."""
         led, _ = self._registered
-        await node.leader.report_disconnected(led)  # The next owner may just have gone.
+        # A range's next owner may just have disconnected. Store that first, so that it gets no range.
+        await node.leader.report_disconnected(led)
         await asyncio.gather(*map(self._release, frames))
 
     async def _release(self, frame: Released) -> None:
@@ -378,12 +424,14 @@ class ControllerSession(SubscriptionSession):
 
         _, subscription = self._registered
         session = PendingSession(self.topic, subscription, self.consumer)
-        # The last request may still be running, because a client abandons it when its member epoch changes.
+        # The previous request may still be running. A client stops waiting for it when the client's *member
+        # epoch* changes, which means that the consumer has lost all its pending messages.
         if self._syncing:
             await asyncio.wait([self._syncing])
         self._syncing = self.spawn(self.run_unless_deleted(self._sync(session, request)))
 
     async def _sync(self, session: PendingSession, request: SyncRequest) -> None:
+        """Serve a complete sync request. Send the messages that it has claimed, and then the response."""
         sink = cast(StreamSink, self.sink)  # Only a WebSocket passes this frame on.
         await sink.wait_until_ready()
 
@@ -393,6 +441,10 @@ class ControllerSession(SubscriptionSession):
         sink.push(Synced(response=response))
 
     async def _report_end(self, frame: SegmentEnded) -> None:
+        """Record that a member of a checkpoint group has read a sealed segment to its end.
+
+        If the report is rejected, the consumer gets an error for that segment, and the session continues.
+        """
         led, group = self._registered
         try:
             await node.call(
@@ -408,6 +460,10 @@ class ControllerSession(SubscriptionSession):
             self.send_error(error, segment_id=frame.segment_id)
 
     async def _commit_or_restore(self, frame: Commit | Restore) -> None:
+        """Commit or restore the group's checkpoint, and answer with the resulting positions.
+
+        If the checkpoint is rejected, the consumer gets an error for that request, and the session continues.
+        """
         led, group = self._registered
         checkpoint = parse_checkpoint(frame.checkpoint)
 
@@ -437,6 +493,7 @@ class ControllerSession(SubscriptionSession):
             self.sink.push(_committed_frame(frame.request_id, committed))
 
     async def _report_loss(self, checkpoint: Checkpoint) -> None:
+        """Record for the operators that the checkpoint has offsets which a rollback of the database lost."""
         await node.call(
             losses.report,
             subject=self.subject,
@@ -484,6 +541,7 @@ class ControllerSession(SubscriptionSession):
         await self.run_unless_deleted(self._push_assignments(led, subscription))
 
     async def _push_assignments(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
+        """Send the first assignment and every change, until the consumer leaves or reconnects."""
         keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
         with notifier.watch(*keys, nodes_key()) as watch:
             while node.leader.holds(led, self._key, self):
@@ -492,21 +550,28 @@ class ControllerSession(SubscriptionSession):
                 await watch.wait()
 
     async def _is_outdated(self, led: LedTopic, subscription: SubscriptionRecord) -> bool:
+        """Return whether the assignment may have changed since `_push_assignment` last read it."""
         if self._last_version is None:
             return True
 
         stored = await node.coalesced.version(led.leader, subscription.subscription_id)
+        # This node counts as alive even if its heartbeat in the database is late.
         version = _SeenVersion(stored.generation, stored.epoch, stored.node_urls | {node.url})
         return version != self._last_version
 
     async def _push_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
-        """Send the consumer's assignment if it has changed, or if a segment has moved to another node."""
+        """Send the consumer's key ranges, each with the URL of the node from which to read it.
+
+        Send nothing if the consumer already has the same assignment and URLs. If the consumer's registration
+        has been removed, register it again instead.
+        """
         assignments = await node.coalesced.assignments(led.leader, subscription.subscription_id)
         record = assignments.for_consumer(self.consumer)
         if not record.registered and node.leader.holds(led, self._key, self):
             await self._register_again(led, subscription)
             return
 
+        # As in `_is_outdated`, this node always counts as alive. If alone, it serves every segment.
         node_urls = assignments.stored.node_urls | {node.url}
         placement: Mapping[int, str] = {}
         if record.segments and len(node_urls) > 1:
@@ -516,7 +581,9 @@ class ControllerSession(SubscriptionSession):
         segment_urls = [placement.get(segment.name.segment_id, node.url) for segment in record.segments]
 
         if self._last_version is None or self._last_version.node_urls != node_urls:
-            # A node may have seemed dead only between two polls, and then the poll would not see it return.
+            # The poller wakes this session only if the state differs from that of its last poll. A node that
+            # seemed dead just between two polls would return unnoticed, so make the next poll wake the
+            # session.
             node.poller.forget(subscription_key(subscription.subscription_id))
         self._last_version = _SeenVersion(record.generation, record.epoch, node_urls)
 
@@ -528,6 +595,7 @@ class ControllerSession(SubscriptionSession):
         self._last_sent = content
         self.sink.push(_assignment_frame(record, led.leader, subscription, segment_urls))
         if is_first:
+            # The first lease had to wait for this assignment, and its length depends on the grace period.
             led.grace_seconds = assignments.grace_seconds
             self._grant_lease()
 
@@ -535,7 +603,8 @@ class ControllerSession(SubscriptionSession):
         """Restore a registration that was removed while the consumer was connected."""
         register = partial(self._write_registration, led, subscription)
         await node.leader.enter_again(led, self._key, self, register)
-        # Registering a standby changes no version, so nothing else would make the session look again.
+        # A consumer that gets no ranges changes no generation by registering. Without this notification,
+        # `_push_assignments` would not look again.
         notifier.fire(subscription_key(subscription.subscription_id))
 
     @property
@@ -551,6 +620,17 @@ class ControllerSession(SubscriptionSession):
 
 
 def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
+    """Build the answer to a commit or a restore, with the checkpoint at which the group now stands.
+
+    The consumer keeps that checkpoint and builds its next commits on it, so it has two safeguards:
+
+    * `restored` is the generation of the group's last restore. A commit with a lower value is rejected,
+      because it would undo that restore.
+    * `timeline` lets the server detect later that a rollback of the database has lost these positions.
+
+    `skipped` lists the segments whose unread messages retention has already deleted, each with the segments
+    in which reading continues.
+    """
     positions = {str(segment_id): position for segment_id, position in committed.checkpoint.positions.items()}
     return Committed(
         request_id=request_id,
@@ -558,6 +638,7 @@ def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
             incarnation=committed.checkpoint.incarnation,
             positions=positions,
             restored=committed.checkpoint.restored,
+            # The services leave the timeline unset. `node.call` has run them on the node's timeline.
             timeline=node.timeline,
         ),
         generation=committed.generation,
@@ -568,6 +649,7 @@ def _committed_frame(request_id: int, committed: CheckpointResult) -> Committed:
 def _assignment_frame(
     record: AssignmentRecord, leader: Leader, subscription: SubscriptionRecord, urls: Sequence[str]
 ) -> Assignment:
+    """Build a consumer's `assignment` frame. `urls` has a node for each of `record.segments`, in order."""
     return Assignment(
         term=leader.term,
         generation=record.generation,

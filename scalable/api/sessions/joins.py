@@ -38,11 +38,13 @@ _joining_groups: set[Hashable] = set()
 async def take_turn(
     *, is_abandoned: Callable[[], bool] = lambda: False, is_follow_up: bool = False, group: Hashable = None
 ) -> AsyncIterator[None]:
-    """Wait for the caller's turn. The block must not wait for the client or for another turn.
+    """Wait until the caller may join, and keep its turn for the duration of the block.
 
-    Pass `is_abandoned` if the task is not cancelled when its client leaves.
-    Joins that share all their service calls name a `group`. While one has a turn, the others need none.
-    Raises TooManyRequests or Unavailable.
+    The block must not wait for the client or for another turn. Raises TooManyRequests or Unavailable.
+
+    Pass `is_abandoned` if the task is not cancelled when its client leaves. Pass `is_follow_up` for a further
+    connection of a consumer that has joined. Joins that share all their service calls name a `group`. While
+    one of them has a turn, the others need none.
     """
     if group in _joining_groups:
         yield
@@ -56,10 +58,12 @@ async def take_turn(
         if is_queued and is_abandoned():
             raise Unavailable(reference="closed while waiting to join")
         # Without its database, the node would make each client in the queue wait for another timeout.
+        # `node.timeline` is 0 unless the node is running, and only then is its readiness checked.
         not_ready_reason = node.not_ready_reason if is_queued and node.timeline else None
         if not_ready_reason:
             raise Unavailable(reference=not_ready_reason)
 
+        # The turns already limit the joins, so a full queue need not refuse this join's service calls.
         fairness.set_refusable(False)
         if group is not None:
             _joining_groups.add(group)

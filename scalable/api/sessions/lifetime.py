@@ -32,13 +32,16 @@ EXPIRY_RECHECK_SECONDS = 60.0
 class Lifetime:
     """Base of every connection and session. Its owner must call `release` once, even if it never opened.
 
-    A WebSocket with one session is admitted itself. A connection that carries many admits each of them too.
+    To *admit* a client is to check its permission and its connection limits, and to register it so that it
+    can be evicted. A WebSocket with one session is admitted itself. A connection that carries many sessions
+    admits each of them too.
     """
 
     subject: Subject
     is_follow_up = False
     """Whether a consumer opens this after it has joined. A refusal would leave its segments unread."""
     segment_connection: SegmentConnection | None = None
+    """Set if this serves just one segment of a consumer, as with Pulsar's V5 client."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -70,8 +73,11 @@ class Lifetime:
         )
 
         self.subject = credentials.subject
-        fairness.set_refusable(False)  # A refused client would join again, which costs more than any call.
+        # From now on, a full queue must not refuse this client's service calls. A refused client would join
+        # again, which costs more than any call.
+        fairness.set_refusable(False)
 
+        # A lookup is always allowed. Other clients need a writable server and a tenant of this installation.
         if credentials.permission is not Permission.LOOKUP:
             if settings.SCALABLE_READ_ONLY:
                 raise ReadOnly

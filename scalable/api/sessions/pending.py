@@ -4,6 +4,15 @@ A pending message is one that its key range has passed, so no range's reader wil
 `pending.sync` decides which of them a consumer gets, but returns only their locations. This module reads them
 from the log, after that transaction has committed. It serves the SDK and Pulsar's Key_Shared consumers.
 
+Terms (see docs/design/ordered-delivery.md):
+
+* A *location* is a message's segment id and offset.
+* A *claim* gives a consumer the next pending messages of one key. It is *complete* if the key has no more. It
+  lapses unless the consumer's next request confirms it.
+* A pending message is *waiting* while no consumer has it. A key with waiting messages is *blocked*: its later
+  messages must not overtake them.
+* A *page* has the batches that the database returns for one read request.
+
 Invariants:
 
 * The deliveries are sorted by segment and offset, which is the order of every key.
@@ -63,10 +72,11 @@ class PendingSession:
         self._lock = _locks.setdefault(subscription.subscription_id, asyncio.Lock())
 
     async def sync(self, request: SyncRequest) -> tuple[SyncResponse, list[Delivery]]:
-        """Return the response and its claimed messages, in order. Raises the errors of `pending.sync`.
+        """Store a consumer's request, and return the response with the messages that it claims, in order.
 
-        A claimed message without a delivery was deleted or acknowledged on a peer. The consumer
-        acknowledges it.
+        The response's `wait_ms` tells the consumer when to ask again. None leaves that to its next poll. A
+        claimed message without a delivery was deleted, or acknowledged on another installation, and the
+        consumer acknowledges it. Raises the errors of `pending.sync`.
         """
         # A paused subscription claims nothing, but must go on storing acknowledgements and failures.
         room_messages = 0
@@ -82,13 +92,16 @@ class PendingSession:
                 request=request,
             )
         if not base_offsets:
+            # `base_offsets` names the stored batch of each claimed message, so nothing is claimed.
             return response, []
 
         read = _ClaimedRead(response.claims, base_offsets)
         if not self._stages.is_paused:
             await self._stages.wait_for_room()
             await self._read_pages(read)
-        if self._stages.is_paused:  # The claims lapse, because the consumer never confirms them.
+        if self._stages.is_paused:
+            # The pause may have begun during any wait above. The claims lapse, because the consumer never
+            # confirms them.
             return msgspec.structs.replace(response, claims=[], wait_ms=None), []
 
         if read.error:
@@ -99,12 +112,16 @@ class PendingSession:
         claims = read.list_claims()
         wait_ms = response.wait_ms
         if claims != response.claims:
-            # The rest is due at once. But if nothing could be read, asking again at once would only spin.
+            # Some claims were cut, and their rest can be claimed at once. But if nothing could be read,
+            # asking again at once would only spin.
             wait_ms = 0 if claims else None
         return msgspec.structs.replace(response, claims=claims, wait_ms=wait_ms), read.deliveries
 
     async def _read_pages(self, read: "_ClaimedRead") -> None:
-        """Read pages until the response is full. Claimed messages can be a small part of their batches."""
+        """Add pages to `read` until it has all claimed messages, has failed, or has filled the response.
+
+        One query may not be enough, because the claimed messages can be a small part of their batches.
+        """
         _, room_bytes = self._stages.measure_room()
         max_bytes = min(READ_BYTES, room_bytes)
 
@@ -144,6 +161,7 @@ class _ClaimedRead:
     def __init__(self, claims: Sequence[Claim], base_offsets: Mapping[Location, int]) -> None:
         self._claims = claims
         self._key_ids: dict[Location, int] = {}
+        """The key of each claimed message."""
         for claim in claims:
             self._key_ids.update(dict.fromkeys(claim.locations, claim.key_id))
 
@@ -164,14 +182,18 @@ class _ClaimedRead:
         self.error: ScalableError | None = None
 
     def list_requests(self) -> list[ReadRequest]:
-        """Return a request for each of the next unread batches. A page for one message is that batch."""
+        """Return a request for each of the next unread batches.
+
+        Each asks for just one message, because a page always has the whole batch that contains the message.
+        """
         first_locations = (locations[0] for locations in islice(self._unread, READ_BATCHES))
         return [ReadRequest(segment_id, offset, max_messages=1) for segment_id, offset in first_locations]
 
     def add(self, pages: Pages) -> None:
-        """Select the claimed messages from the pages that were read for `list_requests`.
+        """Turn the claimed messages of the pages into deliveries. The pages answer `list_requests`, in order.
 
-        There may be fewer pages than requests. Pages beyond the budget for decoding stay unread too.
+        There may be fewer pages than requests. The batches without a page stay unread for the next call, as
+        do those beyond the budget for decoding.
         """
         budget = Budget()
         key_ids = self._key_ids
@@ -191,18 +213,23 @@ class _ClaimedRead:
                 complete_until = self._select(segment_id, offsets, page, budget)
                 self._done.update((segment_id, offset) for offset in offsets if offset < complete_until)
 
+            # If a message of this batch was not read, its key must get no message from a later batch.
             self._stopped_keys.update(
                 key_ids[location] for location in locations if location not in self._done
             )
 
     def _select(self, segment_id: int, offsets: Collection[int], page: ReadResult, budget: Budget) -> int:
-        """Add deliveries with these offsets of a page. Return the offset up to which they are complete."""
+        """Add deliveries with the messages of a page that have these offsets.
+
+        Return the offset below which each of those messages has a delivery or is gone. That is normally the
+        end of the page, but is lower if a batch is corrupt or does not fit in one delivery.
+        """
         claimed_ranges = merge_ranges((offset, offset + 1) for offset in offsets)
         for batch in page.batches:
             base_offset = batch.base_offset
             budget.charge(batch.payload)
 
-            # `select` leaves out what is acknowledged, so all that is not claimed is passed as such.
+            # `select` leaves out the offsets in `acknowledged`, so the unclaimed offsets are passed there.
             unclaimed_ranges = subtract_ranges([(base_offset, base_offset + batch.count)], claimed_ranges)
             try:
                 payload, positions, scanned_count = select(

@@ -4,6 +4,10 @@ The node's appender stores the batches of all sessions together, and may reorder
 therefore keeps a *stream* of batches for each segment, and gives the appender one request per stream at a
 time. A request is a list of batches that is stored completely or not at all.
 
+A batch is *pending* while it waits in its stream, and *storing* while the appender has it. It is *in flight*
+from its arrival until its response. A topic can keep its payloads in Pulsar, to which the appender *uploads*
+them first. Memory that waits for an upload is counted in a separate pool.
+
 Invariants of `ProducerSession`:
 
 * Each batch gets one response, in the order of its stream, unless the session has stopped.
@@ -116,9 +120,10 @@ class SegmentStream:
     retry_singly: int = 0
 
     def start_request(self, max_messages: int, max_bytes: int) -> tuple[int, int]:
-        """Move the leading valid batches to `storing`. Return their messages and bytes.
+        """Move the leading valid batches from `pending` to `storing`. Return their messages and bytes.
 
-        The batch that reaches a maximum is included.
+        The batch that reaches a maximum is included. While `retry_singly` counts down, each request has only
+        one batch.
         """
         max_batches = 1 if self.retry_singly else MAX_REQUEST_BATCHES
         messages = size_bytes = 0
@@ -164,13 +169,16 @@ class BaseProducerSession(Lifetime):
         # Set by `open`
         self.producer = ""
         self.incarnation = 0
+        """The topic's id, which tells it from a deleted topic of the same name."""
         self.expiry: DeduplicationExpiry = "close"
+        """When the server deletes the producer's sequence ids, with which it discards duplicates."""
 
         self.lease_id: int | None = None
         """The lease of an exclusive producer. Every append presents it."""
         self._in_flight = 0
         """The number of batches that have no response yet."""
         self.queued_bytes = 0
+        """The size of the batches that have no response yet."""
         self._memory = memory.Movable(memory.appends.reservation())
         self._throttle = Throttle.for_publishing(topic)
 
@@ -192,9 +200,10 @@ class BaseProducerSession(Lifetime):
         client_version: str = "",
         address: str = "",
     ) -> int:
-        """Return the producer's last sequence id. Raises InvalidName, TopicNotFound or TopicDeleted.
+        """Bind the session to the topic, and return the last sequence id that the producer has stored.
 
-        `incarnation` is that of the producer's previous session. The statistics show `listed` producers.
+        `incarnation` is the topic's id from the producer's previous session, if any. The statistics show
+        `listed` producers. Raises InvalidName, TopicNotFound or TopicDeleted.
         """
         if producer is not None:
             validate_part(producer, "producer")
@@ -207,6 +216,7 @@ class BaseProducerSession(Lifetime):
 
         self.producer = producer or f"producer-{uuid.uuid4().hex}"
         self.incarnation = state.incarnation
+        # A producer with a name of its own may return, so its sequence ids outlast the session by default.
         self.expiry = expiry or ("idle" if producer else "close")
         if listed:
             await node.presence.add(
@@ -237,7 +247,10 @@ class BaseProducerSession(Lifetime):
         self._is_stopped = True
 
     async def finish(self) -> None:
-        """Delete deduplication state that expires on close. No batch of the producer may arrive again."""
+        """Delete the producer's sequence ids if they expire on close, and no batch is in flight.
+
+        Call this only if no batch of the producer can arrive again, because a duplicate would then be stored.
+        """
         if self._is_open and self.expiry == "close" and not self._in_flight:
             await node.call(
                 appends.close_producer,
@@ -292,13 +305,14 @@ class AtomicProducerSession(BaseProducerSession):
         return messages, min(size_bytes, MAX_REQUEST_BYTES)
 
     async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
-        """Store all batches or none. Raises any error of an append."""
+        """Store all batches or none, and return a result for each. Raises any error of an append."""
         messages = sum(accepted.batch.header.count for accepted in batches)
         size_bytes = sum(len(accepted.publish.batch) for accepted in batches)
         self._throttle.spend(messages, size_bytes)
 
         done: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         node.appender.submit([self._build_append(batches, done.set_result)])
+        # The appender sets the result even if this call is cancelled, so the future must not be cancelled.
         outcome = await asyncio.shield(done)
         if isinstance(outcome, Exception):
             raise known_error(outcome)
@@ -335,8 +349,9 @@ class ProducerSession(BaseProducerSession):
         self._in_flight += len(batches)
 
         if self._memory.is_uploading and not memory.uploads.has_room(self._memory.caller):
-            # They wait for their turn to be rejected, but without their payloads.
             error = refuse_upload(self._memory.caller)
+            # The memory for uploads to Pulsar is full. The batches drop their payloads at once, but are
+            # rejected in their turn, so that the responses stay in order.
             batches = [Invalid(msgspec.structs.replace(batch.publish, batch=b""), error) for batch in batches]
 
         for validated in batches:
@@ -349,6 +364,7 @@ class ProducerSession(BaseProducerSession):
         self._advance()
 
     def _count_queued(self) -> None:
+        """Make the session's memory reservation match the batches that are in flight."""
         if not self._is_stopped:
             self._memory.resize(self.queued_bytes + self._in_flight * BATCH_MEMORY_BYTES)
 
@@ -368,7 +384,7 @@ class ProducerSession(BaseProducerSession):
                 return
 
     def _advance(self) -> None:
-        """Serve the streams that have changed, as fast as the rate limits allow.
+        """Submit the changed streams now as far as the rate limits allow, and leave the rest to a task.
 
         A batch that waits keeps its permit, which is what slows the producer down.
         """
@@ -392,7 +408,10 @@ class ProducerSession(BaseProducerSession):
         self._is_throttled = False
 
     def _submit(self) -> None:
-        """Submit the next request of each changed stream. Those without room stay changed."""
+        """Give the appender the next request of each changed stream.
+
+        The streams for which the rate limits have no room stay in `_changed`.
+        """
         max_messages, max_bytes = self._throttle.measure_room()
         requests = []
         messages = size_bytes = 0
@@ -412,6 +431,7 @@ class ProducerSession(BaseProducerSession):
                 size_bytes += request_bytes
                 requests.append(self._build_append(stream.storing, partial(self._on_outcome, stream)))
             elif stream.broken_by is None:
+                # The stream is empty. Only a broken one must be remembered, to reject later batches.
                 del self._streams[stream.segment_id]
 
         self._count_queued()
@@ -420,7 +440,10 @@ class ProducerSession(BaseProducerSession):
             node.appender.submit(requests)
 
     def _reject_leading(self, stream: SegmentStream) -> None:
-        """Reject batches until the first one can be stored."""
+        """Reject a stream's pending batches until the first one can be stored.
+
+        An invalid batch breaks the stream. A valid batch with the restart flag repairs it.
+        """
         while stream.pending:
             next_batch = stream.pending[0]
             if stream.broken_by is not None and not next_batch.publish.restart:
@@ -442,6 +465,7 @@ class ProducerSession(BaseProducerSession):
             for accepted, result in zip(batches, outcome, strict=True):
                 self._confirm(accepted, result)
         elif _may_affect_only_some(outcome, batches):
+            # Store the batches again one by one, to find out which of them the error is about.
             stream.pending.extendleft(reversed(batches))
             stream.retry_singly = len(batches)
         else:
@@ -451,13 +475,16 @@ class ProducerSession(BaseProducerSession):
         self._count_queued()
 
         if stream.pending:
-            if not self._changed:  # One call covers all outcomes of the commit.
+            # If a stream has changed already, a call of `_advance` or `_submit_in_turns` is still to come.
+            # One call thus covers all outcomes of a commit.
+            if not self._changed:
                 asyncio.get_running_loop().call_soon(self._advance)
             self._changed[stream.segment_id] = stream
         elif stream.broken_by is None:
             del self._streams[stream.segment_id]
 
     def _confirm(self, accepted: Accepted, result: AppendResult) -> None:
+        """Send the receipt of a stored batch, and count the batch for the load statistics a little later."""
         self._free_permit(accepted.publish)
         if not self._is_stopped:
             self._responder.confirm(accepted.publish, result)
@@ -513,6 +540,7 @@ async def validate_all(batches: list[Publish]) -> list[Accepted | Invalid]:
 
 
 def validate(publish: Publish) -> Accepted | Invalid:
+    """Check a batch's encoding and size. An invalid batch is returned with its error, which is not raised."""
     limit_bytes = settings.SCALABLE_MAX_MESSAGE_BYTES
     try:
         header = validate_batch(
@@ -522,6 +550,7 @@ def validate(publish: Publish) -> Accepted | Invalid:
         error.__traceback__ = error.__cause__ = error.__context__ = None  # They hold the decompressed batch.
         return Invalid(publish, error)
 
+    # `parts` is the producer's histogram of the batch's records by hash, for the load statistics.
     if publish.parts is not None and sum(publish.parts) != header.count:
         problem = f"its part counts add up to {sum(publish.parts)} records, not {header.count}"
         return Invalid(publish, BatchInvalid(problem=problem))

@@ -58,6 +58,7 @@ class ReaderGroup:
             self._absent[name] = asyncio.get_running_loop().call_later(grace_seconds, self._remove, name)
 
     def topic_changed(self, update: TopicUpdate) -> None:
+        """Assign the segments of a new layout, or end all readers if a newer leader has taken the topic."""
         self._state = update.state
 
         leader = self._key.leader
@@ -72,6 +73,7 @@ class ReaderGroup:
         self._fail(TopicDeleted(topic=str(self._key.leader.topic)))
 
     def _remove(self, name: str) -> None:
+        """Reassign the segments of a reader whose grace period has ended. Discard an empty group."""
         del self._absent[name]
         self._assign()
         if not self._readers and not self._absent:
@@ -79,7 +81,9 @@ class ReaderGroup:
             del _groups[self._key]
 
     def _assign(self) -> None:
+        """Divide the segments among the connected and absent readers, and tell the connected ones."""
         if self._state is None:
+            # The topic's layout has not arrived yet. `topic_changed` assigns it then.
             return
 
         names = [*self._readers, *self._absent]

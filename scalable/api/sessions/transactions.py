@@ -4,6 +4,11 @@ A client begins and ends transactions in a `TransactionSession`. A consumer ackn
 transaction through a `ReservationSession`. Such messages are *reserved*: they count as acknowledged once the
 transaction commits, and are delivered again if it aborts. The protocol's name for that request is `Hold`.
 
+Each reservation has a *fence*: a number from the delivery, which shows whether the consumer still has the
+messages. For a stream, that is the *generation* of the key range, which rises when the range changes its
+owner. A *pending* message is one that its key range has passed unacknowledged. Its fence is the consumer's
+*member epoch*, which changes when the consumer loses its pending messages.
+
 Transactions and reservations are stored in the database, so both outlive the session that made them.
 """
 
@@ -57,6 +62,7 @@ class TransactionSession(Session):
             self.spawn(self._respond(frame))
 
     async def _respond(self, request: BeginTransaction | EndTransaction) -> None:
+        """Begin or end a transaction, answer with its state or an error, and free the request's slot."""
         try:
             record = await node.call(self._execute, request)
         except Exception as error:
@@ -104,13 +110,15 @@ class ReservationSession(SubscriptionSession):
 
     subscription: SubscriptionRecord
     restarts = True
-    """False if the consumer itself sends a stream's messages again after an abort."""
+    """Whether an abort restarts a stream's delivery. If not, the consumer sends the messages again itself."""
     _ownership: OwnershipVerifier
 
     def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
         self._waiting: list[_Waiting] = []
+        """The requests that form the next group."""
         self._waiting_ranges = 0
+        """The number of offset ranges in `_waiting`."""
         self._has_room = asyncio.Event()
         self._has_room.set()
         self._storing: asyncio.Task[None] | None = None
@@ -129,6 +137,7 @@ class ReservationSession(SubscriptionSession):
         self.follow(self.subscription.incarnation)
 
     async def receive(self, frame: Frame) -> None:
+        """Queue a reservation (`Hold`), or deliver a stream's unacknowledged messages again (`Redeliver`)."""
         if isinstance(frame, Hold):
             try:
                 transaction_id = parse_transaction_id(frame.transaction_id)
@@ -138,7 +147,8 @@ class ReservationSession(SubscriptionSession):
             # A waiting request must be small, but the text of a valid id can have any amount of padding.
             await self.submit(replace(frame, transaction_id=str(transaction_id)), self._respond)
         elif isinstance(frame, Redeliver):
-            await self._flush()  # The new generation would reject the earlier reservations.
+            # A redelivery starts a new generation, which would reject the reservations that still wait.
+            await self._flush()
 
             generations = {
                 KeyRange(segment_id, hashes): generation for segment_id, hashes, generation in frame.cursors
@@ -174,6 +184,7 @@ class ReservationSession(SubscriptionSession):
             await asyncio.wait([self._storing])
 
     def _respond(self, error: Exception | None) -> None:
+        """Answer a `Hold`. An invalid frame or an unexpected error also ends the session."""
         if error is None:
             self.sink.push(Accepted())
         elif isinstance(error, ScalableError) and not isinstance(error, FrameInvalid):
@@ -182,6 +193,7 @@ class ReservationSession(SubscriptionSession):
             self.fail(error)
 
     async def _store_waiting(self) -> None:
+        """Store one group after another until no request waits, and report each request's outcome."""
         while self._waiting:
             group, self._waiting = self._waiting, []
             self._waiting_ranges = 0
@@ -213,14 +225,17 @@ class ReservationSession(SubscriptionSession):
             restarts=self.restarts,
         )
 
+        # `errors` has an item only for each verified request. Merge them with the refusals, in request order.
         remaining_errors = iter(errors)
         return [refusal or next(remaining_errors) for refusal in refusals]
 
     async def _verify_ownership(self, requests: Sequence[Hold]) -> list[ScalableError | None]:
-        """Return TransactionConflict for each request whose messages are no longer with this consumer.
+        """Check that this stream consumer still has the messages that each request wants to reserve.
 
-        The fence of a pending message is the member epoch. That of any other is the generation of its range.
+        Return an item for each request: None if all its fences are current, TransactionConflict if one is
+        outdated, or the error that has prevented the check.
         """
+        # Each item of `request.cursors` has the messages of one key range.
         all_messages = [messages for request in requests for messages in request.cursors]
 
         member = None
@@ -238,6 +253,7 @@ class ReservationSession(SubscriptionSession):
                 if messages.is_pending:
                     is_superseded = member is None or messages.fence != member.epoch
                 else:
+                    # A claim that this session has verified earlier has no outcome, and passes.
                     outcome = outcomes.get(_claim_of(messages))
                     is_superseded = isinstance(outcome, GenerationSuperseded | SegmentNotOwned)
                     if isinstance(outcome, ScalableError) and not is_superseded:

@@ -12,7 +12,10 @@ from scalable.storage.types import ClaimAck
 async def store_acks(
     subscription: SubscriptionRecord, requests: Sequence[Sequence[ClaimAck]]
 ) -> list[dict[int, ScalableError]]:
-    """Return the errors of each consumer's request, by index. See `queues.acknowledge_all`."""
+    """Store the acknowledgements of several consumers, each of which has one item of `requests`.
+
+    Return a dict for each request, which maps the index of each rejected acknowledgement to its error.
+    """
     acks: list[ClaimAck] = []
     origins: list[tuple[int, int]] = []  # The index of each ack's request, and its index within that request
     rows = 0
@@ -22,7 +25,8 @@ async def store_acks(
             origins.append((request_index, ack_index))
             rows += sum([end - first for first, end in ack.ranges])
 
-    # The write that all queues share leaves out some, for example if their cursor is locked.
+    # First try the write that all queues share. It leaves out some acknowledgements, for example if their
+    # cursor is locked, or all if it returns None. Those get a call of their own below.
     written_indexes = await node.cursors.try_write_queue(
         queues.try_acknowledge, (subscription, acks), rows=rows
     )
@@ -32,6 +36,7 @@ async def store_acks(
     if unwritten_indexes:
         unwritten_acks = [acks[index] for index in unwritten_indexes]
         rejections = await node.call(queues.acknowledge_all, subscription=subscription, acks=unwritten_acks)
+        # `rejections` is keyed by the index in `unwritten_acks`. Trace each back to its request.
         for position, error in rejections.items():
             request_index, ack_index = origins[unwritten_indexes[position]]
             errors[request_index][ack_index] = error

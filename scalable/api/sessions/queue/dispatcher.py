@@ -3,6 +3,11 @@
 The consumers of a subscription on this node claim in round-robin order. A claim covers the segments that may
 have messages, so it needs one query however many consumers and segments there are.
 
+A *claim* is a statement that gives messages to consumers for a limited time, the *lease*. Each consumer has a
+*reader*, which *attaches* the segments that it wants, and has a *permit* for each message that it can take. A
+*turn* is one reader's part in a claim. A *seek* moves the subscription's position, and raises the
+subscription's *generation*.
+
 An attached segment is in one of three states, which its last claim has decided:
 
 * *Ready*: it may have messages, so the next claim covers it.
@@ -39,12 +44,14 @@ from scalable.services.messages import queues
 from scalable.storage.types import ClaimAck, ClaimResult
 
 WAKE = "wake"
+"""This and CHECK_SEEKS are notification keys that only the dispatcher itself fires."""
 CHECK_SEEKS = "check seeks"
 FOLLOW_UP_SECONDS = 0.1
 """Only an empty claim reports the next due time, so one follows when a segment has been quiet this long."""
 PRIORITY_WAIT_SECONDS = 0.25
 """How long a consumer may take to pass on a delivery before one with a lower priority may claim."""
 MIN_CLAIM_SIZE_ALONE = 500
+"""The first claim size of a consumer that is the subscription's only one on this node."""
 MIN_CLAIM_SIZE = 50
 MAX_CLAIM_SIZE = 5_000
 """In messages. The size starts small, so that consumers divide a burst, and doubles while a backlog lasts."""
@@ -121,12 +128,13 @@ class QueueDispatcher:
         self._seek_key = subscription_key(subscription.subscription_id)
         self._watch = notifier.watch(self._seek_key, resume_key(subscription.subscription_id))
         self._segments_by_key: dict[str, int] = {}
+        """The segment that each watched notification key is about."""
 
         # The next claim
         self._claim_sizes: dict[QueueReader, int] = {}
         """The readers that may claim more than the minimum, because a backlog has lasted."""
         self._max_turns = 1
-        """Doubles while a backlog lasts, so that a single message does not involve every idle consumer."""
+        """How many readers may share a claim. It starts at 1, and doubles while a backlog lasts."""
         self._claims_are_small = True
         """Whether the last claim was small, so that the next one should share a commit with other queues."""
         self._recent = RecentBatches()
@@ -141,13 +149,19 @@ class QueueDispatcher:
         self.readers[reader] = next(self._numbers)
 
     def add_drained(self, reader: QueueReader, segment_ids: set[int], generation: int) -> None:
-        """Record segments that were drained when the subscription had at least this generation."""
+        """Record drained segments that a reader has not attached, so that it learns if a seek reopens them.
+
+        The segments were drained when the subscription had at least this generation.
+        """
         reader.drained |= segment_ids - reader.attachments.keys()
         if generation != self._generation:
+            # A seek may have happened since the segments were listed. None makes `_check_seeks` list them
+            # again.
             self._generation = None
         self._watch.notify(CHECK_SEEKS)
 
     def attach(self, reader: QueueReader, attachment: Attachment) -> None:
+        """Let a reader claim from a segment, and watch the segment for new messages."""
         segment_id = attachment.segment_id
         reader.attachments[segment_id] = attachment
         reader.drained.discard(segment_id)
@@ -156,9 +170,11 @@ class QueueDispatcher:
         for key in self._keys(segment_id):
             self._segments_by_key[key] = segment_id
             self._watch.add(key)
+            # The segment may have messages already, so make it ready.
             self._watch.notify(key)
 
     def detach(self, reader: QueueReader, segment_id: int) -> Attachment:
+        """Remove and return a reader's attachment. A segment without readers is no longer watched."""
         self.attached[segment_id].remove(reader)
         if not self.attached[segment_id]:
             del self.attached[segment_id]
@@ -190,6 +206,7 @@ class QueueDispatcher:
         return errors
 
     async def run(self) -> None:
+        """Run one claim after another, and wait for notifications or due times, until no reader is left."""
         with self._watch:
             while self.readers:
                 if await self._serve_next():
@@ -223,13 +240,14 @@ class QueueDispatcher:
         retained_ids = expand_ranges(retained_ranges)
 
         for reader in drained_before.keys() & self.readers.keys():
-            # A segment that is no longer listed as drained was either reopened or pruned.
+            # A segment that is no longer listed as drained was reopened if it still exists, or else deleted.
             unlisted_ids = (drained_before[reader] - drained_ids) & reader.drained
             reader.drained -= unlisted_ids
             if reopened_ids := unlisted_ids & retained_ids:
                 reader.owner.segments_reopened(sorted(reopened_ids))
 
     def _keys(self, segment_id: int) -> tuple[str, str]:
+        """Return the notification keys for changes of a segment's log and of its claimable messages."""
         return (
             segment_key(self._subscription.incarnation, segment_id),
             queue_key(self._subscription.subscription_id, segment_id),
@@ -247,7 +265,7 @@ class QueueDispatcher:
             self._due.discard(segment_id)
 
     async def _serve_next(self) -> bool:
-        """Serve the first readers that have permits for a ready segment. Return False if there is none."""
+        """Run a claim for the next readers that have permits for a ready segment. Return whether one ran."""
         if not self._ready:  # The backlog is over, so the next burst starts with small claims again.
             self._claim_sizes.clear()
             self._max_turns = 1
@@ -264,11 +282,17 @@ class QueueDispatcher:
 
         await self._serve(turns)
         if self.has_priorities:
+            # A reader whose sink is full gets no turn. Give it a moment, or one of lower priority would
+            # claim.
             await turns[0].reader.wait_until_sent(PRIORITY_WAIT_SECONDS)
         return True
 
     def _choose_turns(self) -> list[Turn]:
-        """Return the turns of the next claim. A claim can cover only one page of the ready segments."""
+        """Return the turns of the next claim, or an empty list if no reader can claim.
+
+        A claim covers at most `queues.MAX_SEGMENTS` segments. The ready segments are therefore tried in pages
+        of that size, longest waiting first.
+        """
         ready_ids = iter(self._ready)
         while page := list(islice(ready_ids, queues.MAX_SEGMENTS)):
             if turns := self._choose_turns_within(page):
@@ -281,10 +305,14 @@ class QueueDispatcher:
         return []
 
     def _list_readers(self, segment_ids: Sequence[int]) -> Iterable[QueueReader]:
-        """Return at least the readers of these segments, by priority and then in round-robin order."""
+        """Return the readers to offer a turn, by priority and then in round-robin order.
+
+        They include all readers of these segments, and may include others.
+        """
         readers: Iterable[QueueReader] = self.readers
 
-        # A V5 consumer has a reader for each retained segment, so most readers can be of no concern here.
+        # Pulsar's V5 client has a separate reader for each segment. If fewer than half of the readers have
+        # attached the first segment, collect the segments' own readers instead of trying every reader.
         if 2 * len(self.attached[segment_ids[0]]) < len(self.readers):
             attached_readers = set().union(*(self.attached[segment_id] for segment_id in segment_ids))
             readers = sorted(attached_readers, key=self.readers.__getitem__)
@@ -292,7 +320,11 @@ class QueueDispatcher:
         return sorted(readers, key=_priority) if self.has_priorities else readers
 
     def _choose_turns_within(self, page: Sequence[int]) -> list[Turn]:
-        """Give the first reader that can claim a turn. Others share the claim while it stays small."""
+        """Return the turns of a claim from the segments with the ids in `page`.
+
+        The first reader that can claim always gets a turn. Further readers share the claim while it stays
+        small, unless the consumers have priorities.
+        """
         turns: list[Turn] = []
         total_messages = 0
         for reader in self._list_readers(page):
@@ -304,6 +336,7 @@ class QueueDispatcher:
 
             total_messages += turn.max_messages
             is_small = total_messages <= SMALL_CLAIM_SIZE
+            # The claim reserves memory only for its first reader, so a further reader's role must have room.
             if turns and not (is_small and memory.outgoing.has_room(reader.page_memory.caller)):
                 break
 
@@ -317,6 +350,7 @@ class QueueDispatcher:
         return self._claim_sizes.get(reader, min_size)
 
     async def _serve(self, turns: Sequence[Turn]) -> None:
+        """Claim and send messages for these turns, and plan the next claim. Errors go to their sessions."""
         try:
             results = await claim(turns, self._recent, is_small=self._claims_are_small)
         except Exception as error:
@@ -332,13 +366,17 @@ class QueueDispatcher:
         self._plan_next_claim(turns, results)
 
     def _plan_next_claim(self, turns: Sequence[Turn], results: Mapping[int, ClaimResult]) -> None:
-        """Size the next claim by this one, and put the readers that have got messages last in the order."""
+        """Size the next claim by this one, and put the readers that have got messages last in the order.
+
+        A reader's claim size doubles if messages were left over, and returns to the minimum once none are.
+        """
         has_more = False
         served_indexes = set()
         payload_bytes: dict[tuple[int, int], int] = {}  # A batch that several consumers share counts once.
         for segment_id, result in results.items():
             has_more |= result.has_more
             for batch in result.batches:
+                # A batch's `claimant` is the index of its reader's turn.
                 served_indexes.add(batch.claimant)
                 payload_bytes[segment_id, batch.base_offset] = len(batch.payload)
 
@@ -359,7 +397,9 @@ class QueueDispatcher:
             self.enqueue(reader)
             if has_more:
                 self._claim_sizes[reader] = min(2 * self._get_claim_size(reader), MAX_CLAIM_SIZE)
-            elif len(results) >= len(attachments):  # A claim can leave out segments, which may have more.
+            elif len(results) >= len(attachments):
+                # The backlog is over. That is certain only if the claim has left out none of the turn's
+                # segments.
                 self._claim_sizes.pop(reader, None)
 
     def _record(self, segment_id: int, result: ClaimResult) -> None:
@@ -376,9 +416,11 @@ class QueueDispatcher:
                 reader.drained.add(segment_id)
                 reader.owner.segment_drained(segment_id)
         elif result.has_more:
+            # `_ready` is ordered, so the segment now comes after the others.
             self._ready[segment_id] = None
         elif result.batches:
-            # Round up, so that the segments share their follow-up claim.
+            # Only an empty claim reports when the next delay or lease ends, so plan a follow-up claim. Round
+            # its time up to a multiple of FOLLOW_UP_SECONDS, so that several segments share that claim.
             next_tick = math.ceil(monotonic() / FOLLOW_UP_SECONDS + 1)
             self._due.set(segment_id, next_tick * FOLLOW_UP_SECONDS)
         elif result.next_due_seconds is not None:

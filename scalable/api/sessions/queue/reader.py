@@ -5,6 +5,14 @@ claim them after that, or once the claim is *returned*. The dispatcher decides w
 then runs one statement for those consumers, *cuts* each stored batch down to each consumer's part, and passes
 the parts to their `QueueReader`s.
 
+Terms:
+
+* A *permit* lets the node send the consumer one more message. The *sink* takes the frames for the consumer.
+* A *covered* message must not be delivered, because a replica of the subscription on another installation has
+  acknowledged it. The *filter* finds such messages, within a budget of time and bytes.
+* A topic can store its payloads in Pulsar. They are downloaded after the claim, while the lease runs.
+* A claimed batch is *unprepared* if its payload is unreadable, or if the filter did not get to it.
+
 Invariants:
 
 * `claim` never waits for a consumer. A reader whose sink is full gets no turn until it has capacity.
@@ -61,7 +69,7 @@ logger = logging.getLogger(__name__)
 
 PAGE_BYTES = 1024 * 1024
 CLAIM_ROWS = 16
-"""A claim's estimated cost in a group, in addition to a row per segment."""
+"""The estimated rows that a claim writes in a shared commit, in addition to one per segment."""
 MAX_LEASE_FRACTION = 1 / 2
 """The fraction of a lease that may pass before delivery. The client's timer only starts on receipt."""
 DOWNLOAD_LEASE_FRACTION = 1 / 4
@@ -120,7 +128,9 @@ class _ClaimedPart(NamedTuple):
     incarnation: int
     """Of the segment's cursor. The consumer's acknowledgement must name it."""
     batch: ClaimedBatch
+    """This consumer's offset ranges, with the payload of the whole stored batch."""
     cached: DecodedBatch | None
+    """The decoded batch, if `RecentBatches` had it."""
 
     @property
     def ranges(self) -> Sequence[ClaimedRange]:
@@ -150,9 +160,10 @@ class Turn(NamedTuple):
 
 
 async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool) -> Mapping[int, ClaimResult]:
-    """Claim from the first turn's segments, and queue a frame per consumer. Never waits for a consumer.
+    """Claim messages for all turns with one statement, and queue a frame for each consumer.
 
-    A claim that probably `is_small` shares its commit with those of other subscriptions.
+    Return the statement's result by segment id. The claim covers the segments of the first turn. If the
+    caller expects that it `is_small`, it shares its commit with the claims of other subscriptions.
     """
     read = _ClaimRead(turns, recent)
     async with AsyncExitStack() as locks:
@@ -162,7 +173,8 @@ async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool)
         try:
             claims = await read.run(is_small=is_small)
         except Exception:
-            # The statement may have committed nevertheless.
+            # The statement may have committed despite the error, so closing an attachment must return its
+            # claims.
             for turn in turns:
                 for attachment in turn.attachments.values():
                     attachment.may_have_claims = True
@@ -181,7 +193,11 @@ async def claim(turns: Sequence[Turn], recent: RecentBatches, *, is_small: bool)
 
 
 class _ClaimRead:
-    """Claims with one statement, and acknowledges the covered messages instead of delivering them."""
+    """Claims with one statement, and acknowledges the covered messages instead of delivering them.
+
+    `DeliveryStages` calls `fetch`, loads and filters each claimed batch, and passes the results to
+    `assemble`.
+    """
 
     _request: ClaimRequest
 
@@ -195,12 +211,16 @@ class _ClaimRead:
         self._parts: list[_ClaimedPart] = []
 
         self.claimed_at = 0.0
+        """The monotonic time just before the statement, from which the leases are counted."""
         self.results: Mapping[int, ClaimResult] = {}
         self.unprepared: list[tuple[_ClaimedPart, ScalableError | None]] = []
         """The batches that are unreadable, or beyond the filter's budget."""
 
     async def run(self, *, is_small: bool) -> list[_Claim]:
-        """Claim, load the payloads and cut them. The first consumer's limits and memory apply to all."""
+        """Claim messages, load their payloads, and return each consumer's part of each batch, ready to send.
+
+        The rate limits and the memory of the first turn's consumer apply to the whole claim.
+        """
         first_turn = self._turns[0]
         stages = first_turn.reader.stages
         page_memory = first_turn.reader.page_memory
@@ -209,13 +229,16 @@ class _ClaimRead:
         )
         download_seconds = shortest_lease_seconds * DOWNLOAD_LEASE_FRACTION
 
-        with page_memory:  # The sinks count the deliveries afterwards.
+        # The claim reserves memory only while it reads. The sinks then account for the deliveries.
+        with page_memory:
             await page_memory.acquire(PAGE_BYTES)
             self._cached = self._recent.find(first_turn.attachments)
             self._request = self._build_request(*stages.measure_room())
 
             group_results = await self._claim_in_group() if is_small else None
             if group_results:
+                # The shared commit has done the work of `fetch`. As `stages.read` does, free the memory
+                # before a download from Pulsar, whose outage must not stop other topics.
                 page_memory.release()
                 fetched = self._accept(group_results)
                 claims, uncut_parts = await stages.finish(self, fetched, timeout_seconds=download_seconds)
@@ -228,6 +251,9 @@ class _ClaimRead:
         return await decoding.run(cut, size_bytes=_bytes_to_cut(uncut_parts))
 
     def _build_request(self, room_messages: int, room_bytes: int) -> ClaimRequest:
+        """Describe the claim to the database, within the messages and bytes that the rate limits allow."""
+        # The database omits the payloads of the cached batches. For `max_bytes`, it counts each of their
+        # messages as the size of the batch's largest record.
         cached_record_bytes: dict[int, dict[int, int]] = {}
         for (segment_id, base_offset), batch in self._cached.items():
             cached_record_bytes.setdefault(segment_id, {})[base_offset] = batch.max_record_bytes
@@ -251,6 +277,7 @@ class _ClaimRead:
         return await node.cursors.try_write_queue(queues.try_claim, request, rows=rows)
 
     def fetch(self) -> list[tuple[int, ClaimedBatch]]:
+        """Claim in a commit of its own. Return the claimed batches with their segment ids."""
         self.claimed_at = monotonic()
         owner = self._owner
         results = queues.claim(topic=owner.topic, subscription=owner.subscription, request=self._request)
@@ -272,9 +299,11 @@ class _ClaimRead:
         return [(part.attachment.segment_id, part.batch) for part in self._parts]
 
     def assemble(self, prepared: Iterator[Prepared[ClaimedBatch]]) -> tuple[list[_Claim], list[_ClaimedPart]]:
-        """Return the claims that are ready to send, and the parts that a decode thread must cut first.
+        """Acknowledge the covered messages, and cut the other claimed messages out of their batches.
 
-        One of the two lists is empty.
+        Return the claims that are ready to send, and an empty list. If cutting would block the event loop for
+        too long, return no claims and all parts instead, which `run` then cuts in a thread. `prepared` has an
+        item for each of `_parts`, but can end early.
         """
         parts: list[_ClaimedPart] = []
         covered_by_cursor: dict[tuple[int, int], list[tuple[int, int]]] = {}
@@ -302,7 +331,7 @@ class _ClaimRead:
                 ClaimAck(segment_id, incarnation, merge_ranges(ranges))
                 for (segment_id, incarnation), ranges in covered_by_cursor.items()
             ]
-            # Only a seek or a deletion rejects this, and it removes the claims too.
+            # Its errors are ignored. Only a seek or a deletion rejects this, and those remove the claims too.
             queues.acknowledge_all(subscription=self._owner.subscription, acks=acks)
 
         if _bytes_to_cut(parts) > decoding.LOOP_BYTES:
@@ -337,7 +366,7 @@ class QueueReader:
 
         self.window = SendWindow()
         self.shared_permits: int | None = None
-        """A limit for all attachments together."""
+        """The permits of all attachments together, or None if only each attachment's own permits count."""
         self.stages = DeliveryStages(
             owner.topic, owner.subscription.incarnation, owner.subscription, source="queues"
         )
@@ -348,7 +377,7 @@ class QueueReader:
         self._returning: set[asyncio.Task[None]] = set()
         """The tasks that return unsent messages. The consumer gets no turn meanwhile."""
         self._sending: set[asyncio.Task[None]] = set()
-        """The tasks that wait for capacity in the sink, or for Pulsar. They have the same effect."""
+        """The tasks that wait for room in the sink, or for Pulsar to recover. They also prevent a turn."""
 
     @property
     def can_claim(self) -> bool:
@@ -381,20 +410,26 @@ class QueueReader:
             await asyncio.wait(self._sending, timeout=timeout_seconds)
 
     async def return_claims(self, attachment: Attachment, *, count_delivery: bool = True) -> None:
-        """Return all claims of an attachment that has been removed."""
-        async with self.claiming:  # A running claim may add to them.
+        """Return all claims of a removed attachment, so that other consumers get the messages."""
+        # A running claim may still add claims, and start tasks that return some. Wait for both.
+        async with self.claiming:
             returning = set(self._returning)
         if returning:
             await asyncio.wait(returning)
 
-        if attachment.may_have_claims:  # A session can have thousands of idle segments.
+        # Avoid a query for each idle segment, of which a session can have thousands.
+        if attachment.may_have_claims:
             await self._release(attachment, None, count_delivery=count_delivery)
 
     def is_attached(self, attachment: Attachment) -> bool:
         return self.attachments.get(attachment.segment_id) is attachment
 
     def return_unprepared(self, unprepared: Sequence[tuple[_ClaimedPart, ScalableError | None]]) -> None:
-        """Return the claims that could not be read or filtered, and report one error of each kind."""
+        """Return the claims of the unprepared batches, and send the consumer one error of each type.
+
+        A batch that the filter did not get to has no error. The messages of a lost batch can be claimed again
+        only after a delay. If Pulsar is unavailable, this consumer pauses before its next claim.
+        """
         parts_by_cause: dict[type, list[_ClaimedPart]] = {}
         for part, error in unprepared:
             part.attachment.may_have_claims = True
@@ -410,7 +445,10 @@ class QueueReader:
             self._pause_for(asyncio.sleep(UNAVAILABLE_RETRY_SECONDS), self._sending)
 
     def deliver(self, claims: Sequence[_Claim], claimed_at: float) -> None:
-        """Queue one frame with the claims that the consumer can still take, and return the other claims."""
+        """Queue one frame with the claims that the consumer can still take, and give back the others.
+
+        `claimed_at` is the monotonic time at which their leases began.
+        """
         sink = self.owner.sink
         sent_claims, unsent_claims = [], []
         for claim in claims:
@@ -461,6 +499,7 @@ class QueueReader:
     async def _return_unsent(
         self, claims: Sequence[_Claim | _ClaimedPart], *, delay_seconds: float = 0
     ) -> None:
+        """Give back claimed messages that the consumer never got, without counting that as a delivery."""
         ranges_by_attachment: dict[Attachment, list[tuple[int, int]]] = {}
         for claim in claims:
             ranges = ranges_by_attachment.setdefault(claim.attachment, [])
@@ -480,6 +519,7 @@ class QueueReader:
         count_delivery: bool,
         delay_seconds: float = 0,
     ) -> None:
+        """Return an attachment's claims on these offsets in the database, or all its claims for None."""
         await node.call(
             queues.release,
             subscription=self.owner.subscription,
@@ -548,6 +588,7 @@ def _cut_payloads(parts: Sequence[_ClaimedPart], recent: RecentBatches, budget: 
     attachment, _, batch, decoded = parts[0]
     whole_payloads = [batch.payload] * len(parts)
     if _count_claimed(batch) >= batch.count or (decoded is None and budget.is_spent):
+        # No cut is needed if one consumer has claimed the whole batch.
         return whole_payloads
 
     try:
@@ -558,9 +599,10 @@ def _cut_payloads(parts: Sequence[_ClaimedPart], recent: RecentBatches, budget: 
     except BatchInvalid:  # The consumer reports a corrupt batch with its location.
         return whole_payloads
 
+    # The first deliveries go through a batch in order. Once they reach its end, only a retry needs it again.
     last_range = parts[-1].ranges[-1]
     is_used_up = last_range.deliveries == 1 and last_range.end == batch.base_offset + batch.count
-    if is_used_up:  # Only a retry needs the batch again.
+    if is_used_up:
         recent.discard(attachment.segment_id, batch.base_offset)
     else:
         recent.add(attachment.segment_id, batch.base_offset, decoded)

@@ -14,11 +14,13 @@ MAX_BATCHES = 128
 
 
 class RecentBatches:
-    """The batches that one dispatcher has recently cut, by segment id and base offset.
+    """The batches that one dispatcher has recently delivered in part, by segment id and base offset.
 
     The references are weak, because the node's cache of decoded batches owns them and bounds their memory.
-    Only the dispatcher's running claim uses this object. It ends with the dispatcher, and thus before a new
-    timeline of the database, on which an offset can belong to another batch.
+    Only the dispatcher's running claim uses this object.
+
+    After a failover or restore of the database, an offset can belong to another batch. This object cannot
+    outlive that, because the node then ends all sessions, and with them the dispatcher.
     """
 
     def __init__(self) -> None:
@@ -36,7 +38,7 @@ class RecentBatches:
         self._oldest_first.pop((segment_id, base_offset), None)
 
     def find(self, segment_ids: Container[int]) -> dict[tuple[int, int], DecodedBatch]:
-        """Return the batches that are still cached, by segment id and base offset."""
+        """Return these segments' batches that are still cached, by segment id and base offset."""
         batches = {}
         for (segment_id, base_offset), reference in self._oldest_first.items():
             batch = reference() if segment_id in segment_ids else None

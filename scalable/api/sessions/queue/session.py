@@ -7,6 +7,10 @@ The consumer *attaches* each segment that it reads, and grants permits for it. T
 `QueueDispatcher` then claims and sends the messages. This session handles what comes back: acknowledgements,
 negative acknowledgements, which return claims, and *renewals*, which extend them.
 
+A *permit* lets the node send one more message. A sealed segment is *drained* once all its messages are
+acknowledged, and a seek can *reopen* it. The session's *adapter* is the code for the client's protocol, which
+is a WebSocket or Pulsar's binary protocol.
+
 Invariants:
 
 * One write runs at a time. The frames that arrive meanwhile are collected per segment, and form the next.
@@ -112,17 +116,23 @@ class QueueSession(SubscriptionSession):
         self._writer: asyncio.Task[None] | None = None
 
         self.counts_on_release = True
-        """Whether the claims that `release` returns count as deliveries. A node's shutdown must not."""
+        """Whether the claims that are returned at the end count as deliveries. False at a node's shutdown.
+
+        Pulsar's consumers also set it to False, because Pulsar does not count a disconnect.
+        """
         self.priority = 0
         """Among a node's consumers, those with the lowest number claim first."""
         self.is_listed = True
         """False if the adapter records the consumer's presence itself."""
         self.max_attached = MAX_ATTACHED
+        """How many segments the consumer may attach."""
         self.drained_at_start: Ranges = ()
-        """The ids of the segments that the consumer need not attach. See `watch_drained`."""
+        """The ids of the segments that were drained when the session opened. See `watch_drained`."""
 
     async def open(self, hello: Hello) -> None:
+        """Find or create the subscription, join its dispatcher, and list the segments that are drained."""
         consumer = validate_part(hello.consumer or "", "consumer")
+        # A consumer that reconnects names the subscription that it had joined, and never creates it again.
         if hello.subscribe and hello.joined_subscription_id is None:
             self.subscription = await node.call(self._subscribe, hello.subscribe, hello.incarnation)
         else:
@@ -154,9 +164,11 @@ class QueueSession(SubscriptionSession):
 
         drained_ids, retained_ids = await node.coalesced.call(queues.list_drained, self.subscription)
         self.drained_at_start = tuple(drained_ids)
-        if self.segment_connection:  # A V5 consumer has a session for each segment.
+        if self.segment_connection:
+            # Pulsar's V5 client has a session for each segment, so only that segment concerns this session.
             segment_id = self.segment_connection.segment_id
             self.drained_at_start = clip_ranges(self.drained_at_start, segment_id, segment_id + 1)
+        # One session must be able to attach all segments of a large topic, and those that are added later.
         self.max_attached = max(self.max_attached, 2 * count_offsets(retained_ids))
 
     def _subscribe(self, request: Subscribe, incarnation: int | None) -> SubscriptionRecord:
@@ -178,7 +190,10 @@ class QueueSession(SubscriptionSession):
             raise
 
     async def confirm_type(self) -> None:
-        """Call this once the consumer's presence is recorded. Until then, the type can change."""
+        """Raise SubscriptionTypeMismatch if the subscription is no longer a queue.
+
+        Call this once the consumer's presence is recorded. Until then, an operator can change the type.
+        """
         await node.coalesced.call(confirm_type, self.subscription)
 
     async def receive(self, frame: Frame) -> None:
@@ -196,11 +211,12 @@ class QueueSession(SubscriptionSession):
         """Allow this many more messages from all segments together. Call it before the first attach."""
         permits_before = self._reader.shared_permits or 0
         self._reader.shared_permits = permits
+        # The dispatcher has new work only if the permits have risen and are positive.
         if permits > max(permits_before, 0):
             self._dispatcher.wake()
 
     def watch_drained(self) -> None:
-        """Treat `drained_at_start` as done, so that a seek reopens those segments. Later calls do nothing."""
+        """Ask to be told if a seek reopens any segment of `drained_at_start`. Later calls do nothing."""
         drained_ids, self.drained_at_start = self.drained_at_start, ()
         if drained_ids:
             self._dispatcher.add_drained(
@@ -208,6 +224,7 @@ class QueueSession(SubscriptionSession):
             )
 
     def _apply(self, frame: Frame) -> None:
+        """Apply a request about attachments or flow control at once. Collect the others for `flush`."""
         match frame:
             case QueueAttach():
                 self._attach(frame)
@@ -255,6 +272,7 @@ class QueueSession(SubscriptionSession):
         self.spawn(self._report_reopened(segment_ids))
 
     def claim_failed(self, error: Exception) -> None:
+        """Detach a segment that no longer exists. Any other error of a claim ends the session."""
         if isinstance(error, SegmentNotFound):
             self.send_error(error, segment_id=error.segment_id)
             self._remove_attachment(error.segment_id, confirm=True)
@@ -264,6 +282,7 @@ class QueueSession(SubscriptionSession):
             self.fail(error)
 
     def _attach(self, frame: QueueAttach) -> None:
+        """Start to claim from a segment. Replace any earlier attachment of it, and return its claims."""
         self._remove_attachment(frame.segment_id)
         if len(self._reader.attachments) >= self.max_attached:
             raise PermitsExceeded(limit=self.max_attached)
@@ -278,7 +297,9 @@ class QueueSession(SubscriptionSession):
 
         self._grant(attachment, frame.permits)
         if self._reader.shared_permits is not None and self._limit_messages is None:
-            attachment.permits = MAX_BIGINT  # Pulsar's clients grant no permits per segment.
+            # Shared permits without a `limit` frame come from a Pulsar client, which grants no permits per
+            # segment. Only the shared permits must limit it.
+            attachment.permits = MAX_BIGINT
         self._dispatcher.attach(self._reader, attachment)
 
     def _grant(self, attachment: Attachment, permits: int) -> None:
@@ -305,7 +326,9 @@ class QueueSession(SubscriptionSession):
         return True
 
     async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
-        # Finish writing the acknowledgements before returning the remaining claims.
+        """Write the collected acknowledgements, and then return a removed attachment's other claims."""
+        # The flush has a task of its own, so that the end of the session cannot cancel it and lose its
+        # frames.
         await wait_for_result(self.spawn_detached(self.flush()))
         await self._reader.return_claims(attachment)
 
@@ -336,7 +359,7 @@ class QueueSession(SubscriptionSession):
             await self.flush()
 
     async def flush(self) -> None:
-        """Wait until the acknowledgements so far are committed or rejected."""
+        """Write the collected frames: first the acknowledgements, then the returns and renewals of claims."""
         async with self._writing:
             self._has_unwritten.clear()
             ack_batches, self._ack_batches = self._ack_batches, {}
@@ -355,6 +378,10 @@ class QueueSession(SubscriptionSession):
     def _list_claim_changes(
         self, ack_batches: Mapping[tuple[int, Attachment | None], AckBatch]
     ) -> list[_ClaimChange]:
+        """Return the writes for the collected negative acknowledgements and renewals.
+
+        Renewals for a segment that was not attached need no write, and are answered here as incomplete.
+        """
         changes = []
         for (segment_id, attachment), batch in ack_batches.items():
             if attachment is None:  # The claims were already returned, or the segment is drained.
@@ -403,6 +430,7 @@ class QueueSession(SubscriptionSession):
         for (update, frames), changed_count in zip(changes, counts, strict=True):
             is_complete = changed_count == count_offsets(update.ranges or ())
             is_clear_for_all_frames = is_complete or not changed_count or len(frames) == 1
+            # Only a renewal with a request id gets an answer. A return has no frames at all.
             is_awaited = any(frame.request_id for frame in frames)
             if is_clear_for_all_frames or not is_awaited:
                 self._confirm_renewals(frames, complete=is_complete)
@@ -417,6 +445,7 @@ class QueueSession(SubscriptionSession):
         return halves
 
     async def _acknowledge(self, acks: Sequence[ClaimAck]) -> None:
+        """Store acknowledgements, and answer each with a confirmation or an error."""
         if not acks:
             return
 

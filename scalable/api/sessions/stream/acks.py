@@ -4,6 +4,10 @@ An acknowledgement moves the cursor of one key range. It names the range's *gene
 change of owner, so the database rejects the acknowledgements of a former owner. Another consumer could know
 the current generation too. A session therefore *verifies* once per range and generation that it is the owner.
 
+A *key range* is the part of a segment's keys that one consumer reads, and its *cursor* is its stored
+position. An `Ack` covers all offsets below its `position`, and the individual offsets in its `ranges`. Those
+are ranges of offsets, not key ranges.
+
 Invariants:
 
 * One write runs at a time. Acknowledgements that arrive meanwhile are merged per range, and form the next.
@@ -38,10 +42,14 @@ from scalable.wire.frames import Ack, Acked, Confirmations, Frame
 from scalable.wire.frames.consume import MAX_GROUPED_FRAMES
 
 MAX_VERIFIED = 65_536
+"""How many successful checks a session remembers. Forgetting one only costs another query."""
 
 
 class OwnershipVerifier:
-    """Remembers one session's successful checks. Fencing by generation catches later changes of owner."""
+    """Checks that a session's consumer owns its key ranges, and remembers the successful checks.
+
+    A remembered check is safe after a change of owner, because the database then rejects the old generation.
+    """
 
     def __init__(self, subscription: SubscriptionRecord, consumer: str, session_id: str) -> None:
         self.subscription = subscription
@@ -57,7 +65,10 @@ class OwnershipVerifier:
         self._verified.pop(key, None)
 
     async def verify(self, claims: Sequence[OwnershipClaim]) -> Sequence[ReadPosition | ScalableError]:
-        """Check the claims in the database. Return the read position or the error of each."""
+        """Check in the database that the consumer owns each claim's key range in the claim's generation.
+
+        Return an item for each claim: the position at which to start reading, or the error.
+        """
         if not claims:
             return []
 
@@ -90,7 +101,7 @@ class OwnershipVerifier:
 MAX_WAITING_ACKS = 4_096
 """With this many key ranges to write, the session flushes before it takes another frame."""
 MAX_WAITING_RANGES = 16_384
-"""The same limit for the ranges of a single key range."""
+"""The same limit for the offset ranges in the acknowledgement of a single key range."""
 
 
 class Acknowledgements:
@@ -116,7 +127,11 @@ class Acknowledgements:
         self._writing = asyncio.Lock()
 
     async def add(self, ack: Ack) -> None:
-        """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid."""
+        """Queue an acknowledgement, flushing first if the buffer is full. Raises FrameInvalid.
+
+        It is merged with the waiting acknowledgement of the same key range, or replaces that acknowledgement
+        if their generations differ.
+        """
         if self._subscription.type is SubscriptionType.CHECKPOINT:
             raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
 
@@ -166,6 +181,7 @@ class Acknowledgements:
         confirmed = []
         for ack, outcome in zip(acks, outcomes, strict=True):
             if isinstance(outcome, ScalableError):
+                # The consumer may have lost the range, so its next acknowledgement is verified again.
                 self._ownership.forget(KeyRange(ack.segment_id, ack.hashes))
                 self._reject(ack, outcome)
             else:
@@ -175,7 +191,7 @@ class Acknowledgements:
             self._push(Confirmations(frames=confirmed))
 
     async def _store(self, acks: Sequence[Ack]) -> list[int | ScalableError]:
-        """Return each acknowledgement's new position, or its error.
+        """Write acknowledgements. Return for each one the cursor's new position, or the error.
 
         The acknowledgements first join the write that the node's sessions share. That write leaves out some,
         for example if their cursor is locked. Those get a call of their own, which can wait and explain
@@ -183,10 +199,12 @@ class Acknowledgements:
         """
         subscription = self._subscription
         request = streams.to_cursor_acks(subscription, acks)
+        # The estimated cost: a row for each cursor, and one for each range of offsets.
         rows = sum([1 + len(ack.ranges) for ack in acks])
         shared_result = await node.cursors.try_write(
             Lane.STREAMS, streams.try_acknowledge, request, rows=rows
         )
+        # A position of None marks an acknowledgement that the shared write has left out.
         positions, has_drained = shared_result or ([None] * len(acks), False)
 
         unstored = [ack for ack, position in zip(acks, positions, strict=True) if position is None]
@@ -194,14 +212,17 @@ class Acknowledgements:
         if unstored:
             own_outcomes = await node.call(streams.acknowledge_many, subscription=subscription, acks=unstored)
 
-        if has_drained:  # The children of a sealed range can start only after the assignment is updated.
+        if has_drained:
+            # The shared write has finished a key range of a sealed segment. Its keys can be read in the child
+            # segments only after the assignment is updated.
             await node.call(reconcile_subscription, subscription_id=subscription.subscription_id)
 
+        # Fill the gaps in `positions` with the outcomes of the second call, which are in the same order.
         remaining_outcomes = iter(own_outcomes)
         return [next(remaining_outcomes) if position is None else position for position in positions]
 
     async def _reject_unowned(self, acks: Sequence[Ack]) -> list[Ack]:
-        """Return the acknowledgements for segments that the consumer owns, and reject the others."""
+        """Return the acknowledgements for key ranges that the consumer owns, and reject the others."""
         owned_acks, unverified = [], []
         for ack in acks:
             key = KeyRange(ack.segment_id, ack.hashes)

@@ -6,6 +6,19 @@ ready. It reads the batches that the tail cache lacks in one database statement,
 The statement returns a *page* of batches for each offset at which readers stand. The readers of a divided
 segment share their queries and hashes across sessions.
 
+Terms (see also `reader.py` and docs/reference/glossary.md):
+
+* A *key range* is the part of a segment's keys that one consumer reads. `reader.key` is that range. It is
+  *whole* if it has all keys of the segment, and otherwise the segment is *divided*.
+* A range's *generation* rises when its owner changes. Its *cursor* is its stored position.
+* A *permit* lets a reader deliver one more message. A reader is *ready* if it has permits and may have
+  something to read. Its *place* is its segment id and its next offset.
+* The *tail cache* is this node's memory of recent batches. A reader is *stale* if its log may have changed in
+  a way that the cache has not seen, such as a seal. It must then ask the database before it delivers.
+* To *select* is to decode a batch and keep only the records that a reader must deliver.
+* A *pending* message is an unacknowledged message that its range has passed. No reader delivers it: consumers
+  ask the leader for it (see `sessions/pending.py`).
+
 The dispatcher knows nothing of blocked keys: the consumer applies the rule of ordered delivery. A reader just
 leaves out what was acknowledged or pending when it started, and treats both as acknowledged.
 
@@ -88,6 +101,7 @@ class _Round:
         self.oversized: tuple[SegmentReader, StoredBatch] | None = None
         """A batch that is too large to decode on the event loop. It ends the round."""
 
+        # Do not limit the bytes and records that are decoded, but the time that it takes.
         self.budget = Budget(size_bytes=maxsize, records=maxsize, cpu_seconds=ROUND_CPU_SECONDS)
         self._window = window
         self._is_paused = stages.is_paused
@@ -107,6 +121,7 @@ class _Round:
         )
 
     def add(self, delivery: Delivery, messages: int) -> None:
+        """Add a delivery, and count it towards the limits of the round and the consumer's window."""
         self.deliveries.append(delivery)
         self.sent.append((delivery.segment_id, messages, len(delivery.batch)))
         self.messages += messages
@@ -144,7 +159,7 @@ class Dispatcher:
         self._skipping: set[SegmentReader] = set()
         """The readers that have passed offsets, of which `report_skipped` must tell the consumer."""
         self._waiting: set[SegmentReader] = set()
-        """The readers that wait for the read of another session."""
+        """The readers that wait for another session to read their page. They get no round meanwhile."""
         self._postponed: set[SegmentReader] = set()
         """The readers that wait for the transaction of an earlier owner, or for a whole segment."""
 
@@ -152,6 +167,7 @@ class Dispatcher:
         self._has_ready = asyncio.Event()
         self._has_skipping = asyncio.Event()
         self._needs_whole_segments = False
+        """Whether a reader has met encrypted keys, so that `deliver` must call `_make_exclusive`."""
         self._retry_count = 0
         """Counts the calls of `retry_postponed`, so that `_start` notices one during its query."""
 
@@ -161,6 +177,7 @@ class Dispatcher:
         self.detach(reader.key)
 
         self.readers[reader.key] = reader
+        # The cache tells the reader about appends and other changes, which can make the reader ready.
         tail_cache.follow(self._incarnation, frame.segment_id, reader)
 
         self._starting[reader] = None
@@ -200,7 +217,7 @@ class Dispatcher:
             self._has_starting.clear()
 
     async def deliver(self) -> None:
-        """Deliver batches until cancelled."""
+        """Run rounds whenever readers are ready and the consumer has room, until cancelled."""
         while True:
             await self._has_ready.wait()
             while self._ready and not self._sink.is_ended:
@@ -213,12 +230,17 @@ class Dispatcher:
                     await self._make_exclusive()
 
                 if self._ready:
-                    await asyncio.sleep(0)  # Rounds from the cache never suspend.
+                    # A round from the cache never suspends, so give other tasks a turn.
+                    await asyncio.sleep(0)
             self._has_ready.clear()
 
     async def _run_round(self) -> None:
-        """Read and send one round. Returning from this method frees the batches before `deliver` waits."""
-        with self._round_memory:  # The sink counts the deliveries afterwards.
+        """Choose ready readers, find their next batches, and send those in one frame.
+
+        This is a method of its own, so that the batches are freed before `deliver` waits again.
+        """
+        # The round reserves memory only until it has sent. The sink then accounts for the deliveries.
+        with self._round_memory:
             await self._round_memory.acquire(ROUND_BYTES)
             readers, cache_misses = self._choose_readers()
             if not readers:
@@ -226,6 +248,7 @@ class Dispatcher:
 
             pages = await self._read(cache_misses) if cache_misses else {}
             if self.stages.is_filtered:
+                # The subscription is replicated, so other installations acknowledge messages too.
                 sources = await self._filter(readers, pages)
             else:
                 sources = {reader: self._next_batches(reader, pages.get(reader)) for reader in readers}
@@ -235,7 +258,10 @@ class Dispatcher:
                 await self._deliver_oversized(*this_round.oversized)
 
     async def report_skipped(self) -> None:
-        """Report the offsets that readers have passed without a delivery, until cancelled."""
+        """Tell the consumer how far its readers have moved without a delivery, until cancelled.
+
+        The consumer acknowledges those offsets, so that the cursor of a range without messages advances too.
+        """
         while True:
             await self._has_skipping.wait()
             self._has_skipping.clear()
@@ -259,7 +285,11 @@ class Dispatcher:
             self._has_skipping.set()
 
     async def _start(self, readers: Sequence[SegmentReader]) -> None:
-        """Start the readers at their cursors. Postpone those that an earlier owner's transaction may move."""
+        """Check in the database that the consumer owns the readers' ranges, and start them at their cursors.
+
+        A reader that fails the check goes to `on_error`. A reader is postponed if an earlier owner has
+        acknowledged messages in a transaction that is still open, because its commit would move the cursor.
+        """
         claims = [
             OwnershipClaim(reader.key, reader.generation, reader.requested_offset) for reader in readers
         ]
@@ -274,6 +304,7 @@ class Dispatcher:
             if isinstance(outcome, ScalableError):
                 self._on_error(reader, outcome)
             elif outcome.is_reserved:
+                # An earlier owner's transaction is still open.
                 self._postponed.add(reader)
             else:
                 reader.start(outcome)
@@ -285,13 +316,17 @@ class Dispatcher:
         return tail_cache.get(self._incarnation, reader.key.segment_id, reader.offset)
 
     def _choose_readers(self) -> tuple[list[SegmentReader], list[SegmentReader]]:
-        """Return the readers of the next round, and those of them that need the database."""
+        """Return the readers of the next round, and those among them that need a page from the database.
+
+        A reader needs a page if it is stale, or if the tail cache lacks its next batch.
+        """
         readers, cache_misses = [], []
         for reader in list(islice(self._ready, ROUND_READERS)):
             if not reader.stale and self._get_cached(reader):
                 readers.append(reader)
                 continue
 
+            # Only the readers of a divided segment share their reads.
             running_read = None if reader.is_whole else shared_reads.find(self._incarnation, reader.place)
             if running_read:
                 # Another session is reading this page already, so the reader leaves the round and waits.
@@ -304,7 +339,10 @@ class Dispatcher:
         return readers, cache_misses
 
     def _resume(self, reader: SegmentReader, read: SharedRead) -> None:
-        """Let a reader continue after the read of another session, which has put its page in the cache."""
+        """Let a reader continue after the read of another session, which has put its page in the cache.
+
+        If that read has no page, the reader becomes ready again and can run a query of its own.
+        """
         self._waiting.discard(reader)
 
         if reader.active and read.page is not None:
@@ -315,10 +353,16 @@ class Dispatcher:
         self._finish_round(reader)
 
     async def _read(self, readers: Sequence[SegmentReader]) -> dict[SegmentReader, ReadResult]:
-        """Read pages for as many readers as fit in a round. Readers at the same offset share a page."""
+        """Query the database for the readers' next batches, and return the page of each reader that got one.
+
+        Readers at the same place share a page. A reader gets no page if its read fails, which goes to
+        `on_error`, or if the round has no room left, which leaves the reader to a later round.
+        """
         readers_by_place: dict[Place, list[SegmentReader]] = {}
         for reader in readers:
-            reader.stale = False  # Reset it first, so that a change during the read is not lost.
+            # This query will show the reader all changes so far. Clear the flag before the query, so that a
+            # change during the query can set it again.
+            reader.stale = False
             readers_by_place.setdefault(reader.place, []).append(reader)
 
         requests = [
@@ -327,9 +371,11 @@ class Dispatcher:
         ]
 
         # The other ranges of a divided segment need the same pages, so their sessions may wait for this read.
+        # They wake when the `with` block ends, after `_share_pages` has put the pages in the cache.
         shared_places = [reader.place for reader in readers if not reader.is_whole]
         with shared_reads.announce(self._incarnation, shared_places) as announced_reads:
             results = await self._read_pages(requests, [reader.key for reader in readers])
+            # Not strict: the query omits the last places once it reaches its limit of bytes or batches.
             outcomes = dict(zip(readers_by_place, results, strict=False))
 
             for place, shared_read in announced_reads.items():
@@ -362,13 +408,17 @@ class Dispatcher:
     def _count_wanted(self, reader: SegmentReader) -> int:
         """Return how many offsets to read from the database for a reader."""
         if not reader.is_whole and self._get_cached(reader):
-            return 1  # The reader is only stale. It needs the log's bounds, and then continues in the cache.
+            # A reader of a divided segment whose next batch is cached is only stale. The smallest page tells
+            # it the log's bounds, and it then continues in the cache.
+            return 1
         return reader.wanted_offsets
 
     async def _share_pages(self, reads: Mapping[Place, SharedRead]) -> None:
-        """Cache and hash the start of each page for all readers, however little of it this consumer takes.
+        """Put the start of each page in the tail cache and hash its keys, for the readers of all sessions.
 
-        Hashing blocks the event loop, so other tasks get a turn whenever it has used up a budget.
+        That covers about SHARED_OFFSETS offsets, however few of them this consumer takes. Hashing blocks the
+        event loop, so other tasks get a turn whenever it has used up a budget. After SHARE_PAUSES such
+        pauses, the remaining batches are not shared.
         """
         budget = None
         pause_count = 0
@@ -381,9 +431,11 @@ class Dispatcher:
                 if shared_until >= page_offset + SHARED_OFFSETS or is_oversized(batch):
                     break
 
+                # A budget's clock starts at its creation, so each pause needs a new budget.
                 if budget is None:
                     budget = Budget(cpu_seconds=ROUND_CPU_SECONDS)
                 budget.charge(batch.payload)
+                # `after` tells the cache that nothing is left to deliver between that offset and the batch.
                 tail_cache.share(self._incarnation, segment_id, batch, after=shared_until)
                 shared_until = batch.base_offset + batch.count
 
@@ -395,9 +447,11 @@ class Dispatcher:
                     await asyncio.sleep(0)
 
     async def _read_pages(self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]) -> Pages:
+        """Return a page or an error for each request, in order. Omit the last ones if they do not fit."""
         max_bytes, max_batches = self._measure_room(keys)
         read = PageRead(self._topic, self._incarnation, requests, max_bytes, max_batches)
         try:
+            # `shared` leaves the pages unfiltered, because other subscriptions get them through the cache.
             return await self.stages.read(read, self._round_memory, shared=True)
         except ScalableError as error:
             return [error] * len(requests)
@@ -407,16 +461,19 @@ class Dispatcher:
         if all(key.is_whole for key in keys):
             return min(ROUND_BYTES, self.window.room_bytes), ROUND_BATCHES
 
-        # A range of a divided segment delivers only some of what it reads, so the window is no limit.
+        # A range of a divided segment delivers only some of what it reads, so the consumer's window is no
+        # limit. SHARED_OFFSETS batches are enough to fill what `_share_pages` shares, even with one message
+        # each.
         return ROUND_BYTES, SHARED_OFFSETS
 
     async def _filter(
         self, readers: Sequence[SegmentReader], pages: Mapping[SegmentReader, ReadResult]
     ) -> Sources:
-        """Return the readers' next batches, without the messages that a replica has acknowledged.
+        """Return the readers' next batches, without the messages that another installation has acknowledged.
 
-        The cache and the pages are shared with other subscriptions, so they are unfiltered. Filtering needs a
-        query, which covers only what this round can deliver. Readers that do not fit are left out.
+        Only a replicated subscription needs this. The cache and the pages also serve other subscriptions, so
+        they are unfiltered. Filtering needs a query, which covers only what this round can deliver. Readers
+        that do not fit are left out, and stay ready for the next round.
         """
         keys = [reader.key for reader in readers]
         room_bytes, _ = self._measure_room(keys)
@@ -426,10 +483,12 @@ class Dispatcher:
         unfiltered_pages: dict[SegmentReader, ReadResult] = {}
         for reader in readers:
             if not reader.active or (reader.stale and reader not in pages):
+                # A stale reader without a page must not use the cache. It waits for a later round.
                 continue
 
             batches = self._peek(reader, pages.get(reader), room_bytes, room_batches)
             if not batches:
+                # The reader still takes part in the round, which may find that it has ended.
                 sources[reader] = ()
                 continue
 
@@ -440,6 +499,7 @@ class Dispatcher:
                 break
 
         outcomes = await self._filter_pages(unfiltered_pages, keys) if unfiltered_pages else []
+        # Not strict: the filter omits the last pages once it has used up its budget.
         for reader, outcome in zip(unfiltered_pages, outcomes, strict=False):
             if isinstance(outcome, ReadResult):
                 reader.pass_invisible(outcome)
@@ -451,6 +511,7 @@ class Dispatcher:
     async def _filter_pages(
         self, pages: Mapping[SegmentReader, ReadResult], keys: Sequence[KeyRange]
     ) -> Pages:
+        """Return each page without the messages that were acknowledged elsewhere, or an error, in order."""
         requests = [ReadRequest(*reader.place) for reader in pages]
         read = PageRead(
             self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, pages=list(pages.values())
@@ -463,7 +524,11 @@ class Dispatcher:
     def _peek(
         self, reader: SegmentReader, page: ReadResult | None, room_bytes: int, room_batches: int
     ) -> tuple[StoredBatch, ...]:
-        """Move a reader to its next batch, and return the batches that it would take from there."""
+        """Return the batches that a reader would take next, within the room and the reader's permits.
+
+        The reader stays before the first of those batches, but does move past the batches of other key ranges
+        that precede it.
+        """
         next(self._next_batches(reader, page), None)
 
         # Finding the later batches moves a reader too, so a copy does that.
@@ -479,7 +544,10 @@ class Dispatcher:
         return tuple(batches)
 
     def _deliver_round(self, sources: Sources, pages: Mapping[SegmentReader, ReadResult]) -> _Round:
-        """Serve readers in order until the round is full. The others go first in the next round."""
+        """Take batches from each reader in turn until the round is full, send them, and return the round.
+
+        The readers that were not served stay at the front of `_ready`, so they go first in the next round.
+        """
         this_round = _Round(self.window, self.stages)
         served_readers = []
         for reader, batches in sources.items():
@@ -492,6 +560,7 @@ class Dispatcher:
                 continue
 
             batch_count = self._take_batches(reader, batches, this_round)
+            # These counters are only for the metrics.
             if page is None:
                 tail_cache.hits += batch_count
             else:
@@ -503,7 +572,8 @@ class Dispatcher:
 
     async def _deliver_oversized(self, reader: SegmentReader, batch: StoredBatch) -> None:
         """Select a large batch's records outside the event loop, and send them as a round of their own."""
-        if reader.offset >= batch.base_offset + batch.count:  # It is acknowledged.
+        if reader.offset >= batch.base_offset + batch.count:
+            # The round that found the batch has since moved the reader past it, because it is acknowledged.
             return
 
         try:
@@ -511,6 +581,7 @@ class Dispatcher:
                 partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
             )
         except KeysHidden:
+            # The batch is encrypted, so its records cannot be divided among key ranges.
             self._postpone_until_whole(reader)
             return
 
@@ -528,10 +599,11 @@ class Dispatcher:
             self._finish_round(reader)
 
     def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
-        """Yield the next batches, each of which the caller must take. Move past those of other key ranges.
+        """Yield a reader's next batches from the tail cache, and move it past those of other key ranges.
 
-        A *stretch* is the cache's index of consecutive batches by hash. With one, the reader jumps from each
-        batch that has its keys to the next. Taking a batch moves the reader, which advances this loop.
+        The caller must move the reader past each batch before it asks for the next, or the loop would not
+        advance. A *stretch* is the cache's index of consecutive batches by the hashes of their keys. With a
+        stretch, the reader jumps from each batch that has its keys to the next.
         """
         while batch := self._get_cached(reader):
             stretch = None if reader.is_whole else tail_cache.get_stretch(self._incarnation, *reader.place)
@@ -539,10 +611,12 @@ class Dispatcher:
                 yield batch
                 continue
 
-            # The stretch can grow while the caller has a batch, but `find` has not seen those batches.
+            # The stretch can grow while the caller has a batch. `find` does not see the new batches, so the
+            # reader may move only to the end that the stretch has now.
             stretch_end = stretch.end_offset
             for base_offset in stretch.find(reader.key.hashes, reader.offset):
                 reader.move_to(base_offset)
+                # This lets `must_select` avoid decoding a batch of one record.
                 reader.found_offset = base_offset
                 batch = self._get_cached(reader)
                 if batch is None:  # It was evicted.
@@ -565,7 +639,10 @@ class Dispatcher:
                     yield batch
 
     def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], this_round: _Round) -> int:
-        """Add batches to the round while it has room and the reader has permits. Return their number."""
+        """Add a reader's batches to the round while the round has room and the reader has permits.
+
+        Return how many batches were examined, including those with nothing to deliver.
+        """
         if reader.offset < reader.skipped_end:
             # An operator has skipped these batches. The next round reads from the new offset.
             reader.move_to(reader.skipped_end)
@@ -576,10 +653,12 @@ class Dispatcher:
         for batch in batches:
             batch_end = batch.base_offset + batch.count
             if batch_end > reader.known_until:
+                # The reader has loaded the acknowledged offsets only up to `known_until`.
                 self._restart(reader)
                 break
             this_round.scanned_batches += 1
 
+            # A dead letter that is published again has a `target`: the only subscription that may get it.
             is_for_another_subscription = batch.target is not None and self.stages.excludes(batch)
             if is_for_another_subscription:
                 reader.pass_as_aborted(batch_end)
@@ -597,6 +676,7 @@ class Dispatcher:
                 try:
                     selection = reader.select(batch)
                 except KeysHidden:
+                    # The batch is encrypted, so its records cannot be divided among key ranges.
                     self._postpone_until_whole(reader)
                     break
 
@@ -609,7 +689,9 @@ class Dispatcher:
     def _add_batch(
         self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, this_round: _Round
     ) -> None:
-        """Add a reader's part of a batch to the round. If it was hashed, let other readers use that work."""
+        """Move a reader past a batch, and add the records that the reader must deliver to the round."""
+        # Selecting has hashed the batch's keys, so let other readers use that work. A batch that the filter
+        # has cut differs from the stored batch, and must stay out of the cache.
         if selection is not None and not batch.is_cut:
             tail_cache.share(self._incarnation, reader.key.segment_id, batch, after=batch.base_offset)
 
@@ -618,14 +700,17 @@ class Dispatcher:
             this_round.add(delivery, record_count)
 
     def _restart(self, reader: SegmentReader) -> None:
-        """Start a reader again where it is, to load the acknowledged offsets beyond `known_until`."""
+        """Start a reader again at its offset, to load the acknowledged offsets beyond `known_until`."""
         reader.active = False
         reader.requested_offset = reader.offset
         self._starting[reader] = None
         self._has_starting.set()
 
     def _postpone_until_whole(self, reader: SegmentReader) -> None:
-        """Stop a reader before an encrypted batch, whose keys may belong to several ranges."""
+        """Stop a reader before an encrypted batch, whose keys may belong to several ranges.
+
+        `deliver` then calls `_make_exclusive`, so that one consumer gets the whole segment.
+        """
         if reader.active:
             reader.active = False
             reader.requested_offset = reader.offset
@@ -634,7 +719,7 @@ class Dispatcher:
             self._needs_whole_segments = True
 
     async def _make_exclusive(self) -> None:
-        """Have the leader rejoin the ranges, because only a whole segment keeps hidden keys in order."""
+        """Make the subscription give each segment to one consumer, which keeps encrypted keys in order."""
         self._needs_whole_segments = False
 
         subscription = self._ownership.subscription
@@ -648,7 +733,11 @@ class Dispatcher:
         )
 
     def _finish_round(self, reader: SegmentReader) -> None:
-        """Report what a reader has skipped or that it has ended, and queue it again if it has more."""
+        """End a reader's part in a round, and queue the reader again if it is still ready.
+
+        The consumer learns at once of aborted offsets and of the end of a sealed segment. The offsets of
+        other key ranges are left to `report_skipped`, which reports them less often.
+        """
         self._ready.pop(reader, None)
         reader.is_idle = True
         if not reader.active:

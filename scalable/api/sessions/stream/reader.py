@@ -1,5 +1,12 @@
 """A consumer's read position and permits in one key range. It performs no I/O: the dispatcher does that.
 
+A *key range* is the part of a segment's keys that one consumer reads, given by the first and last hash of
+those keys. It is *whole* if it has all keys of the segment. A *permit* lets the reader deliver one more
+message. The dispatcher serves readers in *rounds*. It gets their batches from the *tail cache*, which is this
+node's memory of recent batches, or as a *page* from the database. A *pending* message is an unacknowledged
+message that its range has passed, and that consumers get from the topic's leader instead. See
+docs/design/stream-reads.md.
+
 A reader's `offset` only moves forward. It moves past a message in one of these ways:
 
 * The message is *taken*, which delivers it and costs a permit.
@@ -33,9 +40,9 @@ from scalable.wire.frames import (
 )
 
 SHARED_OFFSETS = 4_096
-"""How much of a page is hashed for all readers. Each of them needs a frame for its part, however small."""
+"""How many offsets of a page are hashed for all readers. Each reader needs a frame for its part."""
 MAX_READ_FACTOR = 16
-"""Beyond that, a narrow key range reads up to this many messages for each that it may deliver."""
+"""Beyond SHARED_OFFSETS, a narrow key range reads at most this many offsets per permit."""
 
 
 class SegmentReader:
@@ -54,8 +61,10 @@ class SegmentReader:
         on_passed: Callable[["SegmentReader"], None],
     ) -> None:
         self.key = KeyRange(attach.segment_id, attach.hashes)
+        """The key range that this reader delivers."""
         self.is_whole = self.key.is_whole
         self.generation = attach.generation
+        """Identifies this consumer's ownership of the range. Every frame to the consumer names it."""
         self.permits = 0
         self._on_ready = on_ready
         self._on_passed = on_passed
@@ -87,13 +96,15 @@ class SegmentReader:
 
         # What the reader knows of the log
         self.end_offset = 0
+        """The offset after the log's last message."""
         self._pinned_at: int | None = None
         """The offset at which an open transaction stops all readers of the log, if any."""
         self._terminated = False
+        """Whether the segment is sealed, so that `end_offset` is final."""
         self.stale = True
         """Whether the log may have changed in a way that only the database knows."""
         self.informed_at = next(shared_reads.ticks)
-        """When the reader last learned the bounds of the log, or that they have changed."""
+        """When the reader last learned the log's bounds, or that they have changed, on a logical clock."""
 
     @property
     def place(self) -> Place:
@@ -116,7 +127,8 @@ class SegmentReader:
     def wanted_offsets(self) -> int:
         """How many offsets to read in order to use the permits.
 
-        A range with a quarter of the hashes expects to find one of its messages in four offsets.
+        A range with a quarter of the hashes expects to find one of its messages in four offsets. For a very
+        narrow range, that estimate would be a huge read, so it has a limit.
         """
         offsets_per_message = KEYSPACE_SIZE // self.key.size
         max_offsets = max(self.permits * MAX_READ_FACTOR, SHARED_OFFSETS)
@@ -134,12 +146,17 @@ class SegmentReader:
         self.check_ready()
 
     def on_appended(self, first_offset: int, end_offset: int, hashes: Sequence[int] | None) -> None:
-        """Note an append. If its sorted `hashes` all miss this range, a reader at the tail just passes it."""
+        """Note that this node has appended the offsets [first_offset, end_offset), and become ready for them.
+
+        `hashes` are the sorted hashes of the new messages' keys, if they are known. If none is in this key
+        range, an idle reader at `first_offset` moves past the messages instead, and needs no round.
+        """
         self.end_offset = max(self.end_offset, end_offset)
 
         may_pass = self.is_idle and self.active and self.offset == first_offset and not self._terminated
         if hashes and may_pass:
             first_hash, last_hash = self.key.hashes
+            # Either all hashes are below the range, or the lowest one that is not below it is above it.
             all_miss_range = hashes[-1] < first_hash or hashes[bisect_left(hashes, first_hash)] > last_hash
             if all_miss_range:
                 self.offset = end_offset
@@ -149,6 +166,7 @@ class SegmentReader:
         self.check_ready()
 
     def on_changed(self) -> None:
+        """Note a change of the log that the tail cache has not seen, such as a seal or a trim."""
         self.mark_stale()
         self.check_ready()
 
@@ -158,7 +176,10 @@ class SegmentReader:
         self.informed_at = next(shared_reads.ticks)
 
     def on_polled(self, bounds: LogBounds) -> None:
-        """Catch up with a trim, an append or a seal whose notification this reader has not seen."""
+        """Compare the log's polled bounds with those that the reader knows, in case a notification was lost.
+
+        If they show a trim past the reader, more readable messages or a seal, the reader becomes stale.
+        """
         if (
             bounds.start_offset > self.offset
             or bounds.stable_offset > self._stable_offset
@@ -172,11 +193,16 @@ class SegmentReader:
 
         self.informed_at = next(shared_reads.ticks)
         self._pinned_at = page.stable_offset if page.stable_offset < page.end_offset else None
+        # `on_appended` may have reported a later end while the page was being read.
         self.end_offset = max(self.end_offset, page.end_offset)
         self._terminated = page.terminated
 
     def on_shared_page(self, page: ReadResult, started_at: int) -> None:
-        """Like `on_page`, for another session's read. Its bounds may be older than what this reader knows."""
+        """Take note of a page that another session began to read at `started_at`.
+
+        If that read began after the reader's last news of the log, it is as good as a read of the reader's
+        own. Otherwise the page's bounds may be outdated, so the reader only moves to the page's first batch.
+        """
         if self.informed_at < started_at:
             self.stale = False
             self.on_page(page)
@@ -190,11 +216,13 @@ class SegmentReader:
         self.pass_as_aborted(page.batches[0].base_offset if page.batches else page.next_offset)
 
     def pass_as_aborted(self, end_offset: int) -> None:
+        """Move forward to `end_offset`, and count the offsets on the way as aborted."""
         if end_offset > self.offset:
             self.aborted_count += end_offset - self.offset
             self.offset = end_offset
 
     def move_to(self, offset: int) -> None:
+        """Move to an offset. `aborted_count` is about the offsets directly below, so it starts again."""
         self.offset = offset
         self.aborted_count = 0
 
@@ -205,6 +233,7 @@ class SegmentReader:
 
     def pass_acknowledged(self) -> None:
         """Move past acknowledged offsets without reading them, and forget those that are behind."""
+        # The ranges are sorted (first, end) pairs. Count those that start at or before the reader's offset.
         reached_count = bisect_right(self._acknowledged, (self.offset, maxsize))
         if reached_count:
             _, acknowledged_end = self._acknowledged[reached_count - 1]
@@ -212,8 +241,13 @@ class SegmentReader:
             self._acknowledged = self._acknowledged[reached_count:]
 
     def must_select(self, batch: StoredBatch) -> bool:
-        """Return whether a batch may have records to leave out. If not, it is sent without being decoded."""
-        # A replica's filter may have cut away the record that was found, and left one of another range.
+        """Return whether a batch may have records to leave out. If not, it is sent without being decoded.
+
+        Records are left out if they belong to another key range, or are in `_acknowledged`.
+        """
+        # If the tail cache has found this range's key in a batch of one record, that record is this range's.
+        # That does not hold for a batch that the filter of a replicated subscription has cut from a larger
+        # one.
         is_own_record = batch.count == 1 and batch.base_offset == self.found_offset and not batch.is_cut
         if not (self.is_whole or is_own_record):
             return True
@@ -222,9 +256,10 @@ class SegmentReader:
         return bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end_offset))
 
     def select(self, batch: StoredBatch) -> Selection | None:
-        """Return the records of a batch that this reader must deliver. Raises KeysHidden.
+        """Return the records of a batch that this reader must deliver.
 
-        Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error.
+        Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error. Raises
+        KeysHidden if the batch is encrypted and the key range is not whole.
         """
         try:
             return select(batch, self.key.hashes, first_offset=self.offset, acknowledged=self._acknowledged)
@@ -232,10 +267,13 @@ class SegmentReader:
             return None
 
     def take(self, batch: StoredBatch, selection: Selection | None) -> tuple[Delivery, int] | None:
-        """Move past the next batch. Return its delivery and record count, unless it has none to deliver.
+        """Move past the next batch and spend permits on it. Return its delivery and its record count.
 
-        Without a `selection`, the batch is delivered as it is stored.
+        Without a `selection`, the batch is delivered as it is stored. Return None if the selection is empty.
+        A selection that was too large for one delivery covers only the start of the batch, and the reader
+        then stops within the batch.
         """
+        # `positions` are the indexes of the selected records in the stored batch, or empty for all records.
         payload, positions, scanned_count = selection or (batch.payload, (), batch.count)
         # The delivery starts at the aborted offsets before the batch, which reports them to the consumer.
         first_offset = self.offset - self.aborted_count
@@ -245,7 +283,8 @@ class SegmentReader:
         if selection is not None and not payload:
             return None
 
-        # If the reader has started within a whole batch, the consumer skips the first records.
+        # Without positions, all records count, unless the reader has started within the batch. The consumer
+        # then skips the records below `first_offset`, so they cost no permits.
         record_count = len(positions) or min(batch.count, self.offset - first_offset)
         self.permits -= record_count
         self.reported_offset = self.offset
@@ -260,6 +299,7 @@ class SegmentReader:
             positions=positions,
             stored_count=scanned_count,
             timestamp_us=batch.timestamp_us,
+            # Pulsar's consumers of a whole segment need the uncut batch, which keeps the messages' ids.
             stored_batch=batch.payload if positions and self.is_whole else b"",
             is_cut=batch.is_cut,
         )

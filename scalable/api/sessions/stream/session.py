@@ -5,6 +5,10 @@ A consumer learns its assignment from the topic's leader, through a `ControllerS
 This module routes those frames: the `Dispatcher` reads and delivers, and `Acknowledgements` moves the
 cursors.
 
+A *key range* is the part of a segment's keys that one consumer reads. Its *generation* rises when its owner
+changes. A *permit* lets the range's reader deliver one more message. An operator can *skip* messages, which
+acknowledges them without a delivery. See docs/reference/glossary.md.
+
 The leader does not tell this node when a range moves. The session therefore rereads the owners whenever the
 subscription changes. If its consumer has lost a range, it sends an error for that range and then `detached`.
 The session itself continues, unless another one has taken the consumer's name.
@@ -63,6 +67,7 @@ class StreamSession(SubscriptionSession):
     _is_open = False
 
     async def open(self, hello: Hello) -> None:
+        """Find the subscription that the consumer has joined, and start the tasks that deliver and store."""
         consumer = validate_part(hello.consumer or "", "consumer")
         self.subscription = await node.coalesced.grouped.call(
             hello.incarnation,
@@ -138,16 +143,19 @@ class StreamSession(SubscriptionSession):
         reader.grant(permits)
 
     def _detach(self, key: KeyRange) -> None:
+        """Stop a key range's reader, and send `detached`. Its generation is 0 if there was no reader."""
         reader = self.dispatcher.detach(key)
         self.sink.push(_detached(key, 0 if reader is None else reader.generation))
 
     def _detach_overlapping(self, key: KeyRange, generation: int) -> None:
-        """Stop the readers that overlap a new one in the same generation.
+        """Stop the readers that overlap a new reader's key range and have the same generation.
 
-        The parts of a divided range keep its generation, so the old bounds stay valid. Without this, a client
-        could have a reader for every combination of adjacent parts.
+        When a range is divided, its parts keep its generation. A reader for any run of adjacent parts
+        therefore passes the ownership check. Without this method, a client could attach all those runs at
+        once.
         """
         if key.is_whole:
+            # A segment has only one whole range, so these readers cannot multiply.
             return
 
         overlapping_keys = list(filter(key.overlaps, self.readers))
@@ -163,6 +171,7 @@ class StreamSession(SubscriptionSession):
         self._detach(reader.key)
 
     async def _watch_assignment(self) -> None:
+        """After each change of the subscription, detach the lost ranges and retry the postponed readers."""
         with notifier.watch(subscription_key(self.subscription.subscription_id)) as watch:
             while True:
                 await watch.wait()
@@ -170,7 +179,10 @@ class StreamSession(SubscriptionSession):
                 self.dispatcher.retry_postponed()
 
     async def _follow_assignment(self) -> None:
-        """Follow skips, and detach the lost ranges. Raises SubscriptionNotFound or SessionSuperseded."""
+        """Read the current owners, and detach each key range that the consumer has lost, with an error.
+
+        Also tell the readers about an operator's skips. Raises SubscriptionNotFound or SessionSuperseded.
+        """
         readers = dict(self.dispatcher.readers)
         segment_ids = {key.segment_id for key in readers}
         ownerships = await node.coalesced.owned(self.subscription, segment_ids)
@@ -179,6 +191,7 @@ class StreamSession(SubscriptionSession):
         generations = {key: reader.generation for key, reader in readers.items()}
         errors = subscriptions.lost_segments(ownerships, self._ownership.consumer, generations)
         if errors:
+            # If the ranges are lost because another session has taken the consumer's name, end this session.
             await self._ownership.verify_session()
 
         # The consumer may have attached a range again during the queries. Its new reader must stay.
@@ -205,6 +218,7 @@ class StreamSession(SubscriptionSession):
             self._reject(error, key, ack.generation)
 
     def _reject(self, error: ScalableError, key: KeyRange, generation: int) -> None:
+        """Send an error about one key range. Only SessionSuperseded also ends the session."""
         self.sink.push(_range_error(error, key, generation))
         if isinstance(error, SessionSuperseded):
             self.sink.end(error)
@@ -218,6 +232,7 @@ def _follow_skips(readers: Mapping[KeyRange, SegmentReader], ownerships: Owned) 
     skipped_ends: dict[int, int] = {}
     for key, ownership in ownerships.items():
         for first, end in ownership.skipped:
+            # A skip that starts later leaves messages before it, so no reader may jump to its end.
             if first == 0:
                 skipped_ends[key.segment_id] = max(end, skipped_ends.get(key.segment_id, 0))
 
