@@ -213,7 +213,7 @@ class ControllerSession(SubscriptionSession):
                 self._handler.cancel()
 
         if self._led is not None and self._subscription is not None:
-            node.leader.disconnect(self._led, self._key, self)
+            node.leader.disconnect(self._led, self._session_key, self)
 
     async def _handle_frames(self) -> None:
         """Handle the queued frames in order, until the consumer leaves."""
@@ -263,12 +263,12 @@ class ControllerSession(SubscriptionSession):
 
         # The registration is written outside the turn, so that any number of a subscription's consumers can
         # share one rebalance.
-        key = (subscription.subscription_id, self.consumer)
+        session_key = (subscription.subscription_id, self.consumer)
         register = partial(self._write_registration, led, subscription)
-        previous = await node.leader.enter(led, key, self, register)
+        previous = await node.leader.enter(led, session_key, self, register)
         self._led, self._subscription = led, subscription
 
-        node.leader.session(led, key).address = self.address
+        node.leader.session(led, session_key).address = self.address
         if previous is not None:
             previous.fail(SessionSuperseded(consumer=self.consumer))
         self.spawn(self._follow_assignment(led, subscription))
@@ -290,7 +290,7 @@ class ControllerSession(SubscriptionSession):
             return
         if self._last_sent is None:  # An assignment must first tell the consumer which ranges it has lost.
             return
-        if self._is_stalled or self.is_released or not node.leader.holds(led, self._key, self):
+        if self._is_stalled or self.is_released or not node.leader.holds(led, self._session_key, self):
             return
 
         grace_seconds = node.leader.grant_lease(led)
@@ -317,7 +317,7 @@ class ControllerSession(SubscriptionSession):
         CONSUMER_STALLS.inc()
 
         # `vanished` means that the consumer did not ask to leave, so one of its messages may be to blame.
-        await self.run_unless_deleted(node.leader.leave(led, self._key, self, vanished=True))
+        await self.run_unless_deleted(node.leader.leave(led, self._session_key, self, vanished=True))
         if not self.sink.is_ended:
             self.fail(ConsumerStalled(consumer=self.consumer))
 
@@ -401,8 +401,8 @@ class ControllerSession(SubscriptionSession):
         await asyncio.gather(*map(self._release, frames))
 
     async def _release(self, frame: Released) -> None:
-        key = KeyRange(frame.segment_id, frame.hashes)
-        release = Release(self.consumer, key, frame.generation, frame.position)
+        key_range = KeyRange(frame.segment_id, frame.hashes)
+        release = Release(self.consumer, key_range, frame.generation, frame.position)
 
         led, subscription = self._registered
         error = await node.coalesced.release(led.leader, subscription.subscription_id, release)
@@ -516,7 +516,7 @@ class ControllerSession(SubscriptionSession):
         newer consumer with the same name.
         """
         if self._led is not None:
-            await node.leader.leave(self._led, self._key, self)
+            await node.leader.leave(self._led, self._session_key, self)
         elif self._known_subscription_id:
             led = await node.leader.lead(self.topic, node_id=node.id)
             if self._known_incarnation in {None, led.leader.incarnation}:
@@ -542,9 +542,9 @@ class ControllerSession(SubscriptionSession):
 
     async def _push_assignments(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         """Send the first assignment and every change, until the consumer leaves or reconnects."""
-        keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
-        with notifier.watch(*keys, nodes_key()) as watch:
-            while node.leader.holds(led, self._key, self):
+        watched_keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
+        with notifier.watch(*watched_keys, nodes_key()) as watch:
+            while node.leader.holds(led, self._session_key, self):
                 if await self._is_outdated(led, subscription):
                     await self._push_assignment(led, subscription)
                 await watch.wait()
@@ -567,7 +567,7 @@ class ControllerSession(SubscriptionSession):
         """
         assignments = await node.coalesced.assignments(led.leader, subscription.subscription_id)
         record = assignments.for_consumer(self.consumer)
-        if not record.registered and node.leader.holds(led, self._key, self):
+        if not record.registered and node.leader.holds(led, self._session_key, self):
             await self._register_again(led, subscription)
             return
 
@@ -602,7 +602,7 @@ class ControllerSession(SubscriptionSession):
     async def _register_again(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         """Restore a registration that was removed while the consumer was connected."""
         register = partial(self._write_registration, led, subscription)
-        await node.leader.enter_again(led, self._key, self, register)
+        await node.leader.enter_again(led, self._session_key, self, register)
         # A consumer that gets no ranges changes no generation by registering. Without this notification,
         # `_push_assignments` would not look again.
         notifier.fire(subscription_key(subscription.subscription_id))
@@ -613,7 +613,7 @@ class ControllerSession(SubscriptionSession):
         return ConsumerSession(self.consumer, self.session_id, is_reconnecting)
 
     @property
-    def _key(self) -> tuple[int, str]:
+    def _session_key(self) -> tuple[int, str]:
         """Identifies the consumer's session in `node.leader`."""
         subscription_id = self._subscription.subscription_id if self._subscription else 0
         return subscription_id, self.consumer

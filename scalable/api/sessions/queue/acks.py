@@ -37,7 +37,7 @@ async def store_acks(
         unwritten_acks = [acks[index] for index in unwritten_indexes]
         rejections = await node.call(queues.acknowledge_all, subscription=subscription, acks=unwritten_acks)
         # `rejections` is keyed by the index in `unwritten_acks`. Trace each back to its request.
-        for position, error in rejections.items():
-            request_index, ack_index = origins[unwritten_indexes[position]]
+        for unwritten_index, error in rejections.items():
+            request_index, ack_index = origins[unwritten_indexes[unwritten_index]]
             errors[request_index][ack_index] = error
     return errors

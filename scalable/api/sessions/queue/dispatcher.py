@@ -167,7 +167,7 @@ class QueueDispatcher:
         reader.drained.discard(segment_id)
         self.attached.setdefault(segment_id, set()).add(reader)
 
-        for key in self._keys(segment_id):
+        for key in self._notification_keys(segment_id):
             self._segments_by_key[key] = segment_id
             self._watch.add(key)
             # The segment may have messages already, so make it ready.
@@ -178,7 +178,7 @@ class QueueDispatcher:
         self.attached[segment_id].remove(reader)
         if not self.attached[segment_id]:
             del self.attached[segment_id]
-            for key in self._keys(segment_id):
+            for key in self._notification_keys(segment_id):
                 del self._segments_by_key[key]
                 self._watch.discard(key)
 
@@ -246,7 +246,7 @@ class QueueDispatcher:
             if reopened_ids := unlisted_ids & retained_ids:
                 reader.owner.segments_reopened(sorted(reopened_ids))
 
-    def _keys(self, segment_id: int) -> tuple[str, str]:
+    def _notification_keys(self, segment_id: int) -> tuple[str, str]:
         """Return the notification keys for changes of a segment's log and of its claimable messages."""
         return (
             segment_key(self._subscription.incarnation, segment_id),
@@ -319,17 +319,17 @@ class QueueDispatcher:
 
         return sorted(readers, key=_priority) if self.has_priorities else readers
 
-    def _choose_turns_within(self, page: Sequence[int]) -> list[Turn]:
-        """Return the turns of a claim from the segments with the ids in `page`.
+    def _choose_turns_within(self, candidate_ids: Sequence[int]) -> list[Turn]:
+        """Return the turns of a claim from the segments with the `candidate_ids`.
 
         The first reader that can claim always gets a turn. Further readers share the claim while it stays
         small, unless the consumers have priorities.
         """
         turns: list[Turn] = []
         total_messages = 0
-        for reader in self._list_readers(page):
+        for reader in self._list_readers(candidate_ids):
             # The first turn decides which segments the claim covers.
-            segment_ids = turns[0].attachments if turns else page
+            segment_ids = turns[0].attachments if turns else candidate_ids
             turn = reader.take_turn(segment_ids, max_messages=self._get_claim_size(reader))
             if turn is None:
                 continue
@@ -362,7 +362,7 @@ class QueueDispatcher:
 
         for segment_id, result in results.items():
             if segment_id in self.attached:
-                self._record(segment_id, result)
+                self._schedule_segment(segment_id, result)
         self._plan_next_claim(turns, results)
 
     def _plan_next_claim(self, turns: Sequence[Turn], results: Mapping[int, ClaimResult]) -> None:
@@ -402,7 +402,7 @@ class QueueDispatcher:
                 # segments.
                 self._claim_sizes.pop(reader, None)
 
-    def _record(self, segment_id: int, result: ClaimResult) -> None:
+    def _schedule_segment(self, segment_id: int, result: ClaimResult) -> None:
         """Decide from a claim's result when to claim from the segment again."""
         self._ready.pop(segment_id, None)
         if result.at_end:

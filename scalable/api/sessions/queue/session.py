@@ -100,9 +100,9 @@ class QueueSession(SubscriptionSession):
     def __init__(self, sink: QueueSink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
 
-        self._session = uuid.uuid4().hex
+        self._session_id = uuid.uuid4().hex
         self._attach_count = 0
-        """With `_session`, this gives each attachment an id of its own."""
+        """With `_session_id`, this gives each attachment an id of its own."""
         self._leaving: set[Attachment] = set()
         """The attachments that were removed, but whose claims are not returned yet."""
         self._limit_messages: int | None = None
@@ -291,7 +291,7 @@ class QueueSession(SubscriptionSession):
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
         attachment = Attachment(
             frame.segment_id,
-            session=f"{self._session}-{self._attach_count}",
+            session=f"{self._session_id}-{self._attach_count}",
             lease_seconds=timeout_ms / 1_000,
         )
 
@@ -431,8 +431,8 @@ class QueueSession(SubscriptionSession):
             is_complete = changed_count == count_offsets(update.ranges or ())
             is_clear_for_all_frames = is_complete or not changed_count or len(frames) == 1
             # Only a renewal with a request id gets an answer. A return has no frames at all.
-            is_awaited = any(frame.request_id for frame in frames)
-            if is_clear_for_all_frames or not is_awaited:
+            needs_answer = any(frame.request_id for frame in frames)
+            if is_clear_for_all_frames or not needs_answer:
                 self._confirm_renewals(frames, complete=is_complete)
                 continue
 

@@ -135,18 +135,18 @@ class Acknowledgements:
         if self._subscription.type is SubscriptionType.CHECKPOINT:
             raise FrameInvalid(problem="a CHECKPOINT group must commit checkpoints instead of acknowledging")
 
-        key = KeyRange(ack.segment_id, ack.hashes)
-        if not self._has_capacity(key):
+        key_range = KeyRange(ack.segment_id, ack.hashes)
+        if not self._has_capacity(key_range):
             await self.flush()
 
-        previous = self._waiting.get(key)
+        previous = self._waiting.get(key_range)
         if previous is not None and previous.generation == ack.generation:
             ack = _merged(previous, ack)
-        self._waiting[key] = ack
+        self._waiting[key_range] = ack
         self._has_unwritten.set()
 
-    def _has_capacity(self, key: KeyRange) -> bool:
-        previous = self._waiting.get(key)
+    def _has_capacity(self, key_range: KeyRange) -> bool:
+        previous = self._waiting.get(key_range)
         if previous is None:
             return len(self._waiting) < MAX_WAITING_ACKS
         return len(previous.ranges) < MAX_WAITING_RANGES
@@ -225,11 +225,11 @@ class Acknowledgements:
         """Return the acknowledgements for key ranges that the consumer owns, and reject the others."""
         owned_acks, unverified = [], []
         for ack in acks:
-            key = KeyRange(ack.segment_id, ack.hashes)
-            if self._ownership.is_verified(key, ack.generation):
+            key_range = KeyRange(ack.segment_id, ack.hashes)
+            if self._ownership.is_verified(key_range, ack.generation):
                 owned_acks.append(ack)
             else:
-                unverified.append((OwnershipClaim(key, ack.generation), ack))
+                unverified.append((OwnershipClaim(key_range, ack.generation), ack))
 
         outcomes = await self._ownership.verify([claim for claim, _ in unverified])
         for (_, ack), outcome in zip(unverified, outcomes, strict=True):

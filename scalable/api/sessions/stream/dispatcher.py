@@ -204,8 +204,8 @@ class Dispatcher:
         self._has_starting.set()
 
     def close(self) -> None:
-        for key in list(self.readers):
-            self.detach(key)
+        for key_range in list(self.readers):
+            self.detach(key_range)
 
     async def start_readers(self) -> None:
         """Verify the ownership of new readers and start them, until cancelled."""
@@ -374,27 +374,27 @@ class Dispatcher:
         # They wake when the `with` block ends, after `_share_pages` has put the pages in the cache.
         shared_places = [reader.place for reader in readers if not reader.is_whole]
         with shared_reads.announce(self._incarnation, shared_places) as announced_reads:
-            results = await self._read_pages(requests, [reader.key for reader in readers])
+            outcomes_in_order = await self._read_pages(requests, [reader.key for reader in readers])
             # Not strict: the query omits the last places once it reaches its limit of bytes or batches.
-            outcomes = dict(zip(readers_by_place, results, strict=False))
+            outcomes_by_place = dict(zip(readers_by_place, outcomes_in_order, strict=False))
 
             for place, shared_read in announced_reads.items():
-                page = outcomes.get(place)
-                if isinstance(page, ReadResult):
-                    shared_read.page = page
+                outcome = outcomes_by_place.get(place)
+                if isinstance(outcome, ReadResult):
+                    shared_read.page = outcome
             await self._share_pages(announced_reads)
 
-        return self._hand_out_pages(readers_by_place, outcomes)
+        return self._hand_out_pages(readers_by_place, outcomes_by_place)
 
     def _hand_out_pages(
         self,
         readers_by_place: Mapping[Place, Sequence[SegmentReader]],
-        outcomes: Mapping[Place, ReadResult | ScalableError],
+        outcomes_by_place: Mapping[Place, ReadResult | ScalableError],
     ) -> dict[SegmentReader, ReadResult]:
         """Tell each reader the outcome of the read at its place. Return the page of each that got one."""
         pages = {}
         for place, readers in readers_by_place.items():
-            outcome = outcomes.get(place)
+            outcome = outcomes_by_place.get(place)
             for reader in readers:
                 if outcome is None:  # Its page did not fit, so a later round must read it.
                     reader.mark_stale()
@@ -446,9 +446,9 @@ class Dispatcher:
                     pause_count += 1
                     await asyncio.sleep(0)
 
-    async def _read_pages(self, requests: Sequence[ReadRequest], keys: Sequence[KeyRange]) -> Pages:
+    async def _read_pages(self, requests: Sequence[ReadRequest], key_ranges: Sequence[KeyRange]) -> Pages:
         """Return a page or an error for each request, in order. Omit the last ones if they do not fit."""
-        max_bytes, max_batches = self._measure_room(keys)
+        max_bytes, max_batches = self._measure_room(key_ranges)
         read = PageRead(self._topic, self._incarnation, requests, max_bytes, max_batches)
         try:
             # `shared` leaves the pages unfiltered, because other subscriptions get them through the cache.
@@ -456,9 +456,9 @@ class Dispatcher:
         except ScalableError as error:
             return [error] * len(requests)
 
-    def _measure_room(self, keys: Sequence[KeyRange]) -> tuple[int, int]:
+    def _measure_room(self, key_ranges: Sequence[KeyRange]) -> tuple[int, int]:
         """Return how many bytes and batches to read for these key ranges."""
-        if all(key.is_whole for key in keys):
+        if all(key_range.is_whole for key_range in key_ranges):
             return min(ROUND_BYTES, self.window.room_bytes), ROUND_BATCHES
 
         # A range of a divided segment delivers only some of what it reads, so the consumer's window is no
@@ -475,8 +475,8 @@ class Dispatcher:
         they are unfiltered. Filtering needs a query, which covers only what this round can deliver. Readers
         that do not fit are left out, and stay ready for the next round.
         """
-        keys = [reader.key for reader in readers]
-        room_bytes, _ = self._measure_room(keys)
+        key_ranges = [reader.key for reader in readers]
+        room_bytes, _ = self._measure_room(key_ranges)
         room_batches = ROUND_BATCHES
 
         sources: Sources = {}
@@ -498,7 +498,7 @@ class Dispatcher:
             if room_bytes <= 0 or room_batches <= 0:
                 break
 
-        outcomes = await self._filter_pages(unfiltered_pages, keys) if unfiltered_pages else []
+        outcomes = await self._filter_pages(unfiltered_pages, key_ranges) if unfiltered_pages else []
         # Not strict: the filter omits the last pages once it has used up its budget.
         for reader, outcome in zip(unfiltered_pages, outcomes, strict=False):
             if isinstance(outcome, ReadResult):
@@ -509,7 +509,7 @@ class Dispatcher:
         return sources
 
     async def _filter_pages(
-        self, pages: Mapping[SegmentReader, ReadResult], keys: Sequence[KeyRange]
+        self, pages: Mapping[SegmentReader, ReadResult], key_ranges: Sequence[KeyRange]
     ) -> Pages:
         """Return each page without the messages that were acknowledged elsewhere, or an error, in order."""
         requests = [ReadRequest(*reader.place) for reader in pages]
@@ -517,7 +517,7 @@ class Dispatcher:
             self._topic, self._incarnation, requests, ROUND_BYTES, ROUND_BATCHES, pages=list(pages.values())
         )
         try:
-            return await self.stages.filter_pages(read, keys)
+            return await self.stages.filter_pages(read, key_ranges)
         except ScalableError as error:
             return [error] * len(pages)
 

@@ -142,26 +142,26 @@ class StreamSession(SubscriptionSession):
             raise PermitsExceeded(limit=settings.SCALABLE_CONSUME_MAX_PERMITS)
         reader.grant(permits)
 
-    def _detach(self, key: KeyRange) -> None:
+    def _detach(self, key_range: KeyRange) -> None:
         """Stop a key range's reader, and send `detached`. Its generation is 0 if there was no reader."""
-        reader = self.dispatcher.detach(key)
-        self.sink.push(_detached(key, 0 if reader is None else reader.generation))
+        reader = self.dispatcher.detach(key_range)
+        self.sink.push(_detached(key_range, 0 if reader is None else reader.generation))
 
-    def _detach_overlapping(self, key: KeyRange, generation: int) -> None:
+    def _detach_overlapping(self, key_range: KeyRange, generation: int) -> None:
         """Stop the readers that overlap a new reader's key range and have the same generation.
 
         When a range is divided, its parts keep its generation. A reader for any run of adjacent parts
         therefore passes the ownership check. Without this method, a client could attach all those runs at
         once.
         """
-        if key.is_whole:
+        if key_range.is_whole:
             # A segment has only one whole range, so these readers cannot multiply.
             return
 
-        overlapping_keys = list(filter(key.overlaps, self.readers))
-        for other_key in overlapping_keys:
-            if other_key != key and self.readers[other_key].generation == generation:
-                self._detach(other_key)
+        overlapping_ranges = list(filter(key_range.overlaps, self.readers))
+        for other_range in overlapping_ranges:
+            if other_range != key_range and self.readers[other_range].generation == generation:
+                self._detach(other_range)
 
     def _detach_with_error(self, reader: SegmentReader, error: ScalableError) -> None:
         if isinstance(error, TopicDeleted):
@@ -184,42 +184,44 @@ class StreamSession(SubscriptionSession):
         Also tell the readers about an operator's skips. Raises SubscriptionNotFound or SessionSuperseded.
         """
         readers = dict(self.dispatcher.readers)
-        segment_ids = {key.segment_id for key in readers}
+        segment_ids = {key_range.segment_id for key_range in readers}
         ownerships = await node.coalesced.owned(self.subscription, segment_ids)
         _follow_skips(readers, ownerships)
 
-        generations = {key: reader.generation for key, reader in readers.items()}
+        generations = {key_range: reader.generation for key_range, reader in readers.items()}
         errors = subscriptions.lost_segments(ownerships, self._ownership.consumer, generations)
         if errors:
             # If the ranges are lost because another session has taken the consumer's name, end this session.
             await self._ownership.verify_session()
 
         # The consumer may have attached a range again during the queries. Its new reader must stay.
-        lost_keys = [key for key in errors if self.dispatcher.readers.get(key) is readers[key]]
-        for key in lost_keys:
-            self.dispatcher.detach(key)
+        lost_ranges = [
+            key_range for key_range in errors if self.dispatcher.readers.get(key_range) is readers[key_range]
+        ]
+        for key_range in lost_ranges:
+            self.dispatcher.detach(key_range)
 
-        for key in lost_keys:  # There can be thousands, so wait for capacity in the sink.
-            generation = generations[key]
+        for key_range in lost_ranges:  # There can be thousands, so wait for capacity in the sink.
+            generation = generations[key_range]
             await self.sink.wait_until_ready()
-            self.sink.push(_range_error(errors[key], key, generation))
-            self.sink.push(_detached(key, generation))
+            self.sink.push(_range_error(errors[key_range], key_range, generation))
+            self.sink.push(_detached(key_range, generation))
 
     def _reject_ack(self, ack: Ack, error: ScalableError) -> None:
         """Report a failed acknowledgement. If it shows that the range is lost, stop its reader too."""
         self.ack_error = error
 
-        key = KeyRange(ack.segment_id, ack.hashes)
-        reader = self.dispatcher.readers.get(key)
+        key_range = KeyRange(ack.segment_id, ack.hashes)
+        reader = self.dispatcher.readers.get(key_range)
         is_range_lost = isinstance(error, GenerationSuperseded | SegmentNotOwned)
         if is_range_lost and reader is not None and reader.generation == ack.generation:
             self._detach_with_error(reader, error)
         else:
-            self._reject(error, key, ack.generation)
+            self._reject(error, key_range, ack.generation)
 
-    def _reject(self, error: ScalableError, key: KeyRange, generation: int) -> None:
+    def _reject(self, error: ScalableError, key_range: KeyRange, generation: int) -> None:
         """Send an error about one key range. Only SessionSuperseded also ends the session."""
-        self.sink.push(_range_error(error, key, generation))
+        self.sink.push(_range_error(error, key_range, generation))
         if isinstance(error, SessionSuperseded):
             self.sink.end(error)
 
@@ -230,20 +232,20 @@ def _follow_skips(readers: Mapping[KeyRange, SegmentReader], ownerships: Owned) 
     Such a skip covers all ranges of the segment, whichever of them has recorded it.
     """
     skipped_ends: dict[int, int] = {}
-    for key, ownership in ownerships.items():
+    for key_range, ownership in ownerships.items():
         for first, end in ownership.skipped:
             # A skip that starts later leaves messages before it, so no reader may jump to its end.
             if first == 0:
-                skipped_ends[key.segment_id] = max(end, skipped_ends.get(key.segment_id, 0))
+                skipped_ends[key_range.segment_id] = max(end, skipped_ends.get(key_range.segment_id, 0))
 
-    for key, reader in readers.items():
-        reader.skipped_end = skipped_ends.get(key.segment_id, 0)
+    for key_range, reader in readers.items():
+        reader.skipped_end = skipped_ends.get(key_range.segment_id, 0)
 
 
-def _range_error(error: ScalableError, key: KeyRange, generation: int) -> ErrorFrame:
-    frame = error_frame(error, segment_id=key.segment_id, hashes=key.hashes)
+def _range_error(error: ScalableError, key_range: KeyRange, generation: int) -> ErrorFrame:
+    frame = error_frame(error, segment_id=key_range.segment_id, hashes=key_range.hashes)
     return msgspec.structs.replace(frame, generation=generation)
 
 
-def _detached(key: KeyRange, generation: int) -> Detached:
-    return Detached(segment_id=key.segment_id, hashes=key.hashes, generation=generation)
+def _detached(key_range: KeyRange, generation: int) -> Detached:
+    return Detached(segment_id=key_range.segment_id, hashes=key_range.hashes, generation=generation)
