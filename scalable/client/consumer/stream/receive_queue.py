@@ -139,7 +139,6 @@ class StreamReceiveQueue:
         self._make_range = make_range
 
         self._version = _AssignmentVersion(term=-1, generation=-1, epoch=-1)
-        self.restored = 0
         self.standby = False
         """Whether the leader has left this consumer idle."""
         self._is_exclusive = False
@@ -201,7 +200,6 @@ class StreamReceiveQueue:
 
         self._version = version
         self.standby = assignment.standby
-        self.restored = assignment.restored
         self._is_exclusive = assignment.exclusive
         self._has_suspects = any(assigned.suspect_end for assigned in assignment.segments)
 
