@@ -9,6 +9,8 @@ the client has acknowledged everything. A `StreamMember` releases the ranges tha
 
 Terms:
 
+* *V5* is Apache Pulsar's client for scalable topics. A *range* is a part of a segment's keys, or all of them.
+* A *checkpoint* consumer keeps its own positions, and has no subscription. A *stream* consumer has one.
 * A segment is *open* while the client has a consumer of it on any node. The presence table shows that.
 * A segment's *mode* says whether the client reads the whole segment, or shares it with other members.
 * A *reset* empties the client's queue after an abort or a reconnect has left outdated messages in it. The
@@ -127,6 +129,7 @@ class Member(Lifetime):
         self.is_leaving = False
         """Whether the client has asked to leave the group."""
         self._has_lost_topic = False
+        """Whether the topic was deleted. The connection then keeps the member until the client leaves."""
         self.changed = asyncio.Event()
         """Wakes `serve` after a change to the assignment or to the member's state."""
 
@@ -153,7 +156,13 @@ class Member(Lifetime):
             raise error
 
     async def _run(self) -> None:
+        """Admit the client, register the member's name on this node, and serve it until it leaves.
+
+        Raises ConsumerBusy if a connected member of the group has the same name.
+        """
         await self.load_and_admit(self.credentials())
+        # The node lets only a few clients join at a time. `expect` keeps the member's earlier session from
+        # expiring during that wait.
         with node.leader.expect(self.topic, self.name):
             async with take_turn():
                 led = await node.leader.lead(self.topic, node_id=node.id)
@@ -199,7 +208,9 @@ class Member(Lifetime):
     def describe_segment(
         self, segment_id: int, start: int, end: int, is_shared: bool = False
     ) -> commands.AssignedSegment:
-        # The client does not filter by bucket, but subscribes again whenever the list changes.
+        """Return a segment as the client's assignment lists it. `start` and `end` are its hash range."""
+        # Any list of buckets makes the client subscribe as Key_Shared. The client does not filter by them,
+        # but subscribes again whenever the list changes, so the list is the same for every key range.
         buckets = [ALL_HASHES] if is_shared else []
 
         return commands.AssignedSegment(
@@ -238,6 +249,11 @@ class Member(Lifetime):
             del self.connection.table(Member)[self.command.consumer_id]
 
     def fail(self, error: BaseException) -> None:
+        """Close the member, and tell the client in the only way that it notices.
+
+        Before the first assignment, the error is the response to the client's request. After that, the node
+        drops the connection, so that the client joins again. A deleted topic closes only the member.
+        """
         client_error = known_error(error)
 
         if not self._answer.done():
@@ -256,6 +272,7 @@ class Member(Lifetime):
         return self._closing
 
     async def close(self) -> None:
+        """Close the member. One that is leaving first gets `LEAVE_SECONDS` to leave its group properly."""
         if self.is_leaving and self._serving is not None:
             await asyncio.wait([self._serving], timeout=LEAVE_SECONDS)
         await asyncio.wait([self._start_closing()])
@@ -282,6 +299,11 @@ class GroupMember(Member):
         return f"{self.subject.role}/{self.command.subscription}"
 
     async def serve(self, leader: Leader) -> None:
+        """Stay in the group until the client leaves, and keep the member's segments listed in the statistics.
+
+        The group calls `assign_segments`. After a disconnect, it keeps the member's segments for a grace
+        period.
+        """
         name = validate_part(self.command.subscription, "subscription")
         graces = await node.call(session_graces, incarnations=[leader.incarnation])
         group = join_group(GroupKey(leader, self.subject.role, name), self.name, self)
@@ -344,11 +366,13 @@ class StreamMember(Member):
         self._session_error: ScalableError | None = None
 
         self._epoch = 0
+        """The epoch of the topic's layout in the controller's last assignment."""
         self._open = OpenSegments()
         """The segments that the client should have open."""
         self._releases: list[Released] = []
         """The ranges that the controller's last assignment asks the member to release."""
         self._was_assigned = asyncio.Event()
+        """Wakes `_reset_when_needed` after each assignment of the controller."""
 
         self._is_resetting = False
         self._is_stalled = False
@@ -406,7 +430,10 @@ class StreamMember(Member):
     # The controller session
 
     async def _run_session(self, subscription: SubscriptionRecord) -> _SessionEnd:
-        """Register with the controller, and follow its assignments. Raises the error of a failed session."""
+        """Register with the controller, follow its assignments, and return why the session has ended.
+
+        Raises the error of a failed session, unless the subscription was merely deleted.
+        """
         self.is_ended = False
         session = ControllerSession(self, self.subject, self.topic, subscription.name)
         session.is_follow_up = True
@@ -449,9 +476,11 @@ class StreamMember(Member):
         await self.announce(subscription.incarnation, subscription.subscription_id)
 
     async def _release_and_leave(self, session: ControllerSession, subscription: SubscriptionRecord) -> None:
-        """Release the ranges of closed segments until the member leaves or the session ends.
+        """Make the requested releases of segments that are not open, and finally leave the controller.
 
-        A release and a leave both wait for the client to close segments, which only a poll can show.
+        Returns when the member has left, has stalled, or its session has ended. A release and a leave both
+        wait for the client to close segments, which only a poll can show. The polls slow down while nothing
+        is closed.
         """
         delay_seconds = FIRST_POLL_SECONDS
         closed_since: dict[int, float] = {}
@@ -493,8 +522,9 @@ class StreamMember(Member):
     ) -> None:
         """Make the requested releases of the segments that the client does not have open.
 
-        `closed_since` has the segments that the client should have open, but has not. The client is probably
-        reconnecting to their nodes, so it gets time for that.
+        `closed_since` has the segments that the client should have open but has not, each with the time at
+        which it was first missed. The client is probably reconnecting to their nodes, so their releases wait
+        for a while.
         """
         limit_seconds = settings.SCALABLE_BINARY_OVERDUE_SECONDS
         reconnecting_ids = {
@@ -535,7 +565,11 @@ class StreamMember(Member):
         return await node.call(read_reset_wait, subscription.subscription_id, self.name)
 
     async def _reset(self, subscription: SubscriptionRecord) -> None:
-        """Assign nothing until the client has closed its segments, which proves that its queue is empty."""
+        """Assign nothing until the client has closed its segments, which proves that its queue is empty.
+
+        Then assign the segments again. If the client takes too long, the member is marked as stalled.
+        `_detect_stall` then ends the session, which cancels this task.
+        """
         self._is_resetting = True
         self._send_segments()
 
@@ -558,13 +592,18 @@ class StreamMember(Member):
     # Stalls
 
     async def _detect_stall(self, subscription: SubscriptionRecord) -> None:
-        """Check that the client opens its assigned segments. Wake the session when the member has stalled."""
+        """Wait until the member has stalled, and then wake `_release_and_leave` to take it out of the group.
+
+        The member stalls if `MAX_MISSED_CHECKS` checks in a row find an assigned segment not open in its
+        mode, or if `_reset` has run out of time.
+        """
         while not self._is_stalled:
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
             if not self._missed_checks:
                 continue
 
             open_segments = await self._list_open_segments(subscription)
+            # A segment that is open in its assigned mode needs no further checks.
             self._missed_checks = {
                 mode: count + 1
                 for mode, count in self._missed_checks.items()
@@ -605,6 +644,7 @@ class StreamMember(Member):
     # Sink
 
     def push(self, frame: Frame) -> None:
+        """Take the controller's assignment: note the ranges to release, and send the client its segments."""
         if not isinstance(frame, Assignment):
             return
 

@@ -1,11 +1,18 @@
-"""Keep the receive queue of a stream consumer short. See docs/design/pulsar-consumers.md."""
+"""Keep the receive queue of a stream consumer short. See docs/design/pulsar-consumers.md.
+
+A key cannot move to another consumer while a message of the key is in the client's queue. The node therefore
+sends only about a second of work ahead, however many *permits* (requests for further messages) the client has
+granted. An *entry* is what the node sends at once: a message or a batch.
+"""
 
 from typing import NamedTuple
 
 FIRST_MESSAGES = 32
+"""The limit before the first acknowledgement."""
 MIN_MESSAGES = 8
 MAX_MESSAGES = 1_000_000
 QUEUE_SECONDS = 1.0
+"""How much work the client's queue should contain."""
 DOUBLING_SECONDS = 5.0
 """A silent application may be waiting for more messages, or just be slow. So the limit grows, but slowly."""
 
@@ -50,7 +57,10 @@ class Allowance:
         self._acknowledged_at = 0.0
 
     def wait_seconds(self, now_seconds: float) -> float:
-        """Return 0 if an entry may be sent, or else when to ask again unless an acknowledgement comes."""
+        """Return 0 if an entry may be sent, or else when to ask again unless an acknowledgement comes.
+
+        If the client has been silent at the limit for long enough, this call doubles the limit.
+        """
         doubling_seconds = min(self._first_doubling_seconds + 2 * self.latency_seconds, DOUBLING_SECONDS)
         if self._is_spent and now_seconds >= self._changed_at + doubling_seconds:
             self.limit *= 2
@@ -70,7 +80,11 @@ class Allowance:
         return Sending(now_seconds, self._sent, self._sent - self._taken)
 
     def on_permits_returned(self) -> None:
-        """Lift the limit if the application has emptied half its queue without acknowledging anything."""
+        """Lift the limit if the application has taken messages without acknowledging any.
+
+        A client returns permits when its application has emptied half the queue. Such an application is
+        collecting messages, for example to fill a batch, and would otherwise wait for the doublings.
+        """
         has_acknowledged = self._taken != self._taken_at_permits
         if not has_acknowledged and self._taken < self._sent:
             self.limit = MAX_MESSAGES
@@ -89,7 +103,8 @@ class Allowance:
         elapsed_seconds = max(now_seconds - sending.at_seconds, 0.001)
         has_waited_in_queue = sending.queued > MIN_MESSAGES
         if has_waited_in_queue:
-            # The elapsed time includes that wait, so the gap between acknowledgements serves as an estimate.
+            # The elapsed time includes the wait in the queue, so it is only an upper bound of the latency.
+            # Below that bound, the latency is taken to be at least the gap between two acknowledgements.
             gap_seconds = min(now_seconds - self._acknowledged_at, DOUBLING_SECONDS)
             self.latency_seconds = min(elapsed_seconds, max(self.latency_seconds, gap_seconds))
         else:
@@ -102,4 +117,5 @@ class Allowance:
         target_seconds = QUEUE_SECONDS + 2 * self.latency_seconds
         scaled_limit = min(round(sending.queued * target_seconds / elapsed_seconds), MAX_MESSAGES)
         lowest_limit = MIN_MESSAGES if elapsed_seconds > target_seconds else self.limit
+        # An application that acknowledges `newly_taken` messages at once needs at least that many.
         self.limit = max(scaled_limit, newly_taken, lowest_limit)

@@ -1,4 +1,13 @@
-"""What all of Pulsar's consumers share: permits, sending entries and closing."""
+"""What all of Pulsar's consumers share: permits, sending entries and closing.
+
+Terms (see docs/design/pulsar-consumers.md):
+
+* The *consumer* is the node's object for one SUBSCRIBE. The *client* is Pulsar's library in the application.
+* A *classic* client has one consumer for the whole topic. Apache's *V5* client has one for each segment.
+* An *entry* is Pulsar's unit of delivery: one message or a batch. Its id is a ledger id and an entry id.
+* The client grants a *permit* for each further message that it can take.
+* An *ack set* has a bit for each message of an entry, which is set if the message is unacknowledged.
+"""
 
 import asyncio
 import logging
@@ -51,8 +60,11 @@ class Consumer(Lifetime):
         self.subject = connection.subject
         self.topic = target.topic
         self.segment_id = target.segment_id
+        """The segment that a V5 client reads, or None for all segments."""
 
         if target.segment_id is not None:
+            # A V5 client opens its segments after it has connected to the topic, so these consumers go ahead
+            # of new clients.
             self.is_follow_up = True
             self.segment_connection = SegmentConnection(
                 (connection, self.topic, self.subject.role), target.segment_id
@@ -60,13 +72,16 @@ class Consumer(Lifetime):
 
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
         self.permits = 0
-        """Entries are sent whole, so this can be negative."""
+        """How many more messages the client wants. Entries are sent whole, so this can be negative."""
         self.epoch = command.consumer_epoch if command.HasField("consumer_epoch") else None
+        """The client raises this to request a redelivery, and drops the entries that carry a lower one."""
         self.error: ScalableError | None = None
+        """Why the consumer has failed, if it has."""
         self.start_window = LogWindow()
         """Where the search for a reader's first message, or the first unacknowledged one, has last ended."""
 
         self._opening = asyncio.Lock()
+        """Makes `_close` wait until `subscribe` has finished opening the consumer."""
         self._is_open = False
         self._closing: asyncio.Task[None] | None = None
 
@@ -137,7 +152,11 @@ class Consumer(Lifetime):
         unacknowledged: int | None = None,
         redeliveries: int = 0,
     ) -> None:
-        """Send an entry and charge its permits. The mask `unacknowledged` selects its messages."""
+        """Send an entry and charge its permits.
+
+        The mask `unacknowledged` selects the messages that the client passes to the application, by default
+        all. Only those cost permits.
+        """
         is_whole = unacknowledged is None or unacknowledged == (1 << messages) - 1
         ack_set = () if is_whole else encode_ack_set(unacknowledged or 0)
         head = self._build_head(entry_id, ack_set)
@@ -148,7 +167,11 @@ class Consumer(Lifetime):
         self.connection.send_encoded((head.encode(len(data)), data), is_delivery=True)
 
     def send_entries(self, batch_id: Id, entries: Iterable[Entry]) -> None:
-        """Send whole entries of a batch, and charge their permits."""
+        """Send whole entries of a batch, and charge their permits.
+
+        `batch_id` is the id of the batch's first record. An entry id ends in an offset, so adding an entry's
+        `start` within the batch gives the id of that entry.
+        """
         head = self._build_head(batch_id)
         message_id = head.command.message_id
         _, first_entry_id = batch_id
@@ -174,7 +197,10 @@ class Consumer(Lifetime):
     # For the handlers of commands
 
     async def subscribe(self, previous: "Consumer | None") -> None:
-        """Open and confirm the consumer. It replaces the `previous` one with the same id."""
+        """Open the consumer and confirm that to the client. After an error, close the consumer and raise.
+
+        `previous` is the connection's earlier consumer with the same id, which is closed first.
+        """
         try:
             async with self._opening:
                 if previous is not None:
@@ -182,12 +208,14 @@ class Consumer(Lifetime):
                 if self.command.read_compacted:
                     raise FeatureUnsupported(feature="compaction", remedy="Do not set readCompacted.")
 
+                # The node lets only a few clients join at a time.
                 async with take_turn(
                     is_abandoned=lambda: self.is_closing or self.connection.is_closed,
                     is_follow_up=self.is_follow_up,
                     group=self.join_group,
                 ):
                     await self.open()
+                # A task that `open` has started may already have called `fail`.
                 if self.error is not None:
                     raise self.error
 
@@ -207,6 +235,7 @@ class Consumer(Lifetime):
         return self._is_open and self._closing is None
 
     def fail(self, error: BaseException) -> None:
+        """Start closing because of an error. Only the first error counts."""
         client_error = known_error(error)
         if self._closing is None:
             self.connection.log(f"Closing the consumer {self.name} ({self.topic})", client_error)
@@ -220,6 +249,10 @@ class Consumer(Lifetime):
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:
+        """Store the last acknowledgements, stop the tasks, and remove the consumer from its connection.
+
+        If the consumer has failed after it opened, CLOSE_CONSUMER then makes the client subscribe again.
+        """
         async with self._opening:
             steps = [self.finish, self.release] if self._is_open else [self.release]
             for step in steps:

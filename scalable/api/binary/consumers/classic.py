@@ -5,6 +5,18 @@ segments split, but its client sees one topic and knows of neither. The node the
 subscription on its behalf. `StreamConsumer` reads the assigned key ranges, `PendingEntries` applies the rule
 of ordered delivery, and `KeySharedConsumer` connects the two.
 
+Terms (see docs/design/ordered-delivery.md):
+
+* A *range* is the part of a segment's keys that one consumer reads, with a `Cursor`. A *division* cuts it
+  into parts. It *drains* while its next owner or the segment's children wait for its acknowledgements.
+* An *entry* is a message or an encrypted batch. A *parked* entry waits in its cursor instead of the outbox.
+* A *pending* message is unacknowledged, but recorded in a row of its own, so that its range can pass it. This
+  consumer *holds* the pending messages that it has sent or is about to send.
+* A key is *blocked* while an earlier message of it is waiting or is held by another consumer. The consumer
+  *sets aside* the key's messages as pending, and *claims* them from the leader when the key is free.
+* The consumer *gives back* the unsent messages of a held key that has moved, for the key's new owner.
+* A message is *reserved* while an open transaction has acknowledged it.
+
 Its invariants:
 
 * Every entry of a range passes `PendingEntries.admit` just before it is sent.
@@ -64,10 +76,15 @@ from scalable.wire.frames import Ack, Frame, ReservedMessages
 
 MAX_NAME_LENGTH = 200
 MAX_EXTRA_PERMITS = 256
+"""How many more messages a range may read at once in place of those that it has set aside."""
 
 
 async def open_topic(consumer: Consumer, permission: Permission) -> int:
-    """Return the topic's incarnation. For a consumer of all segments, start its commit timestamps."""
+    """Find the consumer's topic, check the client's schema, and return the topic's incarnation.
+
+    A consumer of all segments can create the topic. It also turns on the commit timestamps, from which its
+    message ids are made. The incarnation tells the topic from earlier ones with the same name.
+    """
     is_whole = consumer.segment_id is None
     connection = consumer.connection
     command = consumer.command
@@ -75,6 +92,8 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
 
     if is_whole and command.force_topic_creation:
         await authorize(connection, permission, topic_scope(topic))
+        # The client does not say whether it is new or reconnects. Only a new one may recreate a deleted
+        # topic, so the service recognizes a reconnect by this identity.
         client = consumer.subject.role, connection.host, connection.client_version
         identity = *client, command.subscription, command.consumer_name, command.consumer_id
         incarnation = await node.call(
@@ -147,6 +166,7 @@ class KeySharedConsumer(StreamConsumer):
         incarnation = await open_topic(self, Permission.CONSUME)
         await node.leader.lead(self.topic, node_id=node.id)
         await adopt_subscription(self, SubscriptionType.STREAM)
+        # Message ids need commit timestamps, which `open_topic` may only just have turned on.
         tail_cache.evict_without_timestamps(incarnation)
 
         subscription = await node.call(
@@ -161,6 +181,7 @@ class KeySharedConsumer(StreamConsumer):
 
         self._member = Member(self.topic, subscription, choose_member_name(self), self.fail)
         await self._member.join()
+        # Individual ACKs leave partly acknowledged batches, which a later `SoleConsumer` must expect.
         await node.call(subscriptions.mark_shared, subscription.subscription_id)
 
         self._pending = PendingEntries(self, subscription, self.member_name)
@@ -182,7 +203,10 @@ class KeySharedConsumer(StreamConsumer):
     # Pending messages
 
     async def read_owners(self) -> Owned:
-        """Return the assignment. Raises ConsumerClosed if the consumer has lost its pending messages."""
+        """Return the owners of the ranges, and prepare `_pending` for a changed assignment.
+
+        Raises ConsumerClosed if the consumer has lost the messages that it held, as it does in a seek.
+        """
         owned = await super().read_owners()
         if owned != self.owned and not await self._pending.refresh(owned):
             raise ConsumerClosed(consumer_id=self.command.consumer_id)
@@ -201,7 +225,11 @@ class KeySharedConsumer(StreamConsumer):
             self._leaving = self.spawn(self._leave_ranges())
 
     async def _leave_ranges(self) -> None:
-        """Record what the client has not finished, so that no range waits for it."""
+        """Make the client's unacknowledged entries of draining ranges pending, so that those ranges move on.
+
+        The client first gets `HOLD_AFTER_SECONDS` to acknowledge them, which saves the writes. On an
+        exclusive subscription, which does not share segments, the ranges keep waiting for the client.
+        """
         while cursors := self._list_draining():
             await asyncio.sleep(HOLD_AFTER_SECONDS)
             subscription = await node.call(subscriptions.get, self.session.subscription.subscription_id)
@@ -230,7 +258,11 @@ class KeySharedConsumer(StreamConsumer):
         self._give_back_moved()
 
     def prepare(self, entry: DeliveredEntry) -> bool:
-        """Return whether the rule allows sending an entry. If not, park it or set it aside."""
+        """Return whether the rule of ordered delivery allows sending an entry now.
+
+        If not, the entry is parked, or set aside as a pending message.
+        """
+        # A held entry has no cursor, and its key is already with this consumer.
         if entry.is_held:
             self._pending.on_held_sent()
             return super().prepare(entry)
@@ -261,7 +293,10 @@ class KeySharedConsumer(StreamConsumer):
             self._let_keys_move()
 
     def _let_keys_move(self) -> None:
-        """Stop claiming for the held keys that have another owner, now that the client has reacted."""
+        """End `keeps_keys`, now that the client has acknowledged or rejected a message.
+
+        Until then, the consumer has gone on claiming the messages of held keys that a merge has moved away.
+        """
         self._pending.rule.keeps_keys = False
         self._give_back_moved()
 
@@ -281,7 +316,11 @@ class KeySharedConsumer(StreamConsumer):
         await super().flush()
 
     async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
-        """Store a reservation. A pending message has no generation, so the member epoch fences it."""
+        """Store a reservation of messages, some of which may be held.
+
+        A held message has left its range, so no generation shows whether the consumer still has it. Its fence
+        is the member epoch instead, which changes when the consumer loses all that it holds.
+        """
         as_pending = partial(msgspec.structs.replace, fence=self._pending.rule.member_epoch, is_pending=True)
         fenced = [as_pending(reserved) if reserved.fence == NO_RANGE else reserved for reserved in cursors]
         await super().store_reservation(transaction, fenced)
@@ -297,7 +336,11 @@ class KeySharedConsumer(StreamConsumer):
         return [RangeProgress(*key, cursor.generation) for key, cursor in self.cursors.items()]
 
     def measure_room(self, *, is_turn_of_ranges: bool) -> int:
-        """Claim nothing until the last claim is sent, and the ranges have had their share or are idle."""
+        """Return how many pending messages the consumer can claim now: its allowance, or 0.
+
+        It claims nothing while entries of the last claim are unsent, or while it is the turn of the ranges
+        and they have something to send.
+        """
         if self.is_closing:
             return 0
         if is_turn_of_ranges and (self.has_unsent or self.has_unread):
@@ -307,11 +350,17 @@ class KeySharedConsumer(StreamConsumer):
         return 0 if has_unsent_claim else self.allowance.limit
 
     async def exchange(self, request: SyncRequest) -> tuple[SyncResponse, list[DeliveredEntry]]:
-        """Store a request and read its claimed messages. Any failure closes the consumer."""
+        """Send a request to the leader. Return the response, and the entries of the messages that it claims.
+
+        Any failure closes the consumer.
+        """
         try:
-            await super().flush()  # A key's earlier acknowledgements must precede its records.
+            # A key's earlier acknowledgements must be stored before its records. `self.flush` would also wait
+            # for this very request.
+            await super().flush()
 
             response, deliveries = await self._pending_session.sync(request)
+            # The consumer has lost its held messages, or a range of which it has just recorded messages.
             if response.is_fenced or response.lost:
                 raise ConsumerClosed(consumer_id=self.command.consumer_id)
 
@@ -326,7 +375,8 @@ class KeySharedConsumer(StreamConsumer):
     def add_claimed(self, entries: Sequence[DeliveredEntry]) -> None:
         for entry in entries:
             self.add(entry)
-        self.requeue(())  # Sort them before the later entries of their keys.
+        # This sorts the outbox, which puts the claimed entries before the later entries of their keys.
+        self.requeue(())
 
     def on_synced(self, postponed: Sequence[Ack]) -> None:
         """Retry the acknowledgements and the parked entries that waited for the leader's response."""
@@ -366,7 +416,10 @@ class KeySharedConsumer(StreamConsumer):
         await self.reserve(transaction, self.select_all(transaction, command.message_ids))
 
     def _must_divide(self, transaction: UUID) -> bool:
-        """Return whether a new transaction begins while a cursor has yet to follow its range's division."""
+        """Return whether a new transaction begins while a cursor has yet to follow its range's division.
+
+        Such a cursor still has the old bounds, which are no longer in `owned`.
+        """
         if transaction in self.outcomes.reserved:
             return False
         return not self.cursors.keys() <= self.owned.keys()
@@ -402,16 +455,19 @@ class KeySharedConsumer(StreamConsumer):
         return not self._outcome_checks and super().may_send()
 
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:
-        """Send only the aborted messages again, as Pulsar does."""
+        """Forget the committed messages, and send only the aborted ones again, as Pulsar does."""
         super().on_outcomes(committed, aborted)
 
         for entry, bits in aborted:
             entry.reserved &= ~bits
         if aborted:
+            # The client has not asked for this redelivery, so the extra steps of `self.redeliver` do not
+            # apply.
             super().redeliver([entry.id for entry, _ in aborted])
 
         if committed or aborted:
             self._pass_foreign_reservations([*committed, *aborted])
+            # A division may have been postponed for these transactions.
             self.follow_ownership()
 
     def _pass_foreign_reservations(self, ended: Selection) -> None:

@@ -1,6 +1,17 @@
 """The consumers that read in commit order: readers, and classic Exclusive and Failover consumers.
 
-They remember nothing about the entries that they have sent. See docs/design/commit-timestamps.md.
+A *classic* client sees a topic as one log, so these consumers merge the segments by the time at which each
+batch was committed. They keep no list of the entries that they have sent, because an id names its batch.
+
+Terms (see docs/design/commit-timestamps.md and docs/design/pulsar-consumers.md):
+
+* An *entry* is a message or a batch, as the client receives it. A stored batch becomes one or more entries.
+* A *record* is what is stored at one offset: one message, or a whole encrypted batch.
+* A *window* is a position in all segments. It is *settled* once it is at the first batch to deliver.
+* An *ack set* has a bit for each message of an entry, which is set if the message is unacknowledged.
+* A *remainder* is a smaller entry with only the unacknowledged messages of a partly acknowledged one. Its id
+  has the last offset of the original entry instead of the first.
+* A message is *reserved* while an open transaction has acknowledged it.
 """
 
 import asyncio
@@ -59,13 +70,17 @@ logger = logging.getLogger(__name__)
 RETRY_SECONDS = 2.0
 """The pause after a failed read. A closed consumer subscribes again at once."""
 SLOW_CLIENT_SECONDS = 0.5
+"""How long a full connection may hold up the batches that have been read, before they are freed."""
 MAX_WAITING_ACKS = 500_000
 ACKS_PER_WRITE = 2_000
 MAX_REMEMBERED = 10_000
+"""The size limit of a connection's `SoughtPosition` table, and of `_use_ack_sets`."""
 MAX_SPANS = 1_000
 
 
 class CommitOrderConsumer(Consumer):
+    """The sink of a `CommitOrderReader`, which calls `wait_for_permits` and `deliver`."""
+
     reader: CommitOrderReader
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
@@ -94,6 +109,7 @@ class CommitOrderConsumer(Consumer):
             self.start_reading()
 
     async def _read(self) -> None:
+        """Deliver from the first unacknowledged message on. Only a single segment can come to an end."""
         try:
             await self.reader.run(await self.find_start(), self)
         except (BatchInvalid, EntryIdOverflow, MessageTooLarge, PulsarUnavailable, StoredBatchLost) as error:
@@ -111,6 +127,10 @@ class CommitOrderConsumer(Consumer):
         return self.permits
 
     async def deliver(self, batch: CommitOrderBatch) -> bool:
+        """Send a batch, and return whether the client is ready for another.
+
+        If the client is not, the reader frees the other batches that it has read, and reads them again later.
+        """
         entries = await batch_entries(batch.stored.payload)
         if self.is_active:
             await self.send_batch(batch, entries)
@@ -140,9 +160,12 @@ class Reader(CommitOrderConsumer):
     """A consumer without a subscription: a classic reader, or one segment of a V5 checkpoint consumer."""
 
     start: Mapping[int, int]
+    """The offsets at which the reader began, by segment id."""
     _acknowledged: EntryId | None = None
+    """The id in the last cumulative ACK. It is not stored, and only tells where a redelivery starts."""
 
     async def open(self) -> None:
+        """Start reading where a seek has left this consumer id, or else where the SUBSCRIBE says."""
         if self.command.sub_type != commands.SubType.EXCLUSIVE or self.command.key_shared_meta.hash_ranges:
             remedy = "Use a durable subscription, or a reader of all keys."
             raise FeatureUnsupported(feature="readers that share a topic's messages", remedy=remedy)
@@ -170,6 +193,10 @@ class Reader(CommitOrderConsumer):
         table[self.command.consumer_id] = SoughtPosition(self.reader.incarnation, offsets)
 
     async def find_start(self) -> LogWindow:
+        """Return a window at the last acknowledged entry, but not before the reader's start.
+
+        That entry is sent again, because the ACK may have covered only some of its messages.
+        """
         if self._acknowledged is None:
             return self.start_window
 
@@ -181,6 +208,10 @@ class Reader(CommitOrderConsumer):
         return window
 
     async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
+        """Send the whole entries whose last record is among the batch's unread offsets.
+
+        A reader has no acknowledgements that could leave gaps, so only the outer bounds matter.
+        """
         base_offset = batch.stored.base_offset
         first, _ = batch.unread[0]
         _, end = batch.unread[-1]
@@ -213,18 +244,24 @@ class _Span(NamedTuple):
 
 
 class EntrySizes:
-    """Remembers enough about delivered batches to resolve most acknowledgements without their payloads."""
+    """Remembers enough about delivered batches to resolve most acknowledgements without their payloads.
+
+    An ACK must cover no more than its entry, but an id does not say how many records the entry has. Two cases
+    are cheap to remember: the entry is a whole batch, or every entry of the batch is a single record.
+    """
 
     def __init__(self) -> None:
         self._last_unknown = self._last_read = EARLIEST
-        """Between these ids, every entry is a whole batch, or else in one of the spans."""
+        """After the first of these ids and up to the second, an entry is in a span, or else a whole batch."""
         self._spans: list[_Span] = []
 
     def add_singles(self, first: EntryId, last: EntryId) -> None:
         """Note a batch in which every record is an entry of its own."""
+        # A redelivery adds nothing new.
         if last <= self._last_read:
             return
 
+        # Extend the last span if no other batch has come since. Otherwise make room for a new span.
         if self._spans and self._spans[-1].last == self._last_read:
             first = self._spans.pop().first
         elif len(self._spans) >= MAX_SPANS:
@@ -241,7 +278,11 @@ class EntrySizes:
             self._last_unknown = max(self._last_unknown, last)
 
     def measure(self, ack: EntryAck) -> EntryAck | None:
-        """Return the acknowledgement with its entry's size, or None if only the batch's payload can tell."""
+        """Return the ACK with the size of its entry, or None if only the batch's payload can tell the size.
+
+        The ACK of a whole batch is returned as it is, because it needs no size.
+        """
+        # This counts the spans that start at or before the id, so only the last of them can contain it.
         index = bisect_right(self._spans, (ack.id, LATEST))
         if index and ack.id <= self._spans[index - 1].last:
             return EntryAck(ack.id, ack.excluded, records=1)
@@ -262,6 +303,7 @@ class SoleConsumer(CommitOrderConsumer):
         self._knows_role = False
         """Whether the client has been told if this Failover consumer is the active one or a standby."""
         self._was_shared = False
+        """Whether the subscription has had Key_Shared consumers, which leave partly acknowledged batches."""
         self._sizes = EntrySizes()
 
         self._acks: list[tuple[EntryAck, bool]] = []
@@ -279,6 +321,7 @@ class SoleConsumer(CommitOrderConsumer):
         return self._member.name if self._member else self.name
 
     async def open(self) -> None:
+        """Join the subscription as its only reader, or as a standby. Raises ConsumerBusy."""
         scope = topic_scope(self.topic)
         name = self.command.subscription
         await self.load_and_admit(Credentials(self.subject, Permission.CONSUME, scope, subscription=name))
@@ -305,6 +348,8 @@ class SoleConsumer(CommitOrderConsumer):
             accepts_standbys=self._is_failover,
         )
 
+        # A standby's SUBSCRIBE succeeds at once, although it can join only after the active consumer has
+        # left.
         if member.is_standby:
             self.spawn(self._take_over(member))
         else:
@@ -314,6 +359,7 @@ class SoleConsumer(CommitOrderConsumer):
         self.spawn(self._write_acks())
 
     async def _take_over(self, member: SoleMember) -> None:
+        """Wait until this is the active consumer, register it with the controller, and start reading."""
         await member.join()
         self._was_shared = await node.call(was_shared, self.subscription.subscription_id)
         self.start_reading()
@@ -352,6 +398,10 @@ class SoleConsumer(CommitOrderConsumer):
     # Deliveries
 
     async def find_start(self) -> LogWindow:
+        """Return a window at the first unacknowledged message, and load the reserved offsets to leave out.
+
+        This first waits for the open transactions of earlier consumers, which may still move the cursors.
+        """
         assert self._member is not None
         await self._member.wait_for_reservations()
 
@@ -360,6 +410,7 @@ class SoleConsumer(CommitOrderConsumer):
         return await self.reader.find_unacknowledged()
 
     async def send_batch(self, batch: CommitOrderBatch, entries: Sequence[Entry]) -> None:
+        """Send the batch's unread messages, except the reserved ones."""
         if reserved := self._reserved.get(batch.segment_id):
             batch = batch._replace(unread=subtract_ranges(batch.unread, reserved))
 
@@ -383,7 +434,11 @@ class SoleConsumer(CommitOrderConsumer):
     async def _send_batched(
         self, batch: CommitOrderBatch, entries: Sequence[Entry], last_id: EntryId
     ) -> None:
-        """Send entries of several messages, some of which may be acknowledged already."""
+        """Send a batch whose entries can have several messages, some of which may be acknowledged already.
+
+        A partly acknowledged entry goes out as a remainder, with an ack set, or whole, whichever the client
+        can handle. A fully acknowledged entry is left out.
+        """
         timestamp_us = batch.stored.timestamp_us
         base_offset = batch.stored.base_offset
 
@@ -418,10 +473,13 @@ class SoleConsumer(CommitOrderConsumer):
 
     @property
     def _gets_remainders(self) -> bool:
-        """Whether a partly acknowledged entry is reduced to its other messages, under a higher id.
+        """Whether a partly acknowledged entry is sent as a remainder.
 
-        This must not change when the client sends an ack set. After a cumulative acknowledgement within the
-        remainder, the client would drop the original entry as a duplicate.
+        Replication and Key_Shared consumers can leave many such entries. Sending them whole would cause many
+        duplicates, and only the Java client is sure to understand an ack set.
+
+        The answer must not change when the client sends an ack set. The remainder has the higher id, so after
+        a cumulative ACK within it, the client would drop the original entry as a duplicate.
         """
         return (self.subscription.replicated or self._was_shared) and not self._is_java
 
@@ -436,6 +494,7 @@ class SoleConsumer(CommitOrderConsumer):
     # Acknowledgements
 
     def acknowledge(self, command: commands.Ack) -> Continuation:
+        """Queue an ACK for `_write_acks`, or reserve its messages if it belongs to a transaction."""
         if len(self._acks) >= MAX_WAITING_ACKS:
             raise TooManyRequests(limit=MAX_WAITING_ACKS, retry_after_seconds=RETRY_SECONDS)
 
@@ -444,6 +503,7 @@ class SoleConsumer(CommitOrderConsumer):
             for message_id in command.message_ids
         ]
 
+        # A client that acknowledges part of an entry evidently understands ack sets.
         if any(ack.excluded for ack, _ in acks):
             _use_ack_sets[self.subscription.subscription_id] = None
         if len(_use_ack_sets) > MAX_REMEMBERED:
@@ -474,6 +534,7 @@ class SoleConsumer(CommitOrderConsumer):
         """Store the acknowledgements so far. After a failure, the client gets their messages again."""
         async with self._writing:
             self._has_acks.clear()
+            # Later acknowledgements are left to the next call, so that this one ends.
             remaining = len(self._acks)
             while remaining > 0:
                 acks = self._acks[:ACKS_PER_WRITE]
@@ -489,10 +550,12 @@ class SoleConsumer(CommitOrderConsumer):
                 remaining -= len(acks)
 
     async def _build_request(self, acks: Sequence[tuple[EntryAck, bool]]) -> commit_order.AckRequest:
+        """Return the request that stores or reserves these ACKs, each with the size of its entry."""
         last_id = max((ack.id for ack, is_cumulative in acks if is_cumulative), default=None)
         individual = [await self._measure(ack) for ack, is_cumulative in acks if not is_cumulative]
 
         owner = self._member.session if self._member else None
+        # With these, the database rejects the request if another consumer or a seek has come in between.
         cursor_incarnations = self.reader.cursor_incarnations
 
         # The highest cumulative acknowledgement covers the others, but can come with several ack sets.
@@ -510,6 +573,7 @@ class SoleConsumer(CommitOrderConsumer):
         )
 
     async def _write(self, acks: Sequence[tuple[EntryAck, bool]]) -> None:
+        """Store acknowledgements in a commit that other consumers share, or else in one of their own."""
         request = await self._build_request(acks)
 
         stored = await node.cursors.try_write(
@@ -521,7 +585,11 @@ class SoleConsumer(CommitOrderConsumer):
             await node.call(reconcile_subscription, subscription_id=self.subscription.subscription_id)
 
     async def _measure(self, ack: EntryAck) -> EntryAck:
-        """Add the entry's size if its batch may have others, which the acknowledgement must not cover."""
+        """Return the ACK with the number of records in its entry, so that it covers no more of the batch.
+
+        The number stays unset if the entry is known to be a whole batch, or if the batch is gone. The ACK of
+        a remainder is turned into one of the original entry.
+        """
         if measured_ack := self._sizes.measure(ack):
             return measured_ack
 
@@ -534,9 +602,9 @@ class SoleConsumer(CommitOrderConsumer):
         if entry_id == ack.id:
             return ack._replace(records=len(offsets))
 
-        # An id with the entry's last offset names its remainder. Clients also reach that offset when they
-        # subtract 1 from the id of the next entry. An ack set of the remainder counts other positions than
-        # the entry's, so an acknowledgement with one covers nothing.
+        # The id points into the entry. With the entry's last offset, it names the remainder, or the client
+        # has subtracted 1 from the id of the next entry. Both acknowledge the whole entry. Any other offset
+        # covers nothing. Nor does an ack set, because its bits count the messages of the remainder.
         is_complete = ack.id.offset == offsets[-1] and not ack.excluded
         excluded = 0 if is_complete else (1 << len(offsets)) - 1
         return EntryAck(entry_id, excluded, len(offsets))
@@ -547,11 +615,13 @@ class SoleConsumer(CommitOrderConsumer):
     # could not tell the two copies of a message apart, so its application must ask for the redelivery.
 
     async def _reserve(self, transaction: UUID, acks: Sequence[tuple[EntryAck, bool]]) -> None:
+        """Reserve messages for a transaction, after storing the ordinary acknowledgements so far."""
         async with self._reserving:
             await self._flush()
 
             request = await self._build_request(acks)
             await node.call(commit_order.reserve, request, subject=self.subject, transaction_id=transaction)
+            # `request.entries` are the individual acknowledgements, whose abort must start a redelivery.
             if request.entries and transaction not in self._outcomes.reserved:
                 self._outcomes.add(transaction, [transaction])
 

@@ -1,4 +1,15 @@
-"""What a stream consumer has delivered and acknowledged in one key range. Performs no I/O."""
+"""What a stream consumer has delivered and acknowledged in one key range. Performs no I/O.
+
+Terms (see docs/design/ordered-delivery.md and docs/design/pulsar-consumers.md):
+
+* A *key range* is the part of a segment's keys that one consumer reads. The offsets of a segment's ranges
+  interleave. A *division* cuts a range into parts, and a *handover* moves a range to another consumer.
+* A range's *generation* rises with each new owner, seek or restart after an abort.
+* An *entry* is a message or a batch, as Pulsar's client receives it.
+* A message is *reserved* while an open transaction has acknowledged it.
+* A *pending* message is unacknowledged, but stored in a row of its own, so that its range can pass it. It is
+  *held* if the client has it, and was *set aside* if it must wait instead of being sent.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +25,13 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 
 
 class State(Enum):
+    """How far a handover of the range has got."""
+
     READING = auto()
     RELEASING = auto()
+    """The range sends nothing more, and waits for the client to finish what it has received."""
     RELEASED = auto()
+    """The consumer has given up the range for good."""
 
 
 @dataclass(slots=True, eq=False)
@@ -24,12 +39,13 @@ class Cursor:
     """One ownership of a key range.
 
     Attributes:
+        key: The key range, not the key of a message.
         entries: The unacknowledged entries by first offset, in the order of their delivery.
         start: The first offset that the session delivered.
         end: All of the range's messages below this offset are in `entries`, pending or acknowledged.
         is_at_end: Whether `end` is the end of a sealed segment.
-        requested: The highest position that was passed to the session.
-        stored: The position after the last commit.
+        requested: The highest `position` that the consumer has asked its session to store.
+        stored: The position that the session has last confirmed as stored.
         last_ack_entry_id: The entry id of the last cumulative ACK. After a reconnect, it can name an entry
             that has not been delivered again. The client would drop that entry without another ACK.
         last_ack_set: The messages of that entry which the ACK has left unacknowledged, as a bit mask.
@@ -37,7 +53,7 @@ class Cursor:
         foreign_reservations: The offsets of other ranges that transactions had reserved at a division. Every
             part inherits such a reservation, and would fail its commit by passing them.
         extra_permits: What the next read may add, for the messages that were set aside.
-        keys_sync_id: The id of the request whose response has the range's blocked keys.
+        keys_sync_id: The id of the `SyncRequest` whose response lists the keys that the range must set aside.
     """
 
     key: KeyRange
@@ -62,7 +78,10 @@ class Cursor:
 
     @property
     def position(self) -> int:
-        """The first unacknowledged offset. It passes the aborted offsets and those of other ranges."""
+        """The offset up to which the range may be acknowledged: that of its first unacknowledged message.
+
+        Without such a message, the position is `end`. It never passes one of the `foreign_reservations`.
+        """
         first_entry = next(iter(self.entries.values()), None)
         offset = self.end if first_entry is None else first_entry.first_unacknowledged_offset
         return min([offset, *self.foreign_reservations])
@@ -102,10 +121,11 @@ class Cursor:
         entry.fence = NO_RANGE  # Now it `is_held`.
 
     def pass_to(self, offset: int) -> Ranges:
-        """Move on to the first entry at or after an offset. Return the finished offsets on the way.
+        """Return the finished offsets from the end of the last call to the first entry at or after `offset`.
 
-        Each call continues where the last one ended. An offset is finished if it is acknowledged, pending or
-        in another range. With entries at 0, 3 and 5, of which 3 is acknowledged, `pass_to(4)` returns 1 to 4.
+        An offset is finished if it is acknowledged, pending or in another range. Suppose that the range has
+        entries at 0, 3 and 5, of which only 3 is acknowledged. `pass_to(4)` then stops at the entry 5, and
+        returns the half-open range (1, 5). The next call continues at 5.
         """
         unacknowledged = [(reserved, reserved + 1) for reserved in self.foreign_reservations]
         while self._ahead and self._ahead[0].offsets[0] < offset:
@@ -118,7 +138,10 @@ class Cursor:
         return subtract_ranges([(start, self._passed)], merge_ranges(unacknowledged))
 
     def divide(self, keys: Sequence[KeyRange]) -> list[Cursor]:
-        """Pass the entries to cursors for the sorted parts of the range."""
+        """Return a new cursor for each part of the range, and move each entry to the part with its hash.
+
+        `keys` are the key ranges of the parts, in ascending order.
+        """
         parts = [
             Cursor(
                 key, self.generation, end=self.end, requested=self.requested, keys_sync_id=self.keys_sync_id
@@ -132,6 +155,8 @@ class Cursor:
             part_index = bisect_right(first_hashes, entry.hash16) - 1
             parts[part_index].add(entry)
 
+        # Every part inherits the open reservations. Those whose entries went to another part are foreign to
+        # it.
         own_reservations = {offset for offset, entry in self.entries.items() if entry.reserved}
         reserved_offsets = self.foreign_reservations | own_reservations
         for part in parts:

@@ -1,4 +1,21 @@
-"""The base of the consumers that read through a session and remember each entry until it is acknowledged."""
+"""The base of the consumers that read through a session and remember each entry until it is acknowledged.
+
+A *session* is the code that also serves the SDK over WebSockets. Here, the consumer is the session's *sink*:
+it takes the session's output, and makes the requests that the SDK would make. Messages travel like this:
+
+    session -> inbox (batches) -> outbox (entries) -> Pulsar's client
+
+Terms (see docs/design/pulsar-consumers.md):
+
+* An *entry* is Pulsar's unit of delivery: one message or a batch. Its masks have a bit for each message.
+* A *record* is what is stored at one offset: one message, or a whole encrypted batch.
+* The client grants a *permit* for each further message that it can take.
+* A message is *reserved* while an open transaction has acknowledged it.
+* A *fence* is a number that comes with a delivery and goes back with its acknowledgement. A seek changes the
+  number, so that the acknowledgements of earlier deliveries are rejected.
+* A *pending* message of a stream is unacknowledged, but stored in a row of its own, so that its key range can
+  move on. The consumer *holds* a pending message that it has sent or is about to send.
+"""
 
 import asyncio
 import time
@@ -42,6 +59,7 @@ S = TypeVar("S", QueueSession, StreamSession)
 MAX_WAITING_REQUESTS = 10_000
 """A consumer that reaches this limit receives nothing new."""
 MAX_KEPT_BYTES = 16 * 1024 * 1024
+"""While a consumer buffers more than this, its sent entries do not keep their data."""
 NO_RANGE = 0
 """The fence of a stream's pending message. No range has this generation."""
 IDLE_SECONDS = 5.0
@@ -58,9 +76,12 @@ class DeliveredEntry:
         offsets: The offset of each message. An encrypted batch has one offset for all its `messages`.
         unacknowledged: Bit i is set until message i is acknowledged.
         reserved: Bit i is set while an open transaction has acknowledged message i.
+        is_sent: Whether the client has the entry. A request for redelivery resets this.
         is_skipped: Whether an operator has acknowledged the entry after it was sent.
-        hash16: The bucket hash, if all messages are known to have the same one.
-        hash32: The hash of their key, if they are known to have one.
+        key_id: Identifies the key of the message. See `identify_key`.
+        deliver_at_ms: The Unix time before which the message must not be delivered, or 0.
+        hash16: The hash that places the entry in a key range, if all its messages are known to share it.
+        hash32: The full hash of the message's key. None for a batch, or a message without a key.
         sending: Set once a stream's entry has been sent. Unlike `is_sent`, it outlasts a negative ACK.
     """
 
@@ -103,7 +124,10 @@ class DeliveredEntry:
         return self.unacknowledged & ~self.reserved
 
     def find_bits(self, offsets: Ranges) -> int:
-        """Return the bits of the unacknowledged messages at these offsets."""
+        """Return the bits of the unacknowledged messages at these offsets.
+
+        All messages of an encrypted batch are at its one offset.
+        """
         bits = sum(1 << index for index, offset in enumerate(self.offsets) if has_offset(offsets, offset))
         is_encrypted_batch = len(self.offsets) != self.messages
         if bits and is_encrypted_batch:
@@ -111,7 +135,11 @@ class DeliveredEntry:
         return bits & self.unacknowledged
 
     def ranges(self, bits: int) -> list[Range]:
-        """Return the offsets of these messages. An encrypted batch has one offset for all of them."""
+        """Return the half-open ranges of offsets of the messages whose bits are set.
+
+        An encrypted batch has one offset for all its messages, so that offset is returned only if `bits` has
+        all the unacknowledged ones.
+        """
         offsets = self.offsets
         if len(offsets) != self.messages:
             covers_batch = bits != 0 and bits == self.unacknowledged
@@ -141,12 +169,14 @@ class SessionConsumer(Consumer, Generic[S]):
     keeps_data = False
     """Whether a sent entry keeps its data, while there is memory, so that it can be sent again."""
     restarts_after_abort = True
+    """Whether an abort restarts a stream's delivery. If not, the consumer itself sends the messages again."""
 
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.entries: dict[Id, DeliveredEntry] = {}
         """All unacknowledged entries, whether they are sent or not."""
         self.outbox: deque[DeliveredEntry] = deque()
+        """The entries that wait to be sent."""
         self._inbox: deque[tuple[Callable[[], Awaitable[None]], int]] = deque()
         """The steps that convert the session's output, each with the size of its data in bytes."""
         self._changed = asyncio.Event()
@@ -155,6 +185,7 @@ class SessionConsumer(Consumer, Generic[S]):
         """Wakes the session when the consumer has capacity again."""
 
         self._buffered_bytes = 0
+        """The size of the inbox's batches and of the data that `entries` still have."""
         self._memory = memory.outgoing.reservation()
 
         self._requests: deque[Frame] = deque()
@@ -172,7 +203,7 @@ class SessionConsumer(Consumer, Generic[S]):
         raise NotImplementedError
 
     def settle(self, chosen: Selection) -> None:
-        """Have the session store an acknowledgement, and `clear` its messages."""
+        """Apply an ordinary acknowledgement: have the session store it, and `clear` its messages."""
         raise NotImplementedError
 
     def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
@@ -197,7 +228,11 @@ class SessionConsumer(Consumer, Generic[S]):
     def make_id(self, delivery: Delivery | QueueDelivery, fence: int, offset: int) -> Id:
         """Return the id of the entry whose first record has this offset.
 
-        A client that starts at an id within a stored entry would pass over it, so a later part sorts lower.
+        The ledger id is the batch's commit timestamp, or 0 for a consumer of one segment. Only a subclass
+        uses the `fence`.
+
+        An entry that starts in the middle of a stored batch gets an id just below that of the batch. A client
+        that later starts reading at this id then does not discard the batch for having a lower one.
         """
         if self.segment_id is not None:
             return EntryId.of(0, delivery.segment_id, offset)
@@ -210,6 +245,7 @@ class SessionConsumer(Consumer, Generic[S]):
         return entry_id
 
     async def start_session(self, subscription_id: int, incarnation: int) -> None:
+        """Open the session, list the consumer in the statistics, and start the tasks that serve both."""
         self._hello = Hello(
             protocol=PROTOCOL_VERSION,
             consumer=self.member_name,
@@ -254,10 +290,14 @@ class SessionConsumer(Consumer, Generic[S]):
         await self.session.flush()
 
     def select(self, ids: Iterable[commands.MessageId]) -> Selection:
-        """Return the messages that an individual ACK covers. Unknown entries will be delivered again."""
+        """Return the messages that an individual ACK covers, except the acknowledged and reserved ones.
+
+        The ids of unknown entries are ignored. If such an entry is unacknowledged, it is delivered again.
+        """
         masks: dict[DeliveredEntry, int] = {}
         for message_id in ids:
             if entry := self.entries.get((message_id.ledger_id, message_id.entry_id)):
+                # An ack set marks the messages that stay unacknowledged. An empty one thus covers them all.
                 masks[entry] = masks.get(entry, 0) | ~decode_ack_set(message_id.ack_set)
 
         chosen: Selection = []
@@ -267,7 +307,11 @@ class SessionConsumer(Consumer, Generic[S]):
         return chosen
 
     def select_all(self, transaction: UUID, ids: Sequence[commands.MessageId]) -> Selection:
-        """Like `select`, but raise TransactionConflict unless every id names an outstanding message."""
+        """Return the messages that an ACK in a transaction covers, like `select`.
+
+        Raises TransactionConflict if an id is repeated, or adds no message that is neither acknowledged nor
+        reserved. An application that has received a message twice can thus not commit both copies.
+        """
         if not all(self.select([message_id]) for message_id in ids):
             raise conflict_error(transaction, self.segment_id or 0, "superseded")
 
@@ -280,7 +324,11 @@ class SessionConsumer(Consumer, Generic[S]):
         return self.select(ids)
 
     async def store_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
-        """Reserve messages for a transaction, through a session that opens on first use."""
+        """Reserve messages for a transaction, and wait until that is stored. Raises the reason for a refusal.
+
+        `cursors` has the messages by key range. Reservations have their own session, which opens on first
+        use.
+        """
         done: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         async with self._reserving:
             if self._reservations is None:
@@ -297,6 +345,7 @@ class SessionConsumer(Consumer, Generic[S]):
             request = Hold(transaction_id=str(transaction), cursors=cursors)
             await self._reservations.submit(request, done.set_result)
 
+        # The session sets the result even if this task is cancelled, so the future must stay usable.
         if error := await asyncio.shield(done):
             raise error
 
@@ -334,6 +383,10 @@ class SessionConsumer(Consumer, Generic[S]):
         await self.session.release()
 
     async def unsubscribe(self, *, force: bool) -> None:
+        """Close the consumer and delete its subscription.
+
+        Without `force`, raises SubscriptionInUse if a consumer with another name is connected.
+        """
         subscription = self.session.subscription
         if not force:
             other_clients = await node.call(self._describe_others)
@@ -341,6 +394,8 @@ class SessionConsumer(Consumer, Generic[S]):
                 raise SubscriptionInUse(subscription=subscription.name, clients=other_clients)
 
         await self.close()
+        # The check above ignores this consumer's name, under which a V5 client has further consumers. The
+        # service's own check would count those, so it is turned off.
         await node.call(
             subscriptions.delete_subscription,
             name=self.topic,
@@ -369,6 +424,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
     @property
     def has_capacity(self) -> bool:
+        """Whether the session may deliver more: all its output is sent, and no limit is reached."""
         return (
             not self._inbox
             and not self.is_at_entry_limit
@@ -401,7 +457,7 @@ class SessionConsumer(Consumer, Generic[S]):
         """
         slice_ends_at = time.monotonic()
         while not self.is_closing:
-            # A pause also holds back the entries that the session has delivered, and those to be repeated.
+            # While an operator has paused the subscription, even the entries in the outbox are not sent.
             if self.outbox and not self.is_paused and self.may_send():
                 if self.connection.has_capacity:
                     self._send(self.outbox.popleft())
@@ -441,12 +497,14 @@ class SessionConsumer(Consumer, Generic[S]):
         await self._changed.wait()
 
     async def _follow_resumes(self) -> None:
+        """Wake `_send_entries` whenever an operator resumes the paused subscription."""
         with notifier.watch(resume_key(self.session.subscription.subscription_id)) as watch:
             while True:
                 self._changed.set()
                 await watch.wait()
 
     def _send(self, entry: DeliveredEntry) -> None:
+        """Send an entry, unless it was acknowledged while in the outbox or the subclass keeps it back."""
         if not entry.unacknowledged or not self.prepare(entry):
             return
 
@@ -471,7 +529,11 @@ class SessionConsumer(Consumer, Generic[S]):
             self._memory.resize(self._buffered_bytes)
 
     def _free_memory(self) -> None:
-        """If memory is short, drop the data of sent entries. Close a client that does not take the rest."""
+        """If memory is short, drop the data that sent entries have kept. Called after `IDLE_SECONDS`.
+
+        The data of unsent entries cannot be dropped. If the client has granted no permits for those, the
+        consumer closes.
+        """
         if not memory.outgoing.has_room(self._memory.caller):
             for entry in self.entries.values():
                 if entry.is_sent:
@@ -487,15 +549,17 @@ class SessionConsumer(Consumer, Generic[S]):
             await self._drain_requests()
 
     async def _drain_requests(self) -> None:
+        """Pass the waiting frames to the session, in order."""
         async with self._requesting:
             self._has_requests.clear()
             while self._requests:
                 await self.session.receive(self._requests.popleft())
+            # `has_capacity` may have become True.
             self._changed.set()
 
 
 def group_ranges(chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
-    """Return the offsets of unacknowledged messages by key range and fence."""
+    """Return the offsets of the chosen messages by key range and fence."""
     grouped: dict[tuple[KeyRange, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
@@ -509,7 +573,11 @@ def require_whole_records(chosen: Selection) -> None:
 
 
 def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[ReservedMessages]:
-    """Return the messages as a transaction reserves them. Raises the error of `require_whole_records`."""
+    """Return the chosen messages by key range, as a transaction reserves them.
+
+    If `cumulative`, the commit also acknowledges everything before each range's last chosen message. Raises
+    the error of `require_whole_records`.
+    """
     require_whole_records(chosen)
 
     return [

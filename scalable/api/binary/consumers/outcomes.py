@@ -1,4 +1,7 @@
-"""Tell a consumer how the transactions that have reserved its messages have ended."""
+"""Tell a consumer how the transactions that have reserved its messages have ended.
+
+A transaction *reserves* a message by acknowledging it. The acknowledgement counts only after the commit.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterable
@@ -21,6 +24,7 @@ class OutcomeWatcher(Generic[T]):
         self._consumer = consumer
         self._on_end = on_end
         self.reserved: dict[UUID, list[T]] = {}
+        """The watched transactions, each with the items that `on_end` gets when the transaction has ended."""
         self._polling: asyncio.Task[None] | None = None
 
     def add(self, transaction: UUID, items: Iterable[T]) -> None:
@@ -29,7 +33,7 @@ class OutcomeWatcher(Generic[T]):
             self._polling = self._consumer.spawn(self._poll())
 
     async def check(self) -> None:
-        """Report the transactions that have ended by now."""
+        """Pass the items of the transactions that have ended by now to `on_end`, and stop watching those."""
         if not self.reserved:
             return
 
@@ -37,6 +41,7 @@ class OutcomeWatcher(Generic[T]):
 
         committed: list[T] = []
         aborted: list[T] = []
+        # A concurrent call may have reported a transaction during the query, so `pop` needs a default.
         for transaction, state in states.items():
             if state == "COMMITTED":
                 committed += self.reserved.pop(transaction, ())

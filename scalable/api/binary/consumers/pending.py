@@ -5,8 +5,17 @@ with the same `PendingMessages`. `scalable.domain.subscriptions.pending` defines
 that the node cannot take an entry back out of a client's queue. It therefore applies the rule just before
 sending, and assumes that the application has every entry that was sent.
 
-An entry is one message, or one encrypted batch. One that `is_held` has left its range, and belongs to no
-cursor.
+Terms:
+
+* A *range* is the part of a segment's keys that one consumer reads, with a `Cursor`. A *handover* moves it to
+  another consumer. Its *progress* is an `Ack` of the offsets that it has passed.
+* An *entry* is one message, or one encrypted batch. Its *location* is its segment id and offset.
+* A *pending* message is unacknowledged, but has a *record* of its own, so that its range can pass it. An
+  entry that `is_held` is a pending message with this consumer, and belongs to no cursor.
+* A key is *blocked* while an earlier message of it is waiting or is held by another consumer. The consumer
+  *sets aside* the key's messages as pending, and *claims* them when the key is free.
+* A *request* takes the consumer's changes to the topic's leader, and the response brings the next claim.
+* Claims and ranges take *turns*. After a claim, the ranges may deliver `rule.owed_messages` messages.
 
 Invariants:
 
@@ -87,15 +96,21 @@ class PendingEntries:
         self._changed = asyncio.Event()
         self._syncing = asyncio.Lock()
         self.rule = PendingMessages(self._changed.set)
+        """The blocked keys, the held messages, and the changes that the next request must store."""
 
         self._segments: Mapping[int, HashRange] = {}
         """The hash ranges of the consumer's segments and of the active ones, by segment id."""
         self._postponed: list[Ack] = []
+        """The ranges' progress that must not be stored before the records of their pending messages."""
         self._has_new_messages = False
         """Whether a range has delivered anything since the last claim."""
 
     async def refresh(self, keys: Iterable[KeyRange]) -> bool:
-        """Prepare for an assignment with these ranges. Return False if the consumer has lost what it held."""
+        """Load the segments of a new assignment, whose key ranges are `keys`, and return True.
+
+        Return False if the consumer has lost the messages that it held. Its registration then is gone, or has
+        a new epoch.
+        """
         member = await node.call(read_member, self._subscription.subscription_id, self._member_name)
         if member is not None and not self._segments:  # This is the first assignment.
             self.rule.reset(member.epoch)
@@ -115,7 +130,10 @@ class PendingEntries:
     # Entries
 
     def admit(self, entry: DeliveredEntry, cursor: Cursor) -> Verdict:
-        """Judge the next entry of a range. If it is set aside, record it as a waiting message."""
+        """Return whether the next entry of a range is to be delivered, to be set aside, or to wait.
+
+        An entry that is set aside is recorded as a pending message in the next request.
+        """
         is_delayed = entry.deliver_at_ms > 0 and entry.deliver_at_ms > time.time() * 1_000
         verdict = self._decide(cursor, entry, is_delayed=is_delayed)
 
@@ -124,6 +142,8 @@ class PendingEntries:
             self._has_new_messages = True
         elif verdict is Verdict.SET_ASIDE:
             if is_delayed:
+                # A key id of its own keeps the message from blocking its key. The key's hash lets the owner
+                # of the key claim the message when it is due.
                 key_id = identify_delayed(entry.key_id, entry.location)
                 record = Record(entry.location, cursor.generation, key_id, entry.deliver_at_ms, entry.hash32)
             else:
@@ -132,7 +152,11 @@ class PendingEntries:
         return verdict
 
     def _decide(self, cursor: Cursor, entry: DeliveredEntry, *, is_delayed: bool) -> Verdict:
-        """Apply the rule, unless the whole range must wait. A delayed message is exempt from key order."""
+        """Return the verdict for an entry, without acting on it.
+
+        The whole range waits behind a parked entry, during a handover, and until its blocked keys are known.
+        A delayed message is set aside whatever its key. For any other message, the rule decides by the key.
+        """
         knows_blocked_keys = self.rule.confirmed_id >= cursor.keys_sync_id
         if cursor.parked or cursor.state is not State.READING or not knows_blocked_keys:
             return Verdict.WAIT
@@ -156,9 +180,12 @@ class PendingEntries:
         They become pending with this consumer as their holder, all or none. The range waits if one is an
         encrypted batch, if they are too many, or if a transaction has reserved one during a handover.
         """
+        # Unlike `is_sent`, `sending` includes the entries that the client has rejected and is to get again.
         entries = [entry for entry in cursor.entries.values() if entry.sending]
 
-        # The next owner would wait for a transaction anyway, but the segment's children need not.
+        # An entry without `hash16` is an encrypted batch, whose keys are unknown. A reserved entry stops only
+        # a handover: the next owner would wait for the transaction anyway, but the segment's children need
+        # not.
         is_handover = cursor.state is State.RELEASING
         must_wait = any(entry.hash16 is None or (is_handover and entry.reserved) for entry in entries)
         is_over_limit = self.rule.held_count + len(entries) > MAX_HELD_MESSAGES
@@ -167,7 +194,8 @@ class PendingEntries:
 
         for entry in entries:
             self.rule.hold(Record(entry.location, cursor.generation, entry.key_id))
-        # A merge moves keys although nobody asked for them, so they can stay until the client reacts.
+        # The segment has ended, and a merge may give these keys to a consumer that did not ask for them. This
+        # consumer goes on claiming their messages until its client acknowledges or rejects one.
         if not is_handover:
             self.rule.keeps_keys = True
         return entries
@@ -181,12 +209,14 @@ class PendingEntries:
     def give_back_moved(
         self, outbox: Iterable[DeliveredEntry], entries: Iterable[DeliveredEntry], cursors: Collection[Cursor]
     ) -> list[DeliveredEntry]:
-        """Leave a moved key's unsent messages to its new owner, unless the client has a later one.
+        """Give back the unsent messages of held keys that have moved to another consumer, and return them.
 
-        Suppose that the consumer holds offsets 0 and 3 of such a key. If the client asks for 3 again, that
-        message goes to the new owner. If it asks only for 0, it gets 0 itself, because it still has 3.
+        The caller must forget the returned entries. `entries` are all that the consumer has. Nothing is given
+        back while `rule.keeps_keys` is set.
 
-        `entries` are all that the consumer has. Returns those of the `outbox` that it must now forget.
+        A message stays if the client has a later one of its key. Suppose that the consumer holds offsets 0
+        and 3 of a moved key. If the client asks for 3 again, that message goes to the new owner. If the
+        client asks only for 0, it gets 0 itself, because it still has 3.
         """
         moved = [
             entry
@@ -209,6 +239,7 @@ class PendingEntries:
             if entry.key_id not in last_in_use or entry.location >= last_in_use[entry.key_id]
         ]
 
+        # The rule gives back a key's messages from one location on. The outbox is in the order of each key.
         first_given_back: dict[int, Location] = {}
         for entry in given_back:
             first_given_back.setdefault(entry.key_id, entry.location)
@@ -218,9 +249,11 @@ class PendingEntries:
 
     def _has_moved(self, entry: DeliveredEntry, cursors: Iterable[Cursor]) -> bool:
         """Return whether an entry has a key that is in none of the ranges that the consumer is reading."""
+        # A message without a key has no order to keep, and can stay with any consumer.
         if entry.hash32 is None:
             return False
 
+        # The key is in a range if one of its hashes selects the range's segment, and the other the range.
         for cursor in cursors:
             if cursor.state is not State.READING or not cursor.key.has_hash(bucket_hash(entry.hash32)):
                 continue
@@ -232,7 +265,11 @@ class PendingEntries:
     # Requests
 
     def postpone_progress(self, ack: Ack) -> bool:
-        """Keep a range's progress for the next request, if it may pass a message that is not recorded yet."""
+        """Keep a range's progress for the next request. Return False if the caller may store it at once.
+
+        While the leader has not confirmed all changes, the progress may pass a message without a record. That
+        message would then count as acknowledged.
+        """
         if self.rule.is_confirmed:
             return False
 
@@ -240,12 +277,14 @@ class PendingEntries:
         return True
 
     async def run(self) -> None:
-        """Make requests until cancelled."""
+        """Make a request whenever the rule has one due, until cancelled."""
         while True:
             self._changed.clear()
             has_room = self._measure_room() > 0
             wait_seconds = self.rule.seconds_until_request(time.monotonic(), has_room=has_room)
-            if self.rule.owed_messages:  # A range can reach its end without delivering anything.
+            # It is the turn of the ranges. They can run out of messages without setting `_changed`, so look
+            # again after a while.
+            if self.rule.owed_messages:
                 wait_seconds = CLAIM_SECONDS if wait_seconds is None else min(wait_seconds, CLAIM_SECONDS)
             if wait_seconds == 0:
                 async with self._syncing:
@@ -261,7 +300,8 @@ class PendingEntries:
             return
 
         async with self._syncing:
-            if self.rule.request is not None:  # The task that made this request was cancelled.
+            # A cancelled task has left its request unanswered. It must be repeated before a new one.
+            if self.rule.request is not None:
                 await self._sync()
             if not self.rule.is_confirmed:
                 await self._sync()
@@ -292,7 +332,8 @@ class PendingEntries:
 
         max_messages = self._measure_room()
         if max_messages and self._has_new_messages:
-            # The ranges fill that room once per turn, so the claim gets only its share of it.
+            # The ranges are busy too, and deliver `NEW_PER_CLAIMED` messages for each claimed one. The claim
+            # shrinks by that factor, so that their turn fits into the room.
             max_messages = max(1, max_messages // NEW_PER_CLAIMED)
             self._has_new_messages = False
 
@@ -301,7 +342,10 @@ class PendingEntries:
     def _match_claims(
         self, claims: Sequence[Claim], entries: Sequence[DeliveredEntry]
     ) -> list[DeliveredEntry]:
-        """Return the entries of the accepted claims, and acknowledge the messages that have none."""
+        """Return the entries of the claimed messages. Acknowledge a claimed message that has no entry.
+
+        `entries` can also have those of claims that the rule has not accepted, which are left out.
+        """
         entries_by_location = {entry.location: entry for entry in entries}
 
         claimed = []

@@ -1,6 +1,17 @@
 """Translate between message ids and offsets.
 
-A stored batch is usually one entry, but `batch_entries` can divide it. Only its payload tells.
+An *entry* is a message or a batch, as Pulsar's clients receive it. Its `EntryId` has the batch's commit
+timestamp, the segment, and the entry's first offset. A stored batch is usually one entry, but `batch_entries`
+can divide it. Only its payload tells.
+
+Two kinds of id name less than a stored entry (see docs/design/pulsar-consumers.md):
+
+* A *part* is what a Shared or Key_Shared consumer receives from the middle of a batch. Its id has a lower
+  timestamp than the batch, and `PART_BIT` set.
+* A *remainder* has the unacknowledged messages of a partly acknowledged entry. Its id has the last offset of
+  that entry.
+
+A reader with a `segment_id` serves Apache's V5 client. Its ids have no timestamps, parts or remainders.
 """
 
 import time
@@ -56,19 +67,23 @@ async def find_entries(reader: CommitOrderReader, target: EntryId) -> list[Store
 
 
 async def resolve_part(reader: CommitOrderReader, target: EntryId) -> EntryId:
-    """Undo `EntryId.as_part`. Return any other id, or one whose batch is gone, as it is."""
+    """Return the id with the real timestamp and offset of a part, which undoes `EntryId.as_part`.
+
+    Any other id, or a part whose batch is gone, is returned as it is.
+    """
     if not target.is_part or reader.segment_id is not None:
         return target
 
     # Each use of `as_part` has lowered the timestamp by one.
     later_timestamps = range(target.timestamp_us + 1, LATEST.timestamp_us)[:MAX_PART_STEPS]
+    # The id does not say how often, so try the later timestamps until one is that of a stored batch.
     candidates = [EntryId(timestamp_us, target.entry ^ PART_BIT) for timestamp_us in later_timestamps]
     stored = await node.call(commit_order.filter_stored, candidates, incarnation=reader.incarnation)
     return stored[0] if stored else target
 
 
 async def resolve_remainder(reader: CommitOrderReader, target: EntryId) -> EntryId:
-    """Return the id of the original entry if `target` names the remainder of a partly acknowledged one."""
+    """Return the id of the original entry if `target` names a remainder, or else `target`."""
     entries = await find_entries(reader, target)
     return next((entry.id for entry in entries if entry.offsets[-1] == target.offset), target)
 
@@ -83,10 +98,12 @@ async def refuse_remainder(reader: CommitOrderReader, target: EntryId) -> None:
 
 
 async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int = 0) -> dict[int, int]:
-    """Return the offsets of each segment's first entry at or above an id.
+    """Return the offset of each segment's first entry at or above an id, by segment id.
 
-    If the id names an entry, and `unread` is its ack set, start at the first message whose bit is set.
-    If it names a part, start at the whole entry. Raises FeatureUnsupported for an id of another server.
+    If the id names an entry, `unread` can be a mask of its messages. The offset is then that of the first
+    message whose bit is set. If the id names a part, the offset is that of the whole entry.
+
+    Raises FeatureUnsupported for an id whose ledger id is not a commit timestamp.
     """
     if reader.segment_id is None and 0 <= target.timestamp_us < MIN_TIMESTAMP_US:
         raise FeatureUnsupported(
@@ -104,7 +121,7 @@ async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int =
     if is_edge:
         return offsets
 
-    # The id can point into a batch of several entries.
+    # The offsets so far are those of batches, but the id can point into a batch of several entries.
     entries = await find_entries(reader, target)
     first_entry = next((entry for entry in entries if entry.id >= target), None)
     if first_entry is not None and target.segment_id in offsets:
@@ -123,10 +140,15 @@ async def locate_time(reader: CommitOrderReader, time_ms: int) -> dict[int, int]
 
 
 async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[int, int], dict[int, int]]:
-    """Return the offsets at a time by the node's clock, and those that differ by the producers' clocks.
+    """Find a Unix time in each segment, by the node's clock and by the producers' clocks.
 
-    The search goes back through the ancestors until every hash has a message from before the time, and then
-    forward through the descendants until every hash has a later one. It reads no payload beyond those.
+    Publish times are only in the payloads, so the search reads as few segments as it can. It goes back
+    through the ancestors until every hash has a message from before the time, and then forward through the
+    descendants until every hash has a later one.
+
+    Returns:
+        By segment id, the offset of the first batch that was stored at or after the time. Then the
+            corrections: the offset of the first batch that was published at or after it, where that differs.
     """
     stored = await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
     starts = await reader.locate(EARLIEST, by_timestamp=True)
@@ -137,11 +159,13 @@ async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[
     for edges, is_backward in (starts, True), (ends, False):
         bounded_hashes: Ranges = ()  # The search in this direction has ended for these hashes.
         for segment_id, segment in sorted(layout.segments.items(), reverse=is_backward):
+            # The segment has stored nothing on this side of the time.
             if stored[segment_id] == edges[segment_id]:
                 continue
 
             hashes = segment.hash_range.start, segment.hash_range.end + 1
-            # Migrated partitions have no parents, and overlap each other.
+            # Skip a segment if the search has ended for all its hashes. That does not apply to segments
+            # without parents, because the partitions of a migrated topic overlap each other.
             if segment.parent_ids and not subtract_ranges([hashes], bounded_hashes):
                 continue
 
@@ -151,6 +175,7 @@ async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[
                     published[segment_id] = await _search_published(
                         reader, segment_id, time_ms, start=starts[segment_id], guess=stored[segment_id]
                     )
+                # The segment has a message that was published on this side of the time.
                 if published[segment_id] != edges[segment_id]:
                     bounded_hashes = merge_ranges([*bounded_hashes, hashes])
 
@@ -176,12 +201,14 @@ async def _search_published(
             return batch.stored.base_offset + batch.stored.count
         return None
 
+    # Go back until the batch before `low` was published before the time.
     low = high = guess
     while low > start and not await pass_earlier(low - 1):
         high = low - 1
         step = guess - low + 1
         low = max(low - step, start)
 
+    # Go forward until the batch at `high` was not.
     passed_batches = 0
     while end := await pass_earlier(high):
         leap = 0 if passed_batches < SCANNED_BATCHES else 2 ** (passed_batches - SCANNED_BATCHES)
@@ -201,7 +228,10 @@ async def _search_published(
 async def locate_start(
     reader: CommitOrderReader, command: commands.Subscribe, connection: Connection
 ) -> dict[int, int]:
-    """Return the offsets at which a reader starts, by segment id."""
+    """Return the offsets at which a reader starts, by segment id.
+
+    The SUBSCRIBE can name a time in the past, a message id, or else one end of the topic.
+    """
     if command.start_message_rollback_duration_sec > 0:
         start_seconds = time.time() - command.start_message_rollback_duration_sec
         return await locate_time(reader, round(start_seconds * 1_000))
@@ -209,8 +239,9 @@ async def locate_start(
     if command.HasField("start_message_id"):  # The client drops the messages that it has seen.
         start_id = command.start_message_id
         target = parse_id(start_id)
-        # Without a batch index, Java and C++ may have subtracted 1 from the id of the next entry.
-        # Go never sends the index.
+        # An id with an entry's last offset normally names a remainder. But without a batch index, Java and
+        # C++ may have reached it by subtracting 1 from the id of the next entry, which is a valid start. Go
+        # never sends the index, so its absence means nothing there.
         has_index = start_id.HasField("batch_index") and start_id.batch_index >= 0
         if has_index or not (connection.is_java or connection.is_cpp):
             await refuse_remainder(reader, target)

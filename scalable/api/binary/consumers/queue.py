@@ -1,4 +1,13 @@
-"""A Shared consumer: a V5 queue consumer's reader of one segment, or a classic consumer of all segments."""
+"""A Shared consumer: a V5 queue consumer's reader of one segment, or a classic consumer of all segments.
+
+Apache's *V5* client opens a consumer for each segment. A *classic* client knows nothing of segments.
+
+The consumer *attaches* segments to its `QueueSession`, which *claims* ranges of offsets from them: no other
+consumer gets those messages until the claim expires or is returned. Each claimed range becomes one or more
+*entries*, Pulsar's unit of delivery. A segment is *drained* once it is sealed and fully acknowledged.
+
+See docs/design/pulsar-consumers.md and docs/design/queues.md.
+"""
 
 import asyncio
 import logging
@@ -50,6 +59,7 @@ from scalable.wire.records.header import BatchHeader, decode_header
 logger = logging.getLogger(__name__)
 
 RENEWALS_PER_LEASE = 3
+"""How often a claim is renewed within the time after which it would expire."""
 
 
 class QueueConsumer(SessionConsumer[QueueSession]):
@@ -78,6 +88,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         """By segment, a range of offsets that includes all claims."""
 
     async def open(self) -> None:
+        """Create the subscription if it is missing, start the session, and attach the undrained segments."""
         await self.session.authorize()
         if self.segment_id is not None:  # `open_topic` has checked a classic consumer.
             await schemas.admit_consumer(self.connection, self.topic, self.command)
@@ -97,13 +108,16 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         )
 
         await self.start_session(subscription.subscription_id, incarnation)
+        # The type of a subscription without consumers can change, and this consumer has only now been listed.
         await self.session.confirm_type()
         self.refill()
         self.spawn(self._renew_claims())
 
+        # The drained segments are not attached. If a seek reopens one, `push` gets `SegmentReopened`.
         self._segment_ids = expand_ranges(self.session.drained_at_start)
         self.session.watch_drained()
         if self.segment_id is None:
+            # The feed calls `topic_changed` with the current segments, and again after each change.
             self._feed = feeds.join_incarnation(self, incarnation)
         else:
             self._attach({self.segment_id} - self._segment_ids)
@@ -141,6 +155,11 @@ class QueueConsumer(SessionConsumer[QueueSession]):
     def deliver_claims(
         self, deliveries: Sequence[QueueDelivery], deadline: float, on_late: Callable[[], None]
     ) -> None:
+        """Queue the session's deliveries for conversion to entries.
+
+        `deadline` and `on_late` are for a sink whose claims can expire before it sends them. Here,
+        `_renew_claims` prevents that.
+        """
         for delivery in deliveries:
             for claimed in delivery.ranges:
                 self._add_claimed(delivery.segment_id, claimed.first, claimed.end)
@@ -166,13 +185,17 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             first, _, deliveries, unreported = claimed
             for start, end, messages, data in entries:
                 ledger_id, entry_id = self.make_id(delivery, delivery.incarnation, first + start)
-                # Part of an entry can return while the rest is in use. One ACK must not cover both.
+                # Part of an entry can return while the client has the rest. One ACK must not cover both, so
+                # the new entry gets another ledger id: a lower one for a classic client, and a higher one for
+                # V5.
                 while (ledger_id, entry_id) in self.entries:
                     if self.segment_id is None:
                         ledger_id, entry_id = EntryId(ledger_id, entry_id).as_part()
                     else:
                         ledger_id += 1
 
+                # The count of redeliveries leaves out this delivery, and the `unreported` earlier ones, which
+                # may never have reached an application.
                 self.add(
                     DeliveredEntry(
                         id=(ledger_id, entry_id),
@@ -197,14 +220,18 @@ class QueueConsumer(SessionConsumer[QueueSession]):
         )
 
     async def _renew_claims(self) -> None:
+        """Keep the claims from expiring, with one request for each segment, until cancelled."""
         while True:
             await asyncio.sleep(default_ack_timeout_ms() / 1_000 / RENEWALS_PER_LEASE)
-            if self.has_capacity:  # No delivery waits for its conversion, so the table names every claim.
+            # Shrink `_claimed` to the unacknowledged entries. That is safe only while no delivery waits in
+            # the inbox, because the claims of such a delivery have no entries yet.
+            if self.has_capacity:
                 self._claimed.clear()
                 for entry in self.entries.values():
                     self._add_claimed(entry.key.segment_id, entry.offsets[0], entry.offsets[-1] + 1)
 
-            # A renewal from offset 0 would visit every finished claim that an old snapshot keeps.
+            # The range is kept narrow, because a renewal from offset 0 would visit the rows of all finished
+            # claims that PostgreSQL has not yet removed.
             for segment_id, offsets in self._claimed.items():
                 self.request(Renew(segment_id=segment_id, ranges=[offsets]))
 
@@ -215,6 +242,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self.request(QueueAck(segment_id=key.segment_id, incarnation=fence, ranges=ranges))
 
     def redeliver(self, ids: Sequence[Id]) -> None:
+        """Return the claims of the rejected entries to the queue, which may give them to any consumer."""
         entries: Iterable[DeliveredEntry] = self.entries.values()
         if ids:
             entries = [self.entries[entry_id] for entry_id in ids if entry_id in self.entries]
@@ -256,6 +284,7 @@ async def _to_entries(delivery: QueueDelivery) -> Sequence[Sequence[Entry]]:
 
 
 def _encode_ranges(delivery: QueueDelivery, header: BatchHeader) -> list[list[Entry]]:
+    """Return the entries of each claimed range, for a delivery that has only some records of its batch."""
     records = decode_batch(delivery.batch)
     # The batch has either all its stored records, or just the claimed ones, without gaps between the ranges.
     is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)

@@ -1,4 +1,10 @@
-"""Move a consumer, and tell it where the topic ends."""
+"""Move a consumer, and tell it where the topic ends.
+
+A *classic* consumer reads all segments of a topic, and has no `segment_id`. An *entry* is a message or a
+batch, as the client receives it. A *part* is an entry that starts in the middle of a stored batch, and a
+*remainder* has the unacknowledged messages of a partly acknowledged entry. Both have special ids, which
+`scalable.api.binary.consumers.positions` resolves.
+"""
 
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.consumers import positions
@@ -20,7 +26,10 @@ from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 
 @handles(commands.Seek)
 async def seek(connection: Connection, command: commands.Seek) -> None:
-    """Close the consumer and move it. The client then drops its buffer and subscribes again."""
+    """Close the consumer and move it. The client then drops its buffer and subscribes again.
+
+    A reader has no subscription, so its connection keeps the new position for that SUBSCRIBE.
+    """
     consumer = require_consumer(connection, command.consumer_id)
     if isinstance(consumer, Reader):
         if command.HasField("message_id"):
@@ -40,6 +49,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
                 seeking.seek, name=consumer.topic, subscription=name, start=start, subject=consumer.subject
             )
     finally:
+        # The client learns of the closing only now, so that it cannot subscribe again before the seek.
         connection.send(
             commands.CloseConsumer(consumer_id=command.consumer_id, request_id=commands.NO_REQUEST)
         )
@@ -47,6 +57,7 @@ async def seek(connection: Connection, command: commands.Seek) -> None:
 
 
 async def _locate(reader: CommitOrderReader, command: commands.Seek) -> dict[int, int]:
+    """Return the offsets of a seek's time or id, by segment id. A remainder stands for its original entry."""
     if not command.HasField("message_id"):
         return await positions.locate_time(reader, command.message_publish_time)
 
@@ -68,7 +79,9 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
         _, corrections = await positions.compare_clocks(reader, time_ms)
         return AtTime(time_ms, corrections)
 
-    # From then on, Go drops and acknowledges each id below the target, or below its last one at a reconnect.
+    # After a seek by id, the Go client drops and acknowledges each id below the target, or below its last id
+    # at a reconnect. Shared and Key_Shared consumers do not deliver in the order of the ids, so the client
+    # would lose messages.
     if is_shared and consumer.connection.is_go:
         raise FeatureUnsupported(
             feature="seeks by id of the Go client's Shared and Key_Shared consumers", remedy="Seek by time."
@@ -77,6 +90,7 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
     target = positions.parse_id(command.message_id)
     if target.timestamp_us == LATEST.timestamp_us:
         return "latest"
+    # The original entry of a remainder has a lower id, which only Java and C++ accept after a seek.
     if not (consumer.connection.is_java or consumer.connection.is_cpp):
         await positions.refuse_remainder(reader, target)
 
@@ -86,7 +100,8 @@ async def _find_start(consumer: Consumer, command: commands.Seek) -> Start:
         if part != target:  # These consumers receive parts of batches, so they can start at one.
             offsets[part.segment_id] = part.offset
 
-    # A segment that is left out starts at its beginning, which for a queue includes its kept batches.
+    # A segment that is left out starts at its beginning. For a queue, that includes the unfinished batches
+    # that retention has kept below the earliest offset.
     earliest = await positions.locate_id(reader, EARLIEST)
     later_offsets = {
         segment_id: offset
@@ -112,7 +127,10 @@ async def _locate_resumption(reader: CommitOrderReader, command: commands.Seek) 
 
 @handles(commands.GetLastMessageId)
 async def get_last_message_id(connection: Connection, command: commands.GetLastMessageId) -> None:
-    """A client that has received nothing compares the two ids to learn whether a message is available."""
+    """Answer with the id of the last message, and an id just below the consumer's first one.
+
+    A client that has received nothing compares the two ids to learn whether a message is available.
+    """
     consumer = require_consumer(connection, command.consumer_id)
     reader = consumer.reader if isinstance(consumer, Reader) else _open_reader(consumer)
     last = await positions.find_last_id(reader)

@@ -9,8 +9,14 @@ over. This module adds what the V5 client needs because of two of its habits:
 
 Terms:
 
+* The *member* represents the client in its group. The controller assigns it *ranges* of a segment's keys.
 * The client subscribes as Exclusive to a *whole* segment, and acknowledges cumulatively. It subscribes as
-  Key_Shared to a *divided* segment, and acknowledges each message.
+  Key_Shared to a *divided* segment, whose ranges are its *parts*, and acknowledges each message.
+* A range's *generation* rises with each new owner, seek or abort, but not with a reconnect.
+* A range *drains* while its next owner or the segment's children wait for its acknowledgements.
+* An *entry* is a message or a batch. Its id is a ledger id and an entry id. An *ack set* has a bit for each
+  of its messages, which is set if the message is unacknowledged.
+* A message is *reserved* while an open transaction has acknowledged it.
 * A *reopened* range is one that the client was reading before it reconnected.
 * A message in the client's queue is *outdated* if an abort or a reconnect has made the node send it again.
 * A *reset* rids the client of outdated messages. This consumer plans it, and the member carries it out.
@@ -71,9 +77,9 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.wire.frames import Ack, Delivery, QueueDelivery, ReservedMessages
 
 FIRST_SHARED_ENTRY_ID = 1 << 62
-"""Above the entry ids that consist of a segment and an offset."""
+"""The base of the entry ids that `_assign_next_id` gives out. The ids that contain an offset are lower."""
 RESUME_SECONDS = 60.0
-"""A first delivery that comes later has only new messages."""
+"""If a consumer's first delivery comes later than this, it has only messages that are new to the client."""
 REOPENING_SECONDS = 2.0
 """How long a new consumer postpones a release to find messages that the client may still have."""
 RESUBSCRIBE_SECONDS = 1.0
@@ -118,6 +124,7 @@ class SegmentConsumer(StreamConsumer):
         self._earlier_delivery = LastDelivery()
         """The last delivery of the whole segment before this consumer opened."""
         self._reopened: set[Cursor] = set()
+        """The reopened ranges. Until `_end_reopening`, none is released before it has delivered something."""
         self._resumed_generation: int | None = None
         """The generation in which to read the whole segment once more, although it has been divided."""
         self._repeated_generation: int | None = None
@@ -126,12 +133,17 @@ class SegmentConsumer(StreamConsumer):
         """A cursor whose handover can no longer be cancelled, because its last entry was repeated."""
 
         self._is_transactional = False
+        """Whether the client has acknowledged in a transaction through this consumer."""
         self._refused_at = 0.0
         """When a transaction last tried to acknowledge an outdated message."""
         self._reset_at: float | None = None
         """When the planned reset is due."""
 
     async def open(self) -> None:
+        """Take the place of the member's previous consumer of the segment, and start reading.
+
+        Raises ConsumerBusy if that consumer is still connected.
+        """
         has_segment_suffix = self.name != self.member_name  # Only the V5 client adds one.
         if not has_segment_suffix or self.command.sub_type == commands.SubType.FAILOVER:
             remedy = "Use a V5 consumer, or subscribe to the topic's persistent:// name."
@@ -140,7 +152,7 @@ class SegmentConsumer(StreamConsumer):
         await self.session.authorize()
         await schemas.admit_consumer(self.connection, self.topic, self.command)
 
-        # Only this command has the start position, so the controller session waits for it.
+        # Only this command has the start position, so it creates the subscription. The member waits for that.
         subscription = await node.call(
             subscriptions.create_subscription,
             name=self.topic,
@@ -153,6 +165,7 @@ class SegmentConsumer(StreamConsumer):
         )
         notifier.fire(creation_key(subscription.incarnation, subscription.name))
 
+        # A loop, because another new consumer can take the name while the previous one closes.
         while previous := _by_name.get(self._key):
             if not previous.is_closing and not previous.connection.is_closed:
                 raise ConsumerBusy(subscription=subscription.name)
@@ -170,6 +183,7 @@ class SegmentConsumer(StreamConsumer):
         self.spawn(self._end_reopening())
 
     async def finish(self) -> None:
+        """Store the last acknowledgements, and prepare for the client's next consumer of the segment."""
         await super().finish()
 
         reserved_generations: dict[KeyRange, int] = {}
@@ -180,7 +194,8 @@ class SegmentConsumer(StreamConsumer):
         if reserved_generations:
             await self._start_new_generation(reserved_generations)
 
-        # After an error, the client subscribes again, and the messages that it still has become outdated.
+        # After an error, the client subscribes again, and the messages that it still has become outdated. The
+        # application gets time to work them off before the reset.
         if self.error and self._is_transactional:
             has_messages = any(cursor.is_awaited for cursor in self.cursors.values())
             if has_messages:
@@ -195,9 +210,13 @@ class SegmentConsumer(StreamConsumer):
                 del _by_name[self._key]
 
     def can_read(self, key: KeyRange) -> bool:
+        """Return whether a range suits the client: a part for Key_Shared, or else the whole segment."""
         return key.is_whole != self.is_key_shared
 
     def follow_ownership(self) -> None:
+        """Bring the cursors in line with `owned`, also if the client has missed a division."""
+        # The client may still have messages from before the division. The whole segment is read once more, so
+        # that the client can acknowledge them before the parts are released.
         if (generation := self._resumed_generation) is not None:
             self._resumed_generation = None
             self.acquire(KeyRange(self.segment_id or 0), generation)
@@ -223,6 +242,7 @@ class SegmentConsumer(StreamConsumer):
             self.release_range(cursor)
 
     async def build_entries(self, cursor: Cursor, delivery: Delivery) -> list[DeliveredEntry]:
+        """Return the entries of a delivery: single messages for Key_Shared, or else the stored entries."""
         if self.is_key_shared:
             return await super().build_entries(cursor, delivery)
 
@@ -236,8 +256,10 @@ class SegmentConsumer(StreamConsumer):
             message_id = self.make_id(delivery, cursor.generation, base_offset + start)
             offsets = range(base_offset + start, base_offset + end)
 
+            # These are the bits of `unread` for the entry's own records.
             unacknowledged = (unread >> start) & ((1 << len(offsets)) - 1)
-            if unacknowledged and messages > len(offsets):  # An encrypted batch
+            # An encrypted batch has one offset, but needs a bit for each of its messages.
+            if unacknowledged and messages > len(offsets):
                 unacknowledged = (1 << messages) - 1
 
             # After a reconnect, the client can acknowledge an entry before the node has read it again.
@@ -279,7 +301,11 @@ class SegmentConsumer(StreamConsumer):
     # They are sent again first. Their acknowledgement then shows that the earlier copies are finished too.
 
     async def _find_interrupted_division(self, subscription: SubscriptionRecord) -> int | None:
-        """Return the generation in which the client was reading the whole segment when it was divided."""
+        """Return the generation in which the client was reading the whole segment when it was divided.
+
+        Parts keep the generation of their range until they are released. So if all parts have the generation
+        of the last whole delivery, none has been released yet. Otherwise, return None.
+        """
         owned = await node.coalesced.owned(subscription, self.list_used_segments())
 
         generation = self._earlier_delivery.generation
@@ -291,7 +317,11 @@ class SegmentConsumer(StreamConsumer):
         return generation if part_generations == {generation} else None
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
-        """Like the base method, but a reopened range first sends its messages again."""
+        """Start or cancel a handover, with two exceptions.
+
+        The handover of `_ended` cannot be cancelled. That of a reopened range does not start until the range
+        has delivered something, which sets `cursor.start`.
+        """
         if cursor is self._ended:
             is_releasing = True
         elif cursor in self._reopened and cursor.start is None:
@@ -351,6 +381,7 @@ class SegmentConsumer(StreamConsumer):
         ack_set = decode_ack_set(last.ack_set)
         self.keeps_data = False  # This ACK also covers a lost one, so no entry needs to be repeated.
         self._last_cumulative = last.ledger_id, last.entry_id, ack_set
+        # `build_entries` applies this ACK to the entries that have not been read again yet.
         if last.entry_id >= cursor.last_ack_entry_id:
             cursor.last_ack_entry_id = last.entry_id
             cursor.last_ack_set = ack_set
@@ -370,7 +401,11 @@ class SegmentConsumer(StreamConsumer):
     # show whether a transaction took one or both, so the member must first reset the client.
 
     async def before_first_delivery(self, cursor: Cursor) -> None:
-        """Record the delivery, and reset a transactional client that may already have these messages."""
+        """Record the delivery of a whole segment, and prepare for messages that the client may already have.
+
+        A client that uses transactions is reset. If the generation has been delivered before, the client may
+        also drop the messages as duplicates without a word, which `_repair_lost_ack` watches for.
+        """
         is_first_range = self._ledger_id == 0
         self._ledger_id = max(ownership.generation for ownership in self.owned.values())
 
@@ -400,11 +435,15 @@ class SegmentConsumer(StreamConsumer):
 
         self._repeated_generation = cursor.generation
         is_resuming = time.monotonic() - self._opened_at < RESUME_SECONDS
+        # `_repeat_last_entry` needs the data, but only while the client has acknowledged nothing here.
         self.keeps_data = is_resuming and self._last_cumulative is None
         self.spawn(self._repair_lost_ack(cursor))
 
     async def _request_reset(self, quiet_seconds: float = 0.0) -> None:
-        """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`."""
+        """Send nothing more, and have the member reset the client, no sooner than after `quiet_seconds`.
+
+        A later call can postpone the reset, but never brings it forward.
+        """
         now = time.monotonic()
         if self._reset_at is not None and now + quiet_seconds <= self._reset_at:
             return
@@ -440,6 +479,7 @@ class SegmentConsumer(StreamConsumer):
         If the last ACK before the reconnect was lost, the client drops the repeated messages as duplicates,
         and never sends that ACK again. A later ACK would cover them, but a draining range sends nothing more.
         """
+        # `keeps_data` ends with the client's first cumulative ACK, or when the entry has been repeated.
         while self.keeps_data and self.is_current(cursor):
             was_draining = cursor.is_draining
             await asyncio.sleep(LOST_ACK_SECONDS)
@@ -450,14 +490,18 @@ class SegmentConsumer(StreamConsumer):
                 await self._repeat_last_entry(cursor)
 
     async def _repeat_last_entry(self, cursor: Cursor) -> None:
-        """Provoke a cumulative ACK with a new id. Without the entry's data, restart the range instead."""
+        """Send the last entry again under a higher id, so that the client takes it and acknowledges again.
+
+        If the entry's data was not kept, restart the range in a new generation instead.
+        """
         self.keeps_data = False
         last_entry = next(entry for entry in reversed(cursor.entries.values()) if entry.is_sent)
         if not last_entry.data:
             await self._start_new_generation({cursor.key: cursor.generation})
             return
 
-        if cursor.state is State.RELEASING:  # The client would drop all further ids of this generation.
+        # The client would drop all further ids of this generation, because they are below the new one.
+        if cursor.state is State.RELEASING:
             self._ended = cursor
 
         self._assign_next_id(last_entry)
@@ -469,11 +513,16 @@ class SegmentConsumer(StreamConsumer):
         )
 
     async def before_reservation(self, transaction: UUID, cursors: list[ReservedMessages]) -> None:
-        """Raise TransactionConflict if the segment's first transaction comes after a repeated delivery."""
+        """Note that the client uses transactions. For a whole segment, store that for its later consumers.
+
+        Raises TransactionConflict if the messages were delivered twice. That happens if the client's first
+        transaction comes after a reconnect, at which nobody knew that the client needed a reset.
+        """
         if self.is_key_shared:
             self._is_transactional = True
             return
 
+        # A whole segment is a single range.
         reservation = cursors[0]
         if not self._is_transactional:
             await node.call(
@@ -495,6 +544,10 @@ class SegmentConsumer(StreamConsumer):
     # Transactions
 
     def acknowledge_in_transaction(self, transaction: UUID, command: commands.Ack) -> Continuation:
+        """Reserve the messages of an ACK for a transaction. The ACK of an outdated message causes a conflict.
+
+        A Key_Shared client names each message. Any other client names the last message of a cumulative ACK.
+        """
         if self.is_key_shared:
             is_current = all(self.select([message_id]) for message_id in command.message_ids)
             if not is_current:
@@ -514,15 +567,21 @@ class SegmentConsumer(StreamConsumer):
                 self._last_cumulative = ack
                 return self.reserve(transaction, chosen)
 
-        # Each ACK of the client names the last message of every segment, also of those with nothing new.
+        # Each ACK of the client names the last message of every segment, also of those with nothing new. An
+        # empty reservation then only checks the transaction.
         if ack == self._last_cumulative:
             return self.store_reservation(transaction, [])
         return self._require_earlier(transaction, last)
 
     async def _require_earlier(self, transaction: UUID, last: commands.MessageId) -> None:
-        """Raise TransactionConflict unless the message was acknowledged before this consumer opened."""
+        """Accept the ACK of a message that was acknowledged before this consumer began to deliver.
+
+        Any other message that the consumer does not know is outdated, and raises TransactionConflict.
+        """
         cursor = self._cursor
-        if cursor is not None and cursor.start is None:  # An empty acknowledgement returns the position.
+        # Nothing has been delivered, so the position is unknown. The confirmation of an empty acknowledgement
+        # puts it into `cursor.stored`.
+        if cursor is not None and cursor.start is None:
             self.request(Ack(segment_id=cursor.key.segment_id, generation=cursor.generation, position=0))
             await self.flush()
 
@@ -533,6 +592,7 @@ class SegmentConsumer(StreamConsumer):
         else:
             acknowledged_below = cursor.start
 
+        # An id from `_assign_next_id` contains no offset that could be compared.
         if last.entry_id >= FIRST_SHARED_ENTRY_ID or _acknowledged_end(last) > acknowledged_below:
             await self._refuse_outdated(transaction)
 
@@ -545,6 +605,8 @@ def _mask_unread(cursor: Cursor, delivery: Delivery) -> int:
     first_offset = max(delivery.first_offset, cursor.end, delivery.base_offset)
     mask = -1 << (first_offset - delivery.base_offset)
 
+    # Among the first `stored_count` records, only those at `positions` are delivered. The session has not
+    # examined the later records, so their bits stay set.
     if delivery.positions:
         selected = sum(1 << position for position in delivery.positions)
         mask &= selected | (-1 << delivery.stored_count)
@@ -574,6 +636,7 @@ def _select_through(cursor: Cursor, last: commands.MessageId) -> Selection:
 
 def _acknowledged_end(last: commands.MessageId) -> int:
     """Return the offset after the last message that a cumulative ACK covers."""
+    # The lowest bit of an ack set marks the entry's first message that stays unacknowledged.
     if unacknowledged := decode_ack_set(last.ack_set):
         lowest_bit = unacknowledged & -unacknowledged
         acknowledged_count = lowest_bit.bit_length() - 1

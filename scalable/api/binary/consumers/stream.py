@@ -4,13 +4,21 @@ Pulsar's clients know nothing of key ranges, so the node acts as the client of i
 attaches the ranges, converts their deliveries to Pulsar's entries, and converts acknowledgements back. It can
 run on a node other than the topic's leader, so it learns of its ownership from the database.
 
-Each range has a `Cursor`. A handover takes it from READING to RELEASING, where its unsent entries are
-*parked*, and back if the handover is cancelled. It becomes RELEASED only when the client has none of its
-entries.
+Terms (see docs/design/ordered-delivery.md and docs/design/pulsar-consumers.md):
 
-Entries wait in the `outbox` for the client's permits. An entry can have several messages, so its masks
-`unacknowledged` and `reserved` (by an open transaction) have a bit for each. A `Selection` pairs entries with
-such masks. An entry's `key` is its key range, and its `fence` is the generation in which it was read.
+* A *range* is the part of a segment's keys that one consumer reads. Each has a `Cursor`, whose `key` is that
+  range. A *division* cuts a range into *parts*.
+* A range's *generation* rises with each new owner, seek or restart after an abort.
+* A *handover* moves a range to another consumer. It takes the cursor from READING to RELEASING, where its
+  unsent entries are *parked*, and back if the handover is cancelled. The cursor becomes RELEASED only when
+  the client has none of its entries.
+* An *entry* is a message or a batch. It waits in the `outbox` for the client's *permits*, one per message.
+  Its `key` is its range, and its `fence` is the generation in which it was read.
+* An entry's masks `unacknowledged` and `reserved` (by an open transaction) have a bit for each message. A
+  `Selection` pairs entries with such masks.
+* A *pending* message is unacknowledged, but stored in a row of its own, so that its range can pass it. An
+  entry that `is_held` is one that this consumer has. One that is *set aside* waits instead of being sent.
+* The *allowance* limits the messages in the client's queue to about a second of work.
 
 Invariants:
 
@@ -125,6 +133,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
         self.allowance = Allowance()
         self.acknowledged_at = 0.0
+        """The monotonic time of the client's last acknowledgement, in a transaction or not."""
         self._needing_permits: set[Cursor] = set()
         """The cursors whose readers are due for permits in `refill`."""
 
@@ -136,6 +145,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.outcomes = OutcomeWatcher(self, self.on_outcomes)
         self.storing_reservation = asyncio.Lock()
         self._next_reservation: _Reservation | None = None
+        """The reservation whose write has not begun, so that further ACKs of its transaction can join it."""
 
     async def follow(self, subscription: SubscriptionRecord) -> None:
         """Start the session, and follow the changes of ownership."""
@@ -154,6 +164,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     # For subclasses
 
     def can_read(self, key: KeyRange) -> bool:
+        """Return whether the client has subscribed in a way that lets it receive this key range."""
         return True
 
     def can_divide(self, cursor: Cursor) -> bool:
@@ -181,7 +192,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     # Ownership
 
     def list_used_segments(self) -> set[int]:
-        """Return the segments whose generations and skips matter here, even once they have no owner."""
+        """Return the segments whose ownership the consumer must read, even once they have no owner.
+
+        The consumer may still have entries of such a segment, and must notice a seek or a skip in it.
+        """
         if self.segment_id is not None:
             return {self.segment_id}
 
@@ -207,6 +221,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if self.is_closing:
             return
 
+        # A division replaces a range in `owned` by its parts, so the cursor's range is missing there.
         for key in self.cursors.keys() - self.owned.keys():
             self._follow_division(self.cursors[key])
         for cursor in list(self.cursors.values()):
@@ -217,7 +232,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         for key, ownership in self.owned.items():
             if ownership.owner != self.member_name or key in self.cursors:
                 continue
-            # Nobody else releases a range while this consumer is open, even if it cannot read it.
+            # Even a range that the client cannot read needs a cursor during a handover, because nobody else
+            # releases a range while this consumer is open.
             needs_cursor = self.can_read(key) or ownership.in_hand_over
             if needs_cursor and not any(map(key.overlaps, undivided_keys)):
                 self.acquire(key, ownership.generation)
@@ -241,8 +257,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def _drop_skipped(self, entries: Sequence[DeliveredEntry]) -> None:
         """Treat the messages that an operator has skipped as acknowledged, unless they are reserved.
 
-        A sent message may be in the client's queue, and must not be overtaken. A bulk skip therefore only
-        marks it, so that it is not sent again. A skip that names just that message drops it anyway.
+        A sent message may still be in the client's queue, and its key's next message must not overtake it on
+        another consumer. A skip of many offsets therefore only marks a sent message, so that it is not sent
+        again. A skip of just that one offset drops the message anyway.
         """
         for key, runs in self._skipped.items():
             skipped = merge_ranges(runs)
@@ -262,6 +279,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def _follow_division(self, cursor: Cursor) -> None:
         """Replace a cursor by one for each part, if its range was divided and its entries allow that now."""
         keys = sorted(filter(cursor.key.contains, self.owned))
+        # The parts must cover all hashes of the old range.
         is_divided = sum(key.size for key in keys) == cursor.key.size
         is_ready = self.can_divide(cursor) and not self.postpones_division(cursor)
         if not is_divided or not is_ready or cursor.state is State.RELEASED:
@@ -273,6 +291,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
         for part in parts:
             self._attach(part)
+            # Each new part acknowledges the offsets of the other parts, unless it already has a newer
+            # generation.
             if self.owned[part.key].generation == part.generation:
                 self.store(part, passed=part.end)
 
@@ -283,7 +303,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return {part: ownership for part, ownership in self.owned.items() if key.overlaps(part)}
 
     def _follow_owner(self, cursor: Cursor) -> None:
-        """Start or cancel a cursor's handover, or drop it if it is lost. Raises GenerationSuperseded."""
+        """Apply a range's ownership to its cursor: start or cancel a handover, or drop a lost range.
+
+        Raises GenerationSuperseded if the range has a new generation while the client still has entries of
+        it. That closes the consumer, which makes the client drop those entries.
+        """
         parts = list(self._find_parts(cursor.key).values())
 
         newest_generation = max((part.generation for part in parts), default=cursor.generation)
@@ -300,13 +324,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if not owns_any_part:
             self._detach(cursor)
         elif len(parts) > 1:
-            # A cursor that could not follow a division releases all parts, and gets its own ones back.
+            # The range was divided, but the cursor has not followed. Unless it waits on purpose, it releases
+            # all parts, and the controller gives back those that this consumer is to keep.
             self.set_releasing(cursor, not self.postpones_division(cursor))
         else:
             self.set_releasing(cursor, parts[0].in_hand_over)
 
     def _attach(self, cursor: Cursor) -> None:
-        """Have the session read a range, after what the cursor has already. `refill` grants the permits."""
+        """Have the session read a range from the cursor's `end`, or for a new range from its stored position.
+
+        Nothing is read until `refill` grants permits.
+        """
         self.cursors[cursor.key] = cursor
         self._needing_permits.add(cursor)
 
@@ -412,7 +440,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     # The session's output
 
     def push(self, frame: Frame) -> None:
-        """Handle a frame of the session. A lost range is no error here: `_watch_ownership` follows that."""
+        """Handle a frame of the session, other than a delivery.
+
+        `Confirmations` has the stored positions. `Skipped` and `EndOfSegment` say that a range has no further
+        messages below an offset. They wait in the inbox, so that they do not overtake earlier deliveries.
+        """
         match frame:
             case Confirmations():
                 for acked in frame.frames:
@@ -428,11 +460,18 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 self._fail_later(error_from_frame(frame))
 
     def _fail_later(self, error: ScalableError) -> None:
+        """Close the consumer after a pause, unless the error only reports a lost range.
+
+        `_watch_ownership` deals with lost ranges.
+        """
         if not isinstance(error, GenerationSuperseded | SegmentNotOwned):
             self.call_later("retry", RETRY_SECONDS, partial(self.fail, error))
 
     async def _pass_unseen(self, cursor: Cursor, end: int, *, is_at_end: bool = False) -> None:
-        """Acknowledge the offsets that the client never sees, or the segment would not drain."""
+        """Move a range on to `end`, past offsets that are aborted, acknowledged or in other ranges.
+
+        The client never sees those offsets, so the consumer must acknowledge them for the segment to finish.
+        """
         if not self.is_current(cursor):
             return
 
@@ -448,7 +487,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     @property
     def has_unread(self) -> bool:
-        """Whether a range is behind its log, and waits only for the client's permits or for a read."""
+        """Whether a range will deliver more soon: it is behind its log, and neither parked nor releasing."""
         for key, cursor in self.cursors.items():
             if cursor.state is not State.READING or cursor.parked:
                 continue
@@ -456,6 +495,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             reader = self.session.readers.get(key)
             if reader is None or reader.is_caught_up:
                 continue
+            # The reader is about to get permits from `refill`, or is already reading.
             if cursor in self._needing_permits or not reader.is_idle:
                 return True
         return False
@@ -463,12 +503,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def refill(self) -> None:
         """Pass the client's permits on to the readers of the ranges, now that the outbox is empty.
 
-        A range gets none while it has parked entries or is being handed over, because it could not send more.
-        It stays due while it has parked entries or its reader has not started. After a cancelled handover,
-        `resume` makes it due again. Its `extra_permits` replace messages that were set aside instead of sent.
+        Each reader is topped up to the same number. The readers can thus deliver more than the client has
+        asked for, and the surplus waits in the inbox. A range's `extra_permits` replace the messages that it
+        has set aside instead of sending.
+
+        A range that could not send gets nothing. It stays in `_needing_permits` if its reader has not started
+        or it has parked entries. During a handover it leaves that set, and `resume` can put it back.
         """
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
-        if self.is_key_shared and self._needing_permits:  # Busy ranges take short turns.
+        # The ranges share the allowance, so that a busy range does not keep the others waiting. Adding 1
+        # gives each range at least one message.
+        if self.is_key_shared and self._needing_permits:
             permits = min(permits, self.allowance.limit // len(self._needing_permits) + 1)
         if permits <= 0:
             return
@@ -507,6 +552,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             logger.warning("Cannot deliver the batch at %s: %s", where, error.reason)
             await asyncio.sleep(RETRY_SECONDS)
             raise
+        # The range may have been lost or divided during the conversion.
         if not self.is_current(cursor):
             return
 
@@ -517,10 +563,13 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.add(entry)
 
         last_offset = entries[-1].offsets[-1] if entries else 0
+        # The session has examined `stored_count` offsets, including those of other ranges. A subclass that
+        # keeps entries whole can deliver beyond them.
         cursor.end = max(cursor.end, delivery.base_offset + delivery.stored_count, last_offset + 1)
         self._needing_permits.add(cursor)
 
-        # The client will never acknowledge the offsets before the first entry.
+        # If the delivery starts with offsets that the client never gets, only the consumer can acknowledge
+        # them.
         if cursor.position > max(delivery.first_offset, cursor.requested):
             self.store(cursor)
         self._drop_skipped(entries)
@@ -536,6 +585,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         `hash32`, which finds a key's owner in other segments.
         """
         header = decode_header(delivery.batch)
+        # `positions` says where the delivered records are in the stored batch. It is empty if all are there.
         positions = delivery.positions or range(header.count)
         offsets = [delivery.base_offset + position for position in positions]
         encoded = await transcode(
@@ -596,6 +646,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def settle(self, chosen: Selection) -> None:
         """Acknowledge messages: forget them, store their ranges' progress, and finish waiting handovers."""
+        # A cumulative client needs only the position stored. The offsets must be taken before `clear` changes
+        # the masks.
         offsets_by_range = group_ranges(chosen) if self.is_key_shared else {}
         for entry, bits in chosen:
             self.clear(entry, bits)
@@ -603,6 +655,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
         affected_ranges = dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen)
         for key, fence in affected_ranges:
+            # A held entry has no cursor. The subclass stores its acknowledgement.
             if cursor := self.find_cursor(*key, fence):
                 offsets = offsets_by_range.get((key, fence), [])
                 end = offsets[-1][1] if offsets else 0
@@ -611,6 +664,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _update_allowance(self, chosen: Selection) -> None:
         """Tell the allowance how far the client has got in its queue, which may let more entries be sent."""
+        # The unacknowledged rest of a batch may still be in the queue, so it does not count as taken.
         sendings = (
             entry.sending.without(entry.outstanding.bit_count()) for entry, _ in chosen if entry.sending
         )
@@ -622,10 +676,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     def store(
         self, cursor: Cursor, ranges: Iterable[Range] = (), *, passed: int = 0, at_least: int = 0
     ) -> None:
-        """Acknowledge the cursor's position, `ranges`, and the offsets of other key ranges below `passed`.
+        """Have the session store a range's progress, if there is any: a position, and finished runs above it.
 
         Suppose that the range has offsets 0 and 3, and the client acknowledges only 3. The position stays at
         0, but 1 to 3 are stored as one run. Gaps for other ranges' offsets would make the stored cursor grow.
+
+        Args:
+            cursor: The range's cursor.
+            ranges: The offsets that have just been acknowledged.
+            passed: The offset up to which to look for further finished offsets, such as those of other
+                ranges.
+            at_least: The lowest position to store, for an ACK that is ahead of the deliveries.
         """
         position = max(cursor.position, cursor.requested, at_least)
         finished = merge_ranges([*ranges, *cursor.pass_to(max(position, passed))])
@@ -650,13 +711,19 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         """Wait until the acknowledgements so far are stored. Raise the error of any that fails meanwhile."""
         await self.outcomes.check()
 
+        # The session keeps the error of its last rejected acknowledgement, so only a new error counts.
         earlier_error = self.session.ack_error
         await super().confirm()
         if self.session.ack_error is not None and self.session.ack_error is not earlier_error:
             raise self.session.ack_error
 
     def redeliver(self, ids: Sequence[Id]) -> None:
-        """Send entries again. If their data was not kept, the client must start again at the cursors."""
+        """Send the entries with these ids again, or all sent entries if `ids` is empty.
+
+        A fully reserved entry is not repeated, and one that an operator has skipped is acknowledged instead.
+        If an entry's data was not kept, the consumer closes, and the client starts again at the stored
+        cursors.
+        """
         rejected_ids = set(ids)
         rejected = [
             entry
@@ -694,6 +761,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         require_whole_records(chosen)
         for entry, bits in chosen:
             entry.reserved |= bits
+        # Watch the transaction from now on. `_write_reservation` adds the messages once they are stored.
         self.outcomes.add(transaction, ())
         self._update_allowance(chosen)
 
@@ -726,7 +794,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             self.outcomes.add(reservation.transaction, reservation.chosen)
 
     def on_outcomes(self, committed: Selection, aborted: Selection) -> None:
-        """Forget the committed messages. An abort starts a new generation instead."""
+        """Acknowledge the messages of committed transactions.
+
+        An abort needs nothing here. It gives the range a new generation, which `_follow_owner` notices.
+        """
         if committed:
             self.settle(
                 [(entry, bits & entry.unacknowledged) for entry, bits in committed if entry.unacknowledged]

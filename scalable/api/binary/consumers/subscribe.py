@@ -20,6 +20,10 @@ CLASSIC_CONSUMERS: dict[int, type[Consumer]] = {
 
 
 def _choose(command: commands.Subscribe, target: Target) -> type[Consumer]:
+    """Return the class that serves a SUBSCRIBE. Raises FeatureUnsupported for an unknown type.
+
+    A classic client subscribes to the whole topic, and Apache's V5 client to one segment at a time.
+    """
     if not command.durable:
         return Reader
 
@@ -65,6 +69,7 @@ def flow(connection: Connection, command: commands.Flow) -> None:
 
 @handles(commands.Ack)
 def acknowledge(connection: Connection, command: commands.Ack) -> Continuation:
+    """Apply an ACK. If it has a request id, respond once it is stored."""
     if command.HasField("request_id"):
         storing = require_consumer(connection, command.consumer_id).acknowledge(command)
         return _confirm(connection, command, storing)
