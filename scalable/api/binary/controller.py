@@ -123,7 +123,7 @@ class Member(Lifetime):
         self.subject = connection.subject
         self.topic: TopicName = parse_topic(command.topic).topic
         self.name = validate_part(command.consumer_name, "consumer")
-        self._key: tuple[int, str, str] | None = None
+        self._registry_key: tuple[int, str, str] | None = None
         """The member's key in `_by_name`, once the topic's incarnation is known."""
 
         self.is_leaving = False
@@ -167,13 +167,13 @@ class Member(Lifetime):
             async with take_turn():
                 led = await node.leader.lead(self.topic, node_id=node.id)
 
-        self._key = led.leader.incarnation, self.group_name(), self.name
-        previous = _by_name.get(self._key)
+        self._registry_key = led.leader.incarnation, self.group_name(), self.name
+        previous = _by_name.get(self._registry_key)
         is_name_taken = previous is not None and not previous.is_leaving and not previous.connection.is_closed
         # Two clients with one name would take the session from each other for ever.
         if is_name_taken:
             raise ConsumerBusy(subscription=self.command.subscription)
-        _by_name[self._key] = self
+        _by_name[self._registry_key] = self
 
         await self.record(is_member=True)
         await self.serve(led.leader)
@@ -281,8 +281,8 @@ class Member(Lifetime):
         if not self._answer.done():
             self._answer.set_result(ConsumerClosed(consumer_id=self.command.consumer_id))
 
-        if self._key and _by_name.get(self._key) is self:
-            del _by_name[self._key]
+        if self._registry_key and _by_name.get(self._registry_key) is self:
+            del _by_name[self._registry_key]
         if not self._has_lost_topic:  # Otherwise, the client is still to leave.
             self.connection.table(Member).pop(self.command.consumer_id, None)
 
@@ -367,7 +367,7 @@ class StreamMember(Member):
 
         self._epoch = 0
         """The epoch of the topic's layout in the controller's last assignment."""
-        self._open = OpenSegments()
+        self._expected_segments = OpenSegments()
         """The segments that the client should have open."""
         self._releases: list[Released] = []
         """The ranges that the controller's last assignment asks the member to release."""
@@ -470,7 +470,7 @@ class StreamMember(Member):
 
         # The application's queue survives a reconnect, so the client keeps the segments that it had.
         earlier_reads = await node.call(list_earlier_reads, subscription, self.name)
-        self._open = OpenSegments(earlier_reads)
+        self._expected_segments = OpenSegments(earlier_reads)
 
         await session.receive(Register())
         await self.announce(subscription.incarnation, subscription.subscription_id)
@@ -510,7 +510,7 @@ class StreamMember(Member):
                     await session.receive(Leave())
                     return
             elif self._releases is releases_before_poll:  # No newer assignment has arrived during the poll.
-                closed_ids = self._open.by_id.keys() - open_ids
+                closed_ids = self._expected_segments.by_id.keys() - open_ids
                 closed_since = {segment_id: closed_since.get(segment_id, now) for segment_id in closed_ids}
                 await self._release_closed(session, open_ids, closed_since, now)
 
@@ -582,7 +582,7 @@ class StreamMember(Member):
             open_segments = await self._list_open_segments(subscription)
             empty_polls = 0 if open_segments else empty_polls + 1
 
-        self._open = OpenSegments()
+        self._expected_segments = OpenSegments()
         with suppress(SubscriptionNotFound):
             await node.call(plan_reset, subscription, self.name, None)  # None ends the reset.
 
@@ -648,7 +648,7 @@ class StreamMember(Member):
         if not isinstance(frame, Assignment):
             return
 
-        self._releases = self._open.update(frame.segments)
+        self._releases = self._expected_segments.update(frame.segments)
         self._epoch = frame.epoch
         self._send_segments()
 
@@ -656,7 +656,7 @@ class StreamMember(Member):
         self.changed.set()
 
     def _send_segments(self) -> None:
-        segments = () if self._is_resetting else sorted(self._open.by_id.values())
+        segments = () if self._is_resetting else sorted(self._expected_segments.by_id.values())
         self.send_assignment(self._epoch, [self.describe_segment(*segment) for segment in segments])
 
     def end(self, error: ScalableError | None = None) -> None:

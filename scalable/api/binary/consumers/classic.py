@@ -85,12 +85,12 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
     A consumer of all segments can create the topic. It also turns on the commit timestamps, from which its
     message ids are made. The incarnation tells the topic from earlier ones with the same name.
     """
-    is_whole = consumer.segment_id is None
+    reads_all_segments = consumer.segment_id is None
     connection = consumer.connection
     command = consumer.command
     topic = consumer.topic
 
-    if is_whole and command.force_topic_creation:
+    if reads_all_segments and command.force_topic_creation:
         await authorize(connection, permission, topic_scope(topic))
         # The client does not say whether it is new or reconnects. Only a new one may recreate a deleted
         # topic, so the service recognizes a reconnect by this identity.
@@ -103,7 +103,7 @@ async def open_topic(consumer: Consumer, permission: Permission) -> int:
         incarnation = await find_topic(connection, topic, permission, create=False)
 
     await schemas.admit_consumer(connection, topic, command)
-    if is_whole:
+    if reads_all_segments:
         await node.call(commit_order.start_commit_timestamps, name=topic)
     return incarnation
 
@@ -333,7 +333,7 @@ class KeySharedConsumer(StreamConsumer):
             self.store(cursor, passed=self._set_aside_ends[cursor])
         self._set_aside_ends.clear()
 
-        return [RangeProgress(*key, cursor.generation) for key, cursor in self.cursors.items()]
+        return [RangeProgress(*key_range, cursor.generation) for key_range, cursor in self.cursors.items()]
 
     def measure_room(self, *, is_turn_of_ranges: bool) -> int:
         """Return how many pending messages the consumer can claim now: its allowance, or 0.

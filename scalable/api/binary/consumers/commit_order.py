@@ -559,7 +559,7 @@ class SoleConsumer(CommitOrderConsumer):
         cursor_incarnations = self.reader.cursor_incarnations
 
         # The highest cumulative acknowledgement covers the others, but can come with several ack sets.
-        unacknowledged = await self.reader.prepare_cumulative(last_id) if last_id else LogWindow()
+        cursor_window = await self.reader.prepare_cumulative(last_id) if last_id else LogWindow()
         last_acks = dict.fromkeys(ack for ack, is_cumulative in acks if is_cumulative and ack.id == last_id)
         cumulative = [await self._measure(ack) for ack in last_acks]
 
@@ -567,7 +567,7 @@ class SoleConsumer(CommitOrderConsumer):
             subscription=self.subscription,
             owner=owner,
             cursor_incarnations=cursor_incarnations,
-            unacknowledged=unacknowledged,
+            unacknowledged=cursor_window,
             entries=individual,
             cumulative=cumulative,
         )
@@ -576,12 +576,12 @@ class SoleConsumer(CommitOrderConsumer):
         """Store acknowledgements in a commit that other consumers share, or else in one of their own."""
         request = await self._build_request(acks)
 
-        stored = await node.cursors.try_write(
+        outcome = await node.cursors.try_write(
             Lane.COMMIT_ORDER, commit_order.try_acknowledge, request, rows=len(acks)
         )
-        if stored is None:
+        if outcome is None:
             await node.call(commit_order.acknowledge, request)
-        elif stored.has_drained:
+        elif outcome.has_drained:
             await node.call(reconcile_subscription, subscription_id=self.subscription.subscription_id)
 
     async def _measure(self, ack: EntryAck) -> EntryAck:

@@ -144,12 +144,16 @@ class Cursor:
         """
         parts = [
             Cursor(
-                key, self.generation, end=self.end, requested=self.requested, keys_sync_id=self.keys_sync_id
+                key_range,
+                self.generation,
+                end=self.end,
+                requested=self.requested,
+                keys_sync_id=self.keys_sync_id,
             )
-            for key in keys
+            for key_range in keys
         ]
 
-        first_hashes = [key.hashes[0] for key in keys]
+        first_hashes = [key_range.hashes[0] for key_range in keys]
         for entry in self.entries.values():
             assert entry.hash16 is not None
             part_index = bisect_right(first_hashes, entry.hash16) - 1

@@ -563,7 +563,7 @@ def group_ranges(chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
     grouped: dict[tuple[KeyRange, int], list[Range]] = {}
     for entry, bits in chosen:
         grouped.setdefault((entry.key, entry.fence), []).extend(entry.ranges(bits))
-    return {key: list(merge_ranges(ranges)) for key, ranges in grouped.items() if ranges}
+    return {group: list(merge_ranges(ranges)) for group, ranges in grouped.items() if ranges}
 
 
 def require_whole_records(chosen: Selection) -> None:
@@ -582,11 +582,11 @@ def build_reservations(chosen: Selection, *, cumulative: bool = False) -> list[R
 
     return [
         ReservedMessages(
-            segment_id=key.segment_id,
-            hashes=key.hashes,
+            segment_id=key_range.segment_id,
+            hashes=key_range.hashes,
             fence=fence,
             ranges=ranges,
             position=ranges[-1][1] if cumulative else 0,
         )
-        for (key, fence), ranges in group_ranges(chosen).items()
+        for (key_range, fence), ranges in group_ranges(chosen).items()
     ]

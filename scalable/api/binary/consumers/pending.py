@@ -117,7 +117,7 @@ class PendingEntries:
         if member is None or member.epoch != self.rule.member_epoch:
             return False
 
-        segment_ids = {key.segment_id for key in keys}
+        segment_ids = {key_range.segment_id for key_range in keys}
         if not self._segments or not segment_ids <= self._segments.keys():
             layout = await node.call(
                 read_layout, self._subscription.incarnation, segment_ids, with_active=True

@@ -135,8 +135,8 @@ async def locate_id(reader: CommitOrderReader, target: EntryId, *, unread: int =
 
 async def locate_time(reader: CommitOrderReader, time_ms: int) -> dict[int, int]:
     """Return the offsets of each segment's first entry that was published at or after a Unix time."""
-    stored, corrections = await compare_clocks(reader, time_ms)
-    return stored | corrections
+    stored_offsets, corrections = await compare_clocks(reader, time_ms)
+    return stored_offsets | corrections
 
 
 async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[int, int], dict[int, int]]:
@@ -150,17 +150,17 @@ async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[
         By segment id, the offset of the first batch that was stored at or after the time. Then the
             corrections: the offset of the first batch that was published at or after it, where that differs.
     """
-    stored = await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
+    stored_offsets = await reader.locate(EntryId(time_ms * 1_000, -1), by_timestamp=True)
     starts = await reader.locate(EARLIEST, by_timestamp=True)
     ends = await reader.locate(LATEST, by_timestamp=True)
-    layout = await node.call(read_layout, reader.incarnation, stored.keys() & ends.keys())
+    layout = await node.call(read_layout, reader.incarnation, stored_offsets.keys() & ends.keys())
 
-    published: dict[int, int] = {}
+    published_offsets: dict[int, int] = {}
     for edges, is_backward in (starts, True), (ends, False):
         bounded_hashes: Ranges = ()  # The search in this direction has ended for these hashes.
         for segment_id, segment in sorted(layout.segments.items(), reverse=is_backward):
             # The segment has stored nothing on this side of the time.
-            if stored[segment_id] == edges[segment_id]:
+            if stored_offsets[segment_id] == edges[segment_id]:
                 continue
 
             hashes = segment.hash_range.start, segment.hash_range.end + 1
@@ -171,18 +171,24 @@ async def compare_clocks(reader: CommitOrderReader, time_ms: int) -> tuple[dict[
 
             # A seek must still get past a damaged batch, and retention may have pruned the segment.
             with suppress(BatchInvalid, SegmentNotFound, StoredBatchLost):
-                if segment_id not in published:
-                    published[segment_id] = await _search_published(
-                        reader, segment_id, time_ms, start=starts[segment_id], guess=stored[segment_id]
+                if segment_id not in published_offsets:
+                    published_offsets[segment_id] = await _search_published(
+                        reader,
+                        segment_id,
+                        time_ms,
+                        start=starts[segment_id],
+                        guess=stored_offsets[segment_id],
                     )
                 # The segment has a message that was published on this side of the time.
-                if published[segment_id] != edges[segment_id]:
+                if published_offsets[segment_id] != edges[segment_id]:
                     bounded_hashes = merge_ranges([*bounded_hashes, hashes])
 
     corrections = {
-        segment_id: offset for segment_id, offset in published.items() if offset != stored[segment_id]
+        segment_id: offset
+        for segment_id, offset in published_offsets.items()
+        if offset != stored_offsets[segment_id]
     }
-    return stored, corrections
+    return stored_offsets, corrections
 
 
 async def _search_published(

@@ -182,7 +182,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             return
 
         for claimed, entries in zip(delivery.ranges, entries_by_range, strict=True):
-            first, _, deliveries, unreported = claimed
+            first, _, delivery_count, unreported = claimed
             for start, end, messages, data in entries:
                 ledger_id, entry_id = self.make_id(delivery, delivery.incarnation, first + start)
                 # Part of an entry can return while the client has the rest. One ACK must not cover both, so
@@ -205,7 +205,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
                         messages=messages,
                         data=data,
                         unacknowledged=(1 << messages) - 1,
-                        redeliveries=max(deliveries - unreported - 1, 0),
+                        redeliveries=max(delivery_count - unreported - 1, 0),
                     )
                 )
 
@@ -238,8 +238,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
     # Acknowledgements
 
     def settle(self, chosen: Selection) -> None:
-        for (key, fence), ranges in self._take(chosen).items():
-            self.request(QueueAck(segment_id=key.segment_id, incarnation=fence, ranges=ranges))
+        for (key_range, fence), ranges in self._take(chosen).items():
+            self.request(QueueAck(segment_id=key_range.segment_id, incarnation=fence, ranges=ranges))
 
     def redeliver(self, ids: Sequence[Id]) -> None:
         """Return the claims of the rejected entries to the queue, which may give them to any consumer."""
@@ -248,8 +248,8 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             entries = [self.entries[entry_id] for entry_id in ids if entry_id in self.entries]
 
         chosen = [(entry, entry.unacknowledged) for entry in entries if entry.is_sent]
-        for (key, _), ranges in self._take(chosen).items():
-            self.request(NegativeAck(segment_id=key.segment_id, ranges=ranges))
+        for (key_range, _), ranges in self._take(chosen).items():
+            self.request(NegativeAck(segment_id=key_range.segment_id, ranges=ranges))
 
     def _take(self, chosen: Selection) -> dict[tuple[KeyRange, int], list[Range]]:
         """Forget these messages, and return their offsets by segment and fence."""
@@ -287,12 +287,12 @@ def _encode_ranges(delivery: QueueDelivery, header: BatchHeader) -> list[list[En
     """Return the entries of each claimed range, for a delivery that has only some records of its batch."""
     records = decode_batch(delivery.batch)
     # The batch has either all its stored records, or just the claimed ones, without gaps between the ranges.
-    is_cut = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
+    has_only_claimed = len(records) == sum(claimed.end - claimed.first for claimed in delivery.ranges)
 
     entries_by_range = []
     start = 0
     for claimed in delivery.ranges:
-        if not is_cut:
+        if not has_only_claimed:
             start = claimed.first - delivery.base_offset
         end = start + claimed.end - claimed.first
         entries_by_range.append(encode_entries(header, records[start:end]))

@@ -110,8 +110,10 @@ class SegmentConsumer(StreamConsumer):
         super().__init__(connection, command, target)
         self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
         self.allowance = Allowance(FIRST_DOUBLING_SECONDS)
-        self._key = self.topic, command.subscription, self.name
-        self._reader = repr((identify_client(connection, command.request_id), self.name, command.consumer_id))
+        self._registry_key = self.topic, command.subscription, self.name
+        self._reader_identity = repr(
+            (identify_client(connection, command.request_id), self.name, command.consumer_id)
+        )
         """Identifies the client's consumer object, which stays the same when it reconnects."""
 
         self._ledger_id = 0
@@ -125,11 +127,11 @@ class SegmentConsumer(StreamConsumer):
         """The last delivery of the whole segment before this consumer opened."""
         self._reopened: set[Cursor] = set()
         """The reopened ranges. Until `_end_reopening`, none is released before it has delivered something."""
-        self._resumed_generation: int | None = None
+        self._undivided_generation: int | None = None
         """The generation in which to read the whole segment once more, although it has been divided."""
         self._repeated_generation: int | None = None
         """The generation whose messages an earlier consumer has delivered too."""
-        self._ended: Cursor | None = None
+        self._final_cursor: Cursor | None = None
         """A cursor whose handover can no longer be cancelled, because its last entry was repeated."""
 
         self._is_transactional = False
@@ -166,18 +168,18 @@ class SegmentConsumer(StreamConsumer):
         notifier.fire(creation_key(subscription.incarnation, subscription.name))
 
         # A loop, because another new consumer can take the name while the previous one closes.
-        while previous := _by_name.get(self._key):
+        while previous := _by_name.get(self._registry_key):
             if not previous.is_closing and not previous.connection.is_closed:
                 raise ConsumerBusy(subscription=subscription.name)
             await previous.close()  # It stores its last acknowledgements.
-        _by_name[self._key] = self
+        _by_name[self._registry_key] = self
 
         self._opened_at = time.monotonic()
         if not self.is_key_shared:
             self._earlier_delivery = await node.call(
                 read_last_delivery, subscription.subscription_id, self.segment_id or 0
             )
-            self._resumed_generation = await self._find_interrupted_division(subscription)
+            self._undivided_generation = await self._find_interrupted_division(subscription)
 
         await self.follow(subscription)
         self.spawn(self._end_reopening())
@@ -206,8 +208,8 @@ class SegmentConsumer(StreamConsumer):
         try:
             await super().closed()
         finally:
-            if _by_name.get(self._key) is self:
-                del _by_name[self._key]
+            if _by_name.get(self._registry_key) is self:
+                del _by_name[self._registry_key]
 
     def can_read(self, key: KeyRange) -> bool:
         """Return whether a range suits the client: a part for Key_Shared, or else the whole segment."""
@@ -217,8 +219,8 @@ class SegmentConsumer(StreamConsumer):
         """Bring the cursors in line with `owned`, also if the client has missed a division."""
         # The client may still have messages from before the division. The whole segment is read once more, so
         # that the client can acknowledge them before the parts are released.
-        if (generation := self._resumed_generation) is not None:
-            self._resumed_generation = None
+        if (generation := self._undivided_generation) is not None:
+            self._undivided_generation = None
             self.acquire(KeyRange(self.segment_id or 0), generation)
 
         super().follow_ownership()
@@ -231,8 +233,8 @@ class SegmentConsumer(StreamConsumer):
             return []
 
         return [
-            Cursor(key, ownership.generation)
-            for key, ownership in self.owned.items()
+            Cursor(key_range, ownership.generation)
+            for key_range, ownership in self.owned.items()
             if ownership.owner == self.member_name
         ]
 
@@ -311,18 +313,18 @@ class SegmentConsumer(StreamConsumer):
         generation = self._earlier_delivery.generation
         part_generations = {
             ownership.generation
-            for key, ownership in owned.items()
-            if key.segment_id == self.segment_id and not key.is_whole
+            for key_range, ownership in owned.items()
+            if key_range.segment_id == self.segment_id and not key_range.is_whole
         }
         return generation if part_generations == {generation} else None
 
     def set_releasing(self, cursor: Cursor, is_releasing: bool) -> None:
         """Start or cancel a handover, with two exceptions.
 
-        The handover of `_ended` cannot be cancelled. That of a reopened range does not start until the range
-        has delivered something, which sets `cursor.start`.
+        The handover of `_final_cursor` cannot be cancelled. That of a reopened range does not start until
+        the range has delivered something, which sets `cursor.start`.
         """
-        if cursor is self._ended:
+        if cursor is self._final_cursor:
             is_releasing = True
         elif cursor in self._reopened and cursor.start is None:
             is_releasing = False
@@ -331,7 +333,7 @@ class SegmentConsumer(StreamConsumer):
     def on_acquired(self, cursor: Cursor) -> None:
         """Note a range of which the client may still have messages from before it reconnected."""
         earlier = self._earlier_delivery  # Only deliveries of whole segments are recorded.
-        was_delivered = earlier.generation == cursor.generation or earlier.reader == self._reader
+        was_delivered = earlier.generation == cursor.generation or earlier.reader == self._reader_identity
         may_have_messages = self.is_key_shared or was_delivered
 
         # A range that is acquired after the consumer has opened is new to the client.
@@ -365,7 +367,7 @@ class SegmentConsumer(StreamConsumer):
 
     def _acknowledge_through(self, last: commands.MessageId) -> None:
         """Apply a cumulative ACK, unless it belongs to the delivery of an earlier generation."""
-        cursor = self._cursor
+        cursor = self._whole_cursor
         if cursor is None or cursor.generation != last.ledger_id:
             return
 
@@ -391,7 +393,7 @@ class SegmentConsumer(StreamConsumer):
             self.store(cursor, at_least=last_id.offset)
 
     @property
-    def _cursor(self) -> Cursor | None:
+    def _whole_cursor(self) -> Cursor | None:
         """The cursor of the whole segment, if the consumer is reading it."""
         return self.cursors.get(KeyRange(self.segment_id or 0))
 
@@ -423,10 +425,10 @@ class SegmentConsumer(StreamConsumer):
             subscription_id,
             cursor.key.segment_id,
             generation=cursor.generation,
-            reader=self._reader,
+            reader=self._reader_identity,
         )
         is_repeated = previous.generation >= cursor.generation
-        has_reconnected = is_first_range and previous.reader == self._reader
+        has_reconnected = is_first_range and previous.reader == self._reader_identity
         if previous.is_transactional and (is_repeated or has_reconnected):
             await self._request_reset()
 
@@ -502,7 +504,7 @@ class SegmentConsumer(StreamConsumer):
 
         # The client would drop all further ids of this generation, because they are below the new one.
         if cursor.state is State.RELEASING:
-            self._ended = cursor
+            self._final_cursor = cursor
 
         self._assign_next_id(last_entry)
         self.send_entry(
@@ -549,8 +551,8 @@ class SegmentConsumer(StreamConsumer):
         A Key_Shared client names each message. Any other client names the last message of a cumulative ACK.
         """
         if self.is_key_shared:
-            is_current = all(self.select([message_id]) for message_id in command.message_ids)
-            if not is_current:
+            are_outstanding = all(self.select([message_id]) for message_id in command.message_ids)
+            if not are_outstanding:
                 return self._refuse_outdated(transaction)
             return super().acknowledge_in_transaction(transaction, command)
 
@@ -560,7 +562,7 @@ class SegmentConsumer(StreamConsumer):
 
         last = command.message_ids[0]
         ack = last.ledger_id, last.entry_id, decode_ack_set(last.ack_set)
-        cursor = self._cursor
+        cursor = self._whole_cursor
         if cursor is not None and (last.ledger_id, last.entry_id) in self.entries:
             chosen = _select_through(cursor, last)
             if chosen:
@@ -578,7 +580,7 @@ class SegmentConsumer(StreamConsumer):
 
         Any other message that the consumer does not know is outdated, and raises TransactionConflict.
         """
-        cursor = self._cursor
+        cursor = self._whole_cursor
         # Nothing has been delivered, so the position is unknown. The confirmation of an empty acknowledgement
         # puts it into `cursor.stored`.
         if cursor is not None and cursor.start is None:

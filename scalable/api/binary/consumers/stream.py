@@ -199,9 +199,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if self.segment_id is not None:
             return {self.segment_id}
 
-        owned_keys = [key for key, ownership in self.owned.items() if ownership.owner == self.member_name]
-        entry_keys = [entry.key for entry in self.entries.values()]
-        return {key.segment_id for key in (*owned_keys, *self.cursors, *entry_keys)}
+        owned_ranges = [
+            key_range for key_range, ownership in self.owned.items() if ownership.owner == self.member_name
+        ]
+        entry_ranges = [entry.key for entry in self.entries.values()]
+        return {key_range.segment_id for key_range in (*owned_ranges, *self.cursors, *entry_ranges)}
 
     async def _watch_ownership(self) -> None:
         with notifier.watch(subscription_key(self.session.subscription.subscription_id)) as watch:
@@ -212,7 +214,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     async def _read_ownership(self) -> None:
         owned = await self.read_owners()
         self.owned = {
-            key: ownership for key, ownership in owned.items() if self.segment_id in {None, key.segment_id}
+            key_range: ownership
+            for key_range, ownership in owned.items()
+            if self.segment_id in {None, key_range.segment_id}
         }
         self.follow_ownership()
 
@@ -222,21 +226,21 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             return
 
         # A division replaces a range in `owned` by its parts, so the cursor's range is missing there.
-        for key in self.cursors.keys() - self.owned.keys():
-            self._follow_division(self.cursors[key])
+        for key_range in self.cursors.keys() - self.owned.keys():
+            self._follow_division(self.cursors[key_range])
         for cursor in list(self.cursors.values()):
             self._follow_owner(cursor)
 
         # These cursors still have their old bounds. Acquiring their parts would deliver messages twice.
-        undivided_keys = self.cursors.keys() - self.owned.keys()
-        for key, ownership in self.owned.items():
-            if ownership.owner != self.member_name or key in self.cursors:
+        undivided_ranges = self.cursors.keys() - self.owned.keys()
+        for key_range, ownership in self.owned.items():
+            if ownership.owner != self.member_name or key_range in self.cursors:
                 continue
             # Even a range that the client cannot read needs a cursor during a handover, because nobody else
             # releases a range while this consumer is open.
-            needs_cursor = self.can_read(key) or ownership.in_hand_over
-            if needs_cursor and not any(map(key.overlaps, undivided_keys)):
-                self.acquire(key, ownership.generation)
+            needs_cursor = self.can_read(key_range) or ownership.in_hand_over
+            if needs_cursor and not any(map(key_range.overlaps, undivided_ranges)):
+                self.acquire(key_range, ownership.generation)
 
         self._follow_skips()
 
@@ -249,7 +253,9 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _follow_skips(self) -> None:
         """Drop the entries that an operator has skipped since the last assignment."""
-        skipped = {key: ownership.skipped for key, ownership in self.owned.items() if ownership.skipped}
+        skipped = {
+            key_range: ownership.skipped for key_range, ownership in self.owned.items() if ownership.skipped
+        }
         if skipped != self._skipped:
             self._skipped = skipped
             self._drop_skipped(list(self.entries.values()))
@@ -261,13 +267,13 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         another consumer. A skip of many offsets therefore only marks a sent message, so that it is not sent
         again. A skip of just that one offset drops the message anyway.
         """
-        for key, runs in self._skipped.items():
+        for key_range, runs in self._skipped.items():
             skipped = merge_ranges(runs)
             skipped_singly = merge_ranges((first, end) for first, end in runs if end - first == 1)
             _, skipped_end = skipped[-1]
 
             for entry in entries:
-                if entry.offsets[0] >= skipped_end or not entry.key.overlaps(key):
+                if entry.offsets[0] >= skipped_end or not entry.key.overlaps(key_range):
                     continue
 
                 if entry.find_bits(skipped) == entry.unacknowledged:
@@ -278,14 +284,14 @@ class StreamConsumer(SessionConsumer[StreamSession]):
 
     def _follow_division(self, cursor: Cursor) -> None:
         """Replace a cursor by one for each part, if its range was divided and its entries allow that now."""
-        keys = sorted(filter(cursor.key.contains, self.owned))
+        part_ranges = sorted(filter(cursor.key.contains, self.owned))
         # The parts must cover all hashes of the old range.
-        is_divided = sum(key.size for key in keys) == cursor.key.size
+        is_divided = sum(key_range.size for key_range in part_ranges) == cursor.key.size
         is_ready = self.can_divide(cursor) and not self.postpones_division(cursor)
         if not is_divided or not is_ready or cursor.state is State.RELEASED:
             return
 
-        parts = cursor.divide(keys)
+        parts = cursor.divide(part_ranges)
         self._unpark(cursor)
         self._detach(cursor)
 
@@ -422,14 +428,14 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             draining = [cursor for cursor in self.cursors.values() if cursor.is_draining]
             await asyncio.sleep(settings.SCALABLE_BINARY_OVERDUE_SECONDS)
 
-            waiting_keys = [cursor.key for cursor in draining if cursor.is_draining and cursor.is_awaited]
-            if waiting_keys and self.acknowledged_at < started_at:
+            waiting_ranges = [cursor.key for cursor in draining if cursor.is_draining and cursor.is_awaited]
+            if waiting_ranges and self.acknowledged_at < started_at:
                 self.connection.report(
                     AcknowledgementAwaited(
                         topic=str(self.topic),
                         subscription=self.command.subscription,
                         consumer=self.member_name,
-                        segment_id=min(waiting_keys).segment_id,
+                        segment_id=min(waiting_ranges).segment_id,
                     )
                 )
 
@@ -488,11 +494,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
     @property
     def has_unread(self) -> bool:
         """Whether a range will deliver more soon: it is behind its log, and neither parked nor releasing."""
-        for key, cursor in self.cursors.items():
+        for key_range, cursor in self.cursors.items():
             if cursor.state is not State.READING or cursor.parked:
                 continue
 
-            reader = self.session.readers.get(key)
+            reader = self.session.readers.get(key_range)
             if reader is None or reader.is_caught_up:
                 continue
             # The reader is about to get permits from `refill`, or is already reading.
@@ -654,10 +660,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._update_allowance(chosen)
 
         affected_ranges = dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen)
-        for key, fence in affected_ranges:
+        for key_range, fence in affected_ranges:
             # A held entry has no cursor. The subclass stores its acknowledgement.
-            if cursor := self.find_cursor(*key, fence):
-                offsets = offsets_by_range.get((key, fence), [])
+            if cursor := self.find_cursor(*key_range, fence):
+                offsets = offsets_by_range.get((key_range, fence), [])
                 end = offsets[-1][1] if offsets else 0
                 self.store(cursor, offsets, passed=end)
                 self.check_release(cursor)
@@ -745,8 +751,8 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self.requeue(repeated)
 
         # A handover may have been waiting for just these entries.
-        for key in {entry.key for entry in repeated if not entry.is_held}:
-            self.check_release(self.cursors[key])
+        for key_range in {entry.key for entry in repeated if not entry.is_held}:
+            self.check_release(self.cursors[key_range])
 
     # Transactions
 
