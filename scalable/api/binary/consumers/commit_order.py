@@ -468,10 +468,6 @@ class SoleConsumer(CommitOrderConsumer):
                 self.send_entry(remainder_id, remainder.data, messages=remainder.messages)
 
     @property
-    def _is_java(self) -> bool:
-        return "Java" in self.connection.client_version
-
-    @property
     def _gets_remainders(self) -> bool:
         """Whether a partly acknowledged entry is sent as a remainder.
 
@@ -481,7 +477,7 @@ class SoleConsumer(CommitOrderConsumer):
         The answer must not change when the client sends an ack set. The remainder has the higher id, so after
         a cumulative ACK within it, the client would drop the original entry as a duplicate.
         """
-        return (self.subscription.replicated or self._was_shared) and not self._is_java
+        return (self.subscription.replicated or self._was_shared) and not self.connection.is_java
 
     @property
     def _understands_ack_sets(self) -> bool:
@@ -489,7 +485,7 @@ class SoleConsumer(CommitOrderConsumer):
 
         Unless it uses ack sets itself, the C++ client would wait forever for the skipped messages.
         """
-        return self._is_java or self.subscription.subscription_id in _use_ack_sets
+        return self.connection.is_java or self.subscription.subscription_id in _use_ack_sets
 
     # Acknowledgements
 
