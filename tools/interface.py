@@ -95,7 +95,7 @@ def list_members(owner: type[Any]) -> set[str]:
     return names
 
 
-def _list_own_bases(owner: type[Any]) -> list[type[Any]]:
+def _list_own_bases(owner: type[Any]) -> list[type]:
     package = owner.__module__.partition(".")[0]
     return [base for base in owner.__mro__ if base.__module__.partition(".")[0] == package]
 
