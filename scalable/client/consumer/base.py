@@ -1,4 +1,12 @@
-"""The consumer base classes, their internal interface, and helpers for prefetching and start positions."""
+"""The consumer base classes, their internal interface, and helpers for prefetching and start positions.
+
+* Receiving has two steps. A *peek* returns the next prefetched messages, and a *take* marks them as received.
+  Whatever fails in between, such as decoding, loses no message.
+* A *permit* lets the server deliver one more message of a segment. A *window* limits a socket's bytes.
+* A topic's *incarnation* tells it from a deleted topic of the same name.
+* The *key callbacks* are the application's `on_assigned` and `on_revoked`.
+* A *worker* (scalable/client/worker) receives from a consumer and runs the application's handler.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +116,7 @@ class PollTimer:
         return self.interval_seconds - self.remaining_seconds
 
     async def wait_for_activity(self) -> None:
+        """Wait until the application next calls the consumer."""
         self._was_reset.clear()
         await self._was_reset.wait()
 
@@ -135,7 +144,10 @@ FRAME_RANGES = 3
 
 
 def group_ranges(offsets: Iterable[int]) -> list[list[tuple[int, int]]]:
-    """Merge offsets into ranges and group these into lists that each fit one frame."""
+    """Merge offsets into ranges and group these into lists that each fit one frame.
+
+    The ranges are half-open. For example, the offsets 1, 2, 3 and 7 give `[[(1, 4), (7, 8)]]`.
+    """
     unique_offsets = set(offsets)
     firsts = sorted([offset for offset in unique_offsets if offset - 1 not in unique_offsets])
     ends = sorted([offset + 1 for offset in unique_offsets if offset + 1 not in unique_offsets])
@@ -179,6 +191,7 @@ class LastAttempt(NamedTuple):
     """How far a worker has come with a message of a stream. `due_at` is on the monotonic clock."""
 
     state: AttemptState = "waiting"
+    """`running` before the outcome, `stuck` if the handler could not be stopped, or `waiting` for a retry."""
     failures: int = 0
     error: str = ""
     due_at: float = 0.0
@@ -188,7 +201,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
     """Base class of the asyncio consumers. Subclasses fetch messages in background tasks.
 
     Only the consumer's own tasks may drop buffered messages or stop it, never a plain callback of the event
-    loop. A blocking consumer observes those tasks to withdraw its snapshot in time.
+    loop. A blocking consumer shows a snapshot of the next messages to the application's threads, and takes it
+    back before one of those tasks continues. A callback would go unnoticed (see blocking/consumer_portal.py).
     """
 
     _declared_options: ClassVar[type] = SubscriptionOptions
@@ -210,6 +224,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._serializer = validate_serializer(serializer)
         self._schemas: SchemaLoader | None = None
         if isinstance(serializer, TypedSerializer):
+            # The address is read lazily, because the subclass sets it later.
             self._schemas = SchemaLoader(serializer, lambda: self._address, self._notify)
             self._serializer = dataclasses.replace(serializer, read=self._schemas.read)
 
@@ -294,11 +309,13 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._home_loop.require()
 
     def _record_activity(self) -> None:
+        """Check that the caller is in the consumer's process and event loop, and restart the poll timer."""
         require_process(self._process, "consumer")  # Not `_require_home`, to save a call per message.
         self._home_loop.require()
         self._poll_timer.reset()
 
     def _advance(self, state: State) -> None:
+        """Move to a later stage. A consumer that has already passed that stage stays where it is."""
         self._state = max(self._state, state)
 
     def _mark_started(self) -> None:
@@ -312,6 +329,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._advance(State.CLOSED)
         if self._schemas is not None:
             self._schemas.close()
+        # The failure wakes every waiting call, and makes later calls raise.
         self._fail(ConnectionLost(1000, "the consumer was closed"))
 
     async def __aenter__(self) -> Self:
@@ -342,6 +360,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         if monotonic() >= self._yielder.due_at:  # Checking here saves a coroutine per message.
             await self._yielder.yield_if_due()
 
+        # A shortcut for the usual case: the consumer is running, and the message needs no decoding.
         if self._state < _LEAVING and self._failure is None and self._serializer is None:
             message = self._next_message()
             if message is not None:
@@ -389,6 +408,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         )
 
     async def _wait_for_batch(self, limit: int, timeout_seconds: float | None) -> list[MessageT]:
+        """Return up to `limit` decoded messages, and mark them as received. Wait if none is buffered."""
         messages = self._peek_usable(limit)
         if not messages:
             messages = await self._wait_for_messages(limit, timeout_seconds)
@@ -400,6 +420,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             self._take(messages[:1], limit)  # The next call continues after the undecodable message.
             raise
 
+        # The batch is shorter than `messages` if it ends before an undecodable message.
         self._take(messages[: len(batch)], limit)
         return batch
 
@@ -424,6 +445,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
                     while not (messages or self._has_due_callbacks()):
                         self._raise_before_waiting()
                         await self._changed.wait()
+                        # The wait has let other tasks run, so the next `receive` need not yield to them.
                         self._yielder.postpone()
                         messages = self._peek_usable(limit)
         return messages
@@ -432,6 +454,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
         return bool(self._callbacks and self._callbacks.due and not self._callbacks.is_closing)
 
     def _peek_usable(self, limit: int) -> list[MessageT]:
+        """Return up to `limit` prefetched messages that the application may receive now, without taking them.
+
+        The list ends before a message whose schema is still being loaded.
+        """
         # After a failure, the buffered messages may belong to another consumer. A corrupt batch is the
         # exception: it does not affect the messages before it.
         is_usable = self._failure is None or isinstance(self._failure, BatchInvalid | StoredBatchLost)
@@ -443,6 +469,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         self._raise_failure()
 
     def _raise_unless_closed(self) -> None:
+        """Raise the consumer's failure, unless the application has closed the consumer."""
         if self._state < State.LEAVING:
             self._raise_failure()
 
@@ -459,14 +486,17 @@ class BaseConsumer(ABC, Generic[MessageT]):
         return self._messages()
 
     async def _messages(self) -> AsyncIterator[MessageT]:
+        """Yield messages until the consumer is closed. Any other failure is raised."""
         while self._state < _LEAVING:
             try:
                 yield await self.receive()
             except ConnectionLost:
+                # `close` interrupts a waiting `receive` with this error, which then just ends the loop.
                 if self._state < State.LEAVING:
                     raise
 
     def _notify(self) -> None:
+        """Wake all tasks that wait for a change, and call `on_change`."""
         self._changed.set()
         self._changed = asyncio.Event()
         if self.on_change is None:
@@ -480,6 +510,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
             self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
+        """Stop the consumer with an error. The application's calls raise the first such error."""
         if self._failure is None:
             self._failure = error
         self._notify()
@@ -557,9 +588,11 @@ class SingleTopicConsumer(BaseConsumer[MessageT]):
         self._backoff = Backoff()
 
     async def _serve(self, fetch: Callable[[], Awaitable[None]]) -> None:
+        """Run a background task of a started consumer, and make its error the consumer's failure."""
         try:
             await fetch()
         except TopicNotFound:
+            # The consumer has found the topic before, so it must have been deleted.
             self._fail(TopicDeleted(topic=str(self.topic)))
         except Exception as error:
             self._fail(error)
@@ -599,6 +632,7 @@ class Membership:
     inherited_ids: JoinedIds | None = None
     """The ids pinned by the consumer that this one restarts. A restart must not recreate a subscription."""
     history: ObservedHistory = field(default_factory=ObservedHistory)
+    """The database state that the consumer has seen, by which a reconnect detects a restore or failover."""
 
     def __post_init__(self) -> None:
         validate_part(self.consumer, "consumer")
@@ -661,6 +695,7 @@ class SharedPrefetch(Prefetch):
         self._segments: dict[object, int] = {}
         """The number of segments of each consumer."""
         self._total = 0
+        """The sum of those numbers."""
 
     @property
     def per_segment(self) -> int:
@@ -703,6 +738,7 @@ class ReceiveWindow:
         self._received_bytes = 0
         self._starts_small = start_small
         self.limit_bytes = max(0, self._measure_room(buffered_bytes))
+        """How many bytes the server may deliver, counted from the opening of the socket."""
 
     def on_delivery(self, batch: bytes) -> None:
         self._received_bytes += peek_uncompressed_bytes(batch)
@@ -714,7 +750,10 @@ class ReceiveWindow:
         return was_open
 
     def update(self, buffered_bytes: int) -> bool:
-        """Move the limit if it is off by half of this socket's share. Return whether it moved."""
+        """Move the limit so that the deliveries can just fill the free buffer. Return whether it moved.
+
+        A change of less than half of this socket's share is not worth a frame, and is left for later.
+        """
         target_bytes = max(0, self._received_bytes + self._measure_room(buffered_bytes))
         share_bytes = self._measure_room(buffered_bytes=0)
         if abs(target_bytes - self.limit_bytes) * 2 < share_bytes:
@@ -740,7 +779,10 @@ def message_bytes(key: str | None, value: bytes | None, properties: Mapping[str,
 
 
 def permits_due(prefetch: int, outstanding: int) -> int:
-    """Return the permits needed to refill `prefetch`, or 0 until half of it has been consumed."""
+    """Return the permits needed to refill `prefetch`, or 0 until half of it has been consumed.
+
+    `outstanding` counts the messages that are buffered, or that the server already has permits for.
+    """
     permits = prefetch - outstanding
     return permits if permits > 0 and permits * 2 >= prefetch else 0
 
@@ -773,6 +815,7 @@ def registration(position: InitialPosition, *, kind: Literal["STREAM", "CHECKPOI
 
 
 def checkpoint_body(checkpoint: Checkpoint) -> CheckpointBody:
+    """Convert a checkpoint to its JSON form, whose keys must be strings. `Checkpoint` explains the fields."""
     positions = {str(segment_id): position for segment_id, position in checkpoint.positions.items()}
     return CheckpointBody(
         incarnation=checkpoint.incarnation,

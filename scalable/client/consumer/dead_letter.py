@@ -1,4 +1,8 @@
-"""Publish messages that exceeded `max_deliveries` to a dead-letter topic."""
+"""Publish messages that exceeded `max_deliveries` to a dead-letter topic.
+
+The *source* is the topic on which a message has failed. The *default* dead-letter topic is
+`<topic>-<subscription>-DLQ`. See docs/design/queues.md#dead-letters.
+"""
 
 from __future__ import annotations
 
@@ -90,7 +94,7 @@ class DeadLetterPublisher:
         self._connect_error: Exception | None = None
 
         self._versions: dict[tuple[int, int], int] = {}
-        """The dead-letter topic's version of each copied schema, by consumer number and source version."""
+        """The dead-letter topic's version of each schema that was copied to it. See `_find_version`."""
         self._registering = asyncio.Lock()
 
     async def publish(self, message: BaseMessage, deliveries: int, reason: str | None = None) -> bool:
@@ -129,6 +133,7 @@ class DeadLetterPublisher:
             raise self._describe(error) from error
 
     def _describe(self, error: Exception) -> DeadLetterFailed:
+        """Return the error as a DeadLetterFailed, whose cause is the original error."""
         if isinstance(error, DeadLetterFailed):
             return error
 
@@ -149,6 +154,7 @@ class DeadLetterPublisher:
     async def _send(
         self, producer: AsyncProducer, message: BaseMessage, deliveries: int, reason: str | None
     ) -> None:
+        """Store one dead letter with the properties that describe its origin, or else without them."""
         try:
             version = await self._find_version(message)
             try:
@@ -160,7 +166,9 @@ class DeadLetterPublisher:
                 )
                 await self._send_with(producer, message, version, message.properties)
         except (BatchInvalid, BatchTooLarge, MessageTooLarge):
-            self._versions = {}  # The version may have been pruned.
+            # The server also refuses a batch whose schema version it has pruned. Forget the versions, so that
+            # the next attempt copies the schema again.
+            self._versions = {}
             raise
         except Exception:
             # The producer has failed permanently, so the next attempt needs a new one.
@@ -184,13 +192,18 @@ class DeadLetterPublisher:
         )
 
     async def _find_version(self, message: BaseMessage) -> int | None:
-        """Return the version of the message's schema in the dead-letter topic, if that can store it."""
+        """Return the version of the message's schema in the dead-letter topic. Copy the schema if necessary.
+
+        Return None if the message has no schema, or if the schema cannot be copied.
+        """
         if (version := message.schema_version) is None:
             return None
 
-        # A multi-topic consumer's number tells a recreated source topic from its predecessor.
+        # Only a message of a multi-topic consumer has `consumer`, the number of its per-topic consumer. That
+        # number tells a recreated source topic from its predecessor, whose versions mean other schemas.
         key = getattr(message, "consumer", 0), version
-        # `_versions` is replaced when it becomes invalid. An earlier copy must not enter the new dict.
+        # `_versions` is replaced when it becomes invalid. If that happens during the copy, the outdated
+        # result must go into the old dict.
         versions = self._versions
 
         async with self._registering:
@@ -202,14 +215,22 @@ class DeadLetterPublisher:
         return versions.get(key)
 
     def _copy_schema(self, version: int) -> int:
+        """Register a version of the source's schema in the dead-letter topic, and return its number there."""
         with Admin(self._url, self._token) as admin:
             schema = fetch_schema(admin, self._source, version)
+        # A version that is added as deleted only serves these messages. It needs no compatibility check, and
+        # does not become the topic's latest schema.
         return register_schema(ServiceAddress(self._url, self._token), self.topic, schema, deleted=True)
 
     def _properties(
         self, message: BaseMessage, version: int | None, deliveries: int, reason: str | None
     ) -> dict[str, str]:
+        """Return the message's properties, plus those that describe its origin and its failure.
+
+        `version` is the schema's version in the dead-letter topic, or None if it has none there.
+        """
         properties = dict(message.properties)
+        # A message that was a dead letter before may carry a version of another topic.
         properties.pop(ORIGINAL_SCHEMA_VERSION, None)
 
         optional = {
@@ -229,7 +250,11 @@ class DeadLetterPublisher:
         }
 
     async def _get_producer(self) -> AsyncProducer:
-        """Return a connected producer. Concurrent callers share the error of a failed attempt."""
+        """Return the producer, and connect it first if necessary.
+
+        If an attempt begins and fails while a caller waits for the lock, the caller raises that attempt's
+        error. A hundred waiting dead letters thus do not make a hundred attempts in a row.
+        """
         earlier_attempts = self._connect_attempts
         async with self._connecting:
             if self._producer is None:
@@ -250,6 +275,7 @@ class DeadLetterPublisher:
         return producer
 
     async def _open(self) -> AsyncProducer:
+        """Start a producer for the dead-letter topic, and create the topic if it is missing."""
         if self._is_default:
             # Ask even if the topic exists, because its name may belong to another topic's subscription.
             # A role that may not ask can still have its own grant on the dead-letter topic.
@@ -257,6 +283,7 @@ class DeadLetterPublisher:
                 await asyncio.to_thread(self._create_topic)
                 return await self._start_producer()
 
+        # The topic has a custom name, or the attempt above was forbidden.
         with suppress(TopicNotFound):
             return await self._start_producer()
         await asyncio.to_thread(self._create_topic)
@@ -269,8 +296,10 @@ class DeadLetterPublisher:
         return producer
 
     def _create_topic(self) -> None:
+        """Create the dead-letter topic unless it exists. Only the default one needs no admin permission."""
         with Admin(self._url, self._token) as admin, suppress(TopicExists):
             if self._is_default:
                 admin.create_dead_letter_topic(self._source, self._subscription)
             else:
+                # `recreate=False` refuses to bring back a topic that somebody has deleted.
                 admin.create_topic(self.topic, properties={TOPIC_PROPERTY: "true"}, recreate=False)

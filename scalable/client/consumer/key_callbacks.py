@@ -1,4 +1,8 @@
-"""Run `on_assigned` and `on_revoked`. See docs/design/ordered-delivery.md#callbacks."""
+"""Run `on_assigned` and `on_revoked`. See docs/design/ordered-delivery.md#callbacks.
+
+A *notice* is one call that is due, with its keys. A *source* derives the notices of one topic from the
+changes to the consumer's key ranges (stream/announcer.py). To *revoke* keys is to announce that they leave.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,19 @@ NESTED_RECEIVE = "on_assigned and on_revoked cannot receive messages. Return fro
 
 
 class KeyArea(NamedTuple):
-    """The keys of a range, whose segment has the hashes from `start` to `end`."""
+    """The message keys of one key range.
+
+    The high 16 bits of a key's hash select its segment, and the low 16 bits select a range in that segment.
+    """
 
     key: KeyRange
+    """The key range: a segment id, and the bounds for the low bits."""
     start: int
+    """With `end`, the segment's inclusive bounds for the high bits."""
     end: int
 
     def has(self, hash32: int) -> bool:
+        """Return whether the message key with this hash belongs to the area."""
         first, last = self.key.hashes
         return self.start <= segment_hash(hash32) <= self.end and first <= bucket_hash(hash32) <= last
 
@@ -76,7 +86,10 @@ async def call_in_loop(callback: KeyCallback, keys: KeySet) -> None:
 
 
 def watch_exceptions() -> Callable[[], bool]:
-    """Return a test for whether an exception is being handled that is newer than this call."""
+    """Return a test for whether an exception is being handled that is newer than this call.
+
+    A consumer that was created inside an `except` block must not mistake that exception for its own.
+    """
     earlier = sys.exception()
     return lambda: sys.exception() not in (None, earlier)
 
@@ -102,8 +115,10 @@ class KeyCallbacks:
         self._caller: object = None
         """The task that is running a callback."""
         self._is_failing = watch_exceptions()
+        """Tells whether the caller is handling an exception, as when one ends the consumer's `with` block."""
 
     def next_notice(self) -> Notice | None:
+        """Return the next call that is due, or None. Forget the sources that have no more notices."""
         while self.due:
             source = next(iter(self.due))
             if notice := source.next_notice():
@@ -113,6 +128,7 @@ class KeyCallbacks:
 
     async def run(self) -> None:
         """Make the calls that are due. A blocking consumer does that in the application's thread instead."""
+        # A callback has called `receive`, which would wait forever for the lock that its own caller holds.
         if self._caller is asyncio.current_task():
             raise RuntimeError(NESTED_RECEIVE)
 
@@ -128,16 +144,18 @@ class KeyCallbacks:
                 self._caller = None
 
     def revoke_all(self, *, is_lost: bool) -> None:
+        """Make `on_revoked` due for all keys, because the consumer is closing."""
         self.is_closing = True
         for source in self.sources:
             source.revoke_all(is_lost=is_lost)
 
     async def close(self) -> None:
-        """Revoke all keys, once."""
+        """Call `on_revoked` for all keys. A second `close` does nothing."""
         if self.is_closing:
             return
 
-        # An exception may have interrupted a message, whose results the application must not flush.
+        # An exception may have interrupted a message, whose results the application must not flush. Under a
+        # worker, the messages run in other tasks, so an exception here says nothing about them.
         is_lost = self._is_failing() and self.call_in_worker is None
         self.revoke_all(is_lost=is_lost)
 

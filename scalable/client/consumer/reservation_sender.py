@@ -3,6 +3,12 @@
 The protocol calls a reservation `hold`, and this socket `holds`. It opens on first use.
 
 The node answers in order, so the sender does not wait for one response before it sends the next request.
+
+* A *request* has the acknowledgements of one transaction that are sent together.
+* A *check* is an empty reservation, with which a stream consumer learns that another client has ended a
+  transaction. A transaction is *watched* while it gets such checks.
+* A `redeliver` request makes the server send a stream's unacknowledged messages again. It uses this socket
+  too.
 """
 
 from __future__ import annotations
@@ -42,21 +48,28 @@ MAX_CHECKS_IN_FLIGHT = 4
 
 
 class Source(NamedTuple):
-    """The cursor that delivered a message. `fence` is a stream's generation or a queue's incarnation."""
+    """The cursor that delivered a message: a segment, and the bounds of a key range in it."""
 
     segment_id: int
     hashes: Hashes
     fence: int
+    """The version of the cursor at the delivery, by which the server rejects an outdated acknowledgement.
+
+    This is a stream's generation or a queue's incarnation. For pending messages, see `ReservedMessages`.
+    """
 
 
 @dataclass(slots=True)
 class ReservedOffsets:
-    """A transaction's messages from one source. See `ReservedMessages` for the positions."""
+    """A transaction's messages from one source. A queue uses only `offsets`."""
 
     offsets: set[int] = field(default_factory=set)
     position: int = 0
+    """For a cumulative acknowledgement, the commit also acknowledges everything below this offset."""
     acknowledged: int = 0
+    """How far the consumer has acknowledged outside transactions, which an abort must not undo."""
     is_pending: bool = False
+    """Whether the messages are pending: the server tracks them individually, apart from the cursor."""
 
     def covers(self, offset: int) -> bool:
         return offset < self.position or offset in self.offsets
@@ -70,9 +83,12 @@ class ReservationRequest:
     sources: dict[Source, ReservedOffsets] = field(default_factory=dict)
     stored: Future[None] = field(default_factory=Future)
     shared: bool = False
-    """See `Hold`."""
+    """Whether another message can cause the abort, which then must not make these ones dead letters."""
     sync_id: int = 0
-    """The `sync` request about a stream's pending messages that must be stored first."""
+    """The id of a stream consumer's `sync` request, on another socket, that the server must store first.
+
+    That request tells the server which messages are pending.
+    """
 
     def frames(self, max_deliveries: int | None) -> Iterator[Hold]:
         """Divide the request into frames. No frame's positions pass the offsets of a later frame."""
@@ -85,10 +101,13 @@ class ReservationRequest:
             )
 
     def _pages(self) -> Iterator[ReservedMessages]:
+        """Yield each source's offsets, in parts that fit one frame."""
         for source, reserved in self.sources.items():
             for ranges in group_ranges(reserved.offsets):
                 first_offset, _ = ranges[0]
                 _, end_offset = ranges[-1]
+                # The server requires `acknowledged` to be at or before a part's ranges, and `position` not to
+                # be beyond them.
                 yield ReservedMessages(
                     **source._asdict(),
                     ranges=ranges,
@@ -106,6 +125,8 @@ def report_conflict(work: TransactionWork, segment_id: int, cause: str) -> None:
 
 
 class _Watch(NamedTuple):
+    """When a watched transaction is checked next, and whom to tell whether it has committed."""
+
     due_at: float
     on_end: Callable[[bool], None]
 
@@ -118,6 +139,8 @@ class _Check(NamedTuple):
 
 
 class _InFlight(NamedTuple):
+    """A request that was sent. The node answers each of its frames separately."""
+
     request: ReservationRequest | Redeliver | _Check
     frame_count: int
 
@@ -164,6 +187,7 @@ class ReservationSender:
 
     @property
     def is_busy(self) -> bool:
+        """Whether a request is unsent or unanswered. Checks do not count."""
         return bool(self._waiting) or len(self._in_flight) > self._checks_in_flight
 
     def start(self) -> None:
@@ -198,14 +222,18 @@ class ReservationSender:
                 self._task.get_loop().call_soon_threadsafe(self._callbacks.put_nowait, callback)
 
     def next_request(self, work: TransactionWork) -> ReservationRequest:
-        """Return the transaction's unsent request, to which the caller adds messages."""
+        """Return the transaction's unsent request, or queue a new one. The caller adds messages to it.
+
+        The transaction's commit waits until the server has stored the request.
+        """
         request = self._unsent.get(work.transaction_id)
         if request is not None:
             work.require_open()
             return request
 
         request = ReservationRequest(work.transaction_id)
-        request.stored.set_running_or_notify_cancel()  # A cancelled commit must not cancel it.
+        # A running future cannot be cancelled, so a cancelled commit leaves this one intact.
+        request.stored.set_running_or_notify_cancel()
         work.track(request.stored)
         work.has_acknowledgements = True
 
@@ -218,6 +246,7 @@ class ReservationSender:
         return request
 
     def redeliver(self, sources: list[Source]) -> None:
+        """Ask the server to send the unacknowledged messages of these stream cursors again."""
         if self._failure is None:
             for start in range(0, len(sources), MAX_RANGES):
                 self._waiting.append(Redeliver(cursors=[*sources[start : start + MAX_RANGES]]))
@@ -225,6 +254,7 @@ class ReservationSender:
 
     def watch(self, transaction_id: str, on_end: Callable[[bool], None]) -> None:
         """Call `on_end(committed)` if the server reports that the transaction is no longer usable."""
+        # Remove an earlier entry first, so that the new one goes to the end and the dict stays in due order.
         self.unwatch(transaction_id)
         self._watched[transaction_id] = _Watch(monotonic() + CHECK_SECONDS, on_end)
 
@@ -232,6 +262,7 @@ class ReservationSender:
         self._watched.pop(transaction_id, None)
 
     async def _run(self) -> None:
+        """Run the socket and the callbacks, and report the error that ends them to the consumer."""
         try:
             await race(self._run_sessions(), self._run_callbacks())
         except TopicNotFound:
@@ -245,6 +276,7 @@ class ReservationSender:
             callback()
 
     async def _run_sessions(self) -> None:
+        """Connect when the first request is queued, and reconnect whenever the socket fails."""
         await self._wake.wait()
         label = f"consumer {self._membership.consumer}"
         await run_with_retries(self._session, backoff=self._backoff, label=label)
@@ -277,6 +309,7 @@ class ReservationSender:
     # Requests
 
     async def _send_requests(self, connection: Connection) -> None:
+        """Send the due checks and the waiting requests, within the limits on what may be in flight."""
         while True:
             requests_in_flight = len(self._in_flight) - self._checks_in_flight
             if check := self._take_due_check():
@@ -296,6 +329,8 @@ class ReservationSender:
             if watch.due_at > now:
                 break
 
+            # Watching again moves the transaction to the end, with a new due time. It needs no check now if
+            # an answer about it is on its way anyway.
             self.watch(transaction_id, watch.on_end)
             if not self._is_unanswered(transaction_id):
                 return _Check(transaction_id, watch.on_end)
@@ -309,6 +344,7 @@ class ReservationSender:
         )
 
     async def _send(self, connection: Connection, request: ReservationRequest | Redeliver) -> None:
+        """Send a request's frames. It is recorded as in flight first, so that a reconnect repeats it."""
         if isinstance(request, Redeliver):
             self._expect_response(request, frame_count=1)
             await connection.send(request)
@@ -330,6 +366,7 @@ class ReservationSender:
         self._expects_response.set()
 
     async def _wait(self) -> None:
+        """Wait for a new request or a response, but at most until checks may be due."""
         self._wake.clear()
         timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._wake.set)
         try:
@@ -340,11 +377,13 @@ class ReservationSender:
     # Responses
 
     async def _read_responses(self, connection: Connection) -> None:
+        """Match the responses to the requests in flight, oldest first, and complete each request."""
         while True:
             while not self._in_flight:
                 self._expects_response.clear()
                 await self._expects_response.wait()
 
+            # The request stays in flight until all its frames are answered, so that a reconnect repeats it.
             request, frame_count = self._in_flight[0]
             rejections = [await self._read_rejection(connection) for _ in range(frame_count)]
             if self._failure is not None:  # `stop` has completed the request meanwhile.
@@ -367,6 +406,11 @@ class ReservationSender:
     def _complete(
         self, request: ReservationRequest | Redeliver | _Check, rejection: ScalableError | None
     ) -> None:
+        """Pass on the node's answer to a request. `rejection` is None if the node has accepted it.
+
+        A rejected check means that its transaction has ended. A rejected reservation fails its transaction,
+        and a rejected `redeliver` fails the consumer.
+        """
         if isinstance(request, _Check):
             self._checks_in_flight -= 1
             if rejection:

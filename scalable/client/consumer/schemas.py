@@ -28,8 +28,8 @@ class _Key(NamedTuple):
     """Identifies the schema of a message.
 
     Attributes:
-        consumer: The number of a multi-topic consumer's member. It tells a topic from an earlier topic of the
-            same name.
+        consumer: In a multi-topic consumer, the number of the per-topic consumer that received the message,
+            and otherwise 0. It tells a topic from an earlier topic of the same name.
         stated_in: For a dead letter that names `topic` as its origin, the dead-letter topic.
     """
 
@@ -40,6 +40,11 @@ class _Key(NamedTuple):
 
 
 def _find_key(message: Any) -> _Key:
+    """Return which schema describes a message.
+
+    That is normally a version in the message's own topic. A dead letter whose schema could not be copied
+    names a version in its original topic instead.
+    """
     properties = message.properties
     consumer = getattr(message, "consumer", 0)
 
@@ -69,7 +74,7 @@ class SchemaLoader:
         self._backoff = Backoff()
 
     def select_ready(self, messages: list[MessageT]) -> list[MessageT]:
-        """Return the messages before the first whose schema is missing, and start to load that."""
+        """Return the leading messages whose schemas are loaded, and start to load the first missing one."""
         for index, key in enumerate(map(_find_key, messages)):
             if key not in self._decoders or key in self._outdated:
                 if self._task is None:
@@ -78,6 +83,7 @@ class SchemaLoader:
         return messages
 
     def read(self, message: Any) -> Any:
+        """Return a message's decoded value."""
         key = _find_key(message)
         decode = self._decoders.get(key)
         if decode is None:  # The event loop may just have evicted it.
@@ -89,7 +95,10 @@ class SchemaLoader:
             self._task.cancel()
 
     async def _load(self, key: _Key) -> None:
-        """Make one attempt. There is another if a message still needs the schema."""
+        """Try once to load a decoder, and then wake the consumer.
+
+        After a failure, `select_ready` starts the next attempt if a message still needs the schema.
+        """
         try:
             self._decoders[key] = await asyncio.to_thread(self._fetch, key)
         except Exception as error:
@@ -119,11 +128,13 @@ class SchemaLoader:
             with Admin(address.urls, address.token) as admin:
                 schema = fetch_schema(admin, key.topic, key.version)
         except (SchemaNotFound, SchemaInvalid) as error:
+            # The message has no version, and the topic has no usable schema to assume for it.
             if key.version is None:
                 return self._serializer.decode
             return partial(self._refuse_once, key, str(error))
         except ScalableError as error:
-            # Any producer can name any origin, which must not stop the consumer.
+            # Raising makes the consumer wait and retry. But any producer can name any origin, such as a topic
+            # that this consumer may not read. A lasting error about an origin fails only the message.
             is_temporary = error.http_status >= 500 or error.http_status == 429
             if key.stated_in and not is_temporary:
                 return partial(self._refuse_once, key, str(error))

@@ -19,9 +19,15 @@ class Databases:
         self._db = sys.modules["django.db"]
         self._sync = sys.modules["asgiref.sync"]
         self._executors = self._sync.SyncToAsync.context_to_thread_executor
+        """The executor of each context whose thread has started. asgiref adds the entries."""
 
     def close(self, *, only_stale: bool = False, spare_transactions: bool = False) -> None:
-        """Close this thread's connections. A failure must not repeat a message that has succeeded."""
+        """Close this thread's connections.
+
+        `only_stale` closes only those that are broken or older than `CONN_MAX_AGE`, and `spare_transactions`
+        then also leaves those inside `atomic`. An error is only logged, because it must not repeat a message
+        that has succeeded.
+        """
         try:
             for connection in self._db.connections.all(initialized_only=True):
                 if not only_stale:
@@ -42,6 +48,7 @@ class Databases:
         return context
 
     def has_thread(self, context: object) -> bool:
+        """Return whether the task with this result of `reserve_thread` may have used a thread."""
         return self._shares_thread or context in self._executors
 
     async def release_thread(self, context: object) -> None:
@@ -53,6 +60,7 @@ class Databases:
         try:
             await self._sync.sync_to_async(self.close)(only_stale=is_shared, spare_transactions=is_shared)
         except asyncio.CancelledError:
+            # The cancellation has not stopped the thread. Wait for it again, and only then end the task.
             await self.release_thread(context)
             raise
 
@@ -66,6 +74,8 @@ class Databases:
 
 
 def find_databases() -> Databases | None:
+    """Return the application's Django connections, or None if it has not set Django up."""
+    # A module appears in `sys.modules` before its import has finished, so look for a late definition too.
     is_imported = "django.db" in sys.modules and hasattr(sys.modules["django.db"], "close_old_connections")
     if is_imported and sys.modules["django.conf"].settings.configured:
         return Databases()

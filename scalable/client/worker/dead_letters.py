@@ -30,11 +30,14 @@ class DeadLetters:
 
         self._publishers: dict[TopicName, DeadLetterPublisher] = {}
         self._used_at: dict[TopicName, float] = {}
+        """When each publisher was last used. Like the publishers, this is by source topic."""
         self._in_flight = 0
+        """How many dead letters are being published, by all publishers together."""
 
         if isinstance(consumer, SingleTopicConsumer):
             self._make_publisher(consumer.topic)  # Reject an unusable name before any message fails.
         elif self._topic is not None:
+            # A multi-topic consumer must not read its own dead letters, or they would go round in a loop.
             self._control.exclude_topic(self._topic)
 
     def _make_publisher(self, source: TopicName) -> DeadLetterPublisher:
@@ -44,7 +47,7 @@ class DeadLetters:
         )
 
     async def publish(self, message: Message, reason: str) -> None:
-        """Make one attempt. Raises DeadLetterFailed."""
+        """Make one attempt to store the message as a dead letter. Raises DeadLetterFailed."""
         source = message.topic
         if source not in self._publishers:
             self._publishers[source] = self._make_publisher(source)
@@ -57,6 +60,7 @@ class DeadLetters:
             self._in_flight -= 1
 
     async def close_idle(self) -> None:
+        """Close the publishers that were not used for `IDLE_SECONDS`, unless a publication is under way."""
         for source in list(self._publishers):
             if not self._in_flight and monotonic() > self._used_at[source] + IDLE_SECONDS:
                 del self._used_at[source]

@@ -1,4 +1,14 @@
-"""Decide when each message goes to the handler, and acknowledge it afterwards."""
+"""Decide when each message goes to the handler, and acknowledge it afterwards.
+
+This module has the base of both dispatchers, and the dispatcher for queues (docs/design/queues.md#workers).
+
+* A *slot* is the right to run one handler. A worker has `concurrency` slots.
+* A handler is *stuck* if it has exceeded its time limit and cannot be cancelled. It keeps its slot.
+* A *delivery* is one arrival of a message. All deliveries of a message have the same *identity*.
+* A *claim* is the consumer's exclusive right to a delivered message. It ends with the connection, for
+  example, and the server then delivers the message again.
+* A delivery's `incarnation` is the version of the cursor that it came from. A seek starts a new one.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +47,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
         self._concurrency = concurrency
 
         self._changed = asyncio.Event()
+        """Set when `run` may be able to start another handler, or must stop."""
         self._error: Exception | None = None
         """Ends `run`. The consumer stays usable, so that the worker can stop gracefully."""
         self.tasks: set[asyncio.Task[None]] = set()
@@ -48,19 +59,26 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
 
     @abstractmethod
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
-        """After `cancel`, fail the stuck messages, and delay all unfinished ones by `delay_seconds`."""
+        """Tell the server about the messages whose handlers the stopping worker has cancelled or abandoned.
+
+        Call this after `cancel`. No worker gets these messages for `delay_seconds`. Only those whose identity
+        is in `stuck` count as failed.
+        """
 
     async def supervise(self) -> None:
         """Enforce the time limit, which replaces the consumer's timeouts, until the worker has stopped."""
+        # The block pauses the poll timer, so the consumer never concludes that the application has stalled.
         with self._control.poll_timer:
             while True:
                 await asyncio.sleep(PERIOD_SECONDS)
                 self._check_handlers()
 
     def _check_handlers(self) -> None:
+        """Enforce the time limit, and stop the worker if one handler stays stuck, or all slots are stuck."""
         self._handler.enforce_time_limit()
         for call in self._handler.stuck.values():
             self.tasks.discard(call.task)
+            # Since the call became stuck, its deadline has been the time at which the worker gives up.
             if call.deadline <= monotonic():
                 self._require_restart(f"The handler of {describe(call.message)} exceeded the time limit")
 
@@ -68,6 +86,7 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
             self._require_restart("Every slot has a handler that exceeded the time limit")
 
     def _require_restart(self, problem: str) -> None:
+        """Make `run` raise HandlerStuck, unless it already has an error to raise."""
         self._error = self._error or HandlerStuck(
             f"{problem} and cannot be stopped. Restart the process. "
             "If handlers need more time, raise the limit."
@@ -117,6 +136,8 @@ def needs_operator(error: Exception) -> bool:
 
     The worker must then stop, or such messages would fill the consumer's prefetch window.
     """
+    # Either the server has refused the topic, for example because its name is taken, or a permission is
+    # missing. Any other cause, such as an outage, may pass.
     cause = error.__cause__ or error
     return isinstance(error, DeadLetterFailed) and isinstance(cause, DeadLetterFailed | Forbidden)
 
@@ -127,6 +148,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
     def __init__(self, consumer: QueueConsumers, handler: Handler, concurrency: int) -> None:
         super().__init__(consumer, handler, concurrency)
         self._demand = Demand(concurrency)
+        """Counts the free slots, from which the consumer derives how many messages to fetch."""
         self._control.follow_demand(self._demand)
         self._needs_restart = asyncio.Event()
 
@@ -153,6 +175,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
                 await self._wait_for_change()
 
     async def _raise_error(self) -> None:
+        """Raise the error of `_require_restart`, even while `_dispatch` waits for a message."""
         await self._needs_restart.wait()
         assert self._error is not None
         raise self._error
@@ -166,6 +189,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._demand.end_period()
 
     async def _receive(self) -> None:
+        """Wait for one message and start its handler. An error that the consumer survives is only logged."""
         try:
             message = await self._consumer.receive()
         except DeserializationError as error:
@@ -178,6 +202,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
             self._start(message)
 
     def _start(self, message: Any) -> None:
+        """Start a handler for the message. If one is still running for it, only remember the new delivery."""
         identity = identify(message)
         if identity in self._running:
             self._redelivered[identity] = message
@@ -194,6 +219,11 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
                 self._transactions[identity] = work
 
     async def _handle(self, identity: Hashable, message: Any) -> None:
+        """Call the handler, and then acknowledge the message or have it delivered again.
+
+        If the message was delivered again while the handler ran, only the latest delivery still has a claim.
+        The outcome is therefore reported on that delivery.
+        """
         started_at = monotonic()
         failure = await self._handler.call(message)
         work = self._transactions.get(identity)
@@ -218,6 +248,7 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         self._changed.set()
 
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
+        # The closing consumer releases all running messages with this delay, and counts no attempt.
         self._demand.unfinished_delay_ms = round(delay_seconds * 1_000)
         for identity in self._running.keys() & stuck:
             self._reject(self._running[identity], Failure(self._handler.overdue.reason, delay_seconds))
@@ -229,12 +260,14 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
 
 
 async def _check_committed(message: BaseMessage, work: TransactionWork) -> Failure | None:
-    """Return a failure unless the transaction in which a handler acknowledged its message has committed.
+    """Return None if the transaction in which a handler acknowledged its message has committed.
 
-    The worker then rejects the message. The consumer ignores that if it has passed the claim to the
-    transaction, because only the transaction's outcome counts then.
+    Otherwise return a failure, for which the worker rejects the message. If the server has already stored the
+    acknowledgement as part of the transaction, the consumer ignores that rejection: the message then comes
+    again only if the transaction aborts.
     """
     if work.state == "OPEN":
+        # Wait for the server's answers to the transaction's requests, which may set `work.failure`.
         await work.settle()
 
     if work.state == "COMMITTED":

@@ -25,6 +25,11 @@ def track_jobs(loop: Any) -> None:
 
 
 class _RunInExecutor:
+    """Replaces a loop's `run_in_executor`, and keeps each job in `current_jobs` until the job has ended.
+
+    The asyncio future cannot tell that end, because a cancellation completes it while the job still runs.
+    """
+
     def __init__(self, original: Callable[..., asyncio.Future[Any]]) -> None:
         self._original = original
 
@@ -40,6 +45,7 @@ class _RunInExecutor:
         else:  # The loop reveals neither its default executor nor that executor's future.
             job = Future()
             result = self._original(None, _run, job, func, *args)
+            # This ends a job that was cancelled before its start. A running `Future` ignores `cancel`.
             result.add_done_callback(lambda _: job.cancel())
 
         jobs.add(job)
@@ -48,6 +54,7 @@ class _RunInExecutor:
 
 
 def _run(job: Future[Any], function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call the function in the default executor's thread, and make `job` show whether it is running."""
     if not job.set_running_or_notify_cancel():
         return None
     try:

@@ -1,4 +1,9 @@
-"""Call the handler within its time limit, and let it reject its message or ask for more time."""
+"""Call the handler within its time limit, and let it reject its message or ask for more time.
+
+A call is *overdue* once it has passed its deadline. An `async` handler is then cancelled, and fails. A call
+is *stuck* if it is overdue and cannot be stopped: it runs in a thread, or has outlasted its cancellation. See
+docs/design/queues.md#workers.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +85,11 @@ class Failure(NamedTuple):
 
 
 def report_failure(message: BaseMessage, error: BaseException) -> Failure:
-    """Log why a message failed."""
+    """Log why a message failed, and return the failure to record for it.
+
+    If the handler raised only `Reject`, that gives the reason and the delay. Anything else is logged as an
+    error.
+    """
     causes = _ungroup(error)
 
     rejections = [cause for cause in causes if isinstance(cause, Reject)]
@@ -125,11 +134,17 @@ class _Call:
 
     message: BaseMessage
     deadline: float
+    """When the call becomes overdue.
+
+    A cancellation moves this by `CANCELLATION_SECONDS`, and becoming stuck moves it by `STUCK_SECONDS`.
+    """
     task: asyncio.Task[Any]
     thread_id: int = 0
     """The thread that runs the handler, or 0 for the event loop."""
     is_in_function: bool = False
+    """Whether the handler has been entered and has not ended yet."""
     is_cancellable: bool = False
+    """Whether the task awaits the handler's coroutine, so that a cancellation reaches the handler."""
     was_cancelled: bool = False
     """Whether the time limit has cancelled the task."""
     jobs: Jobs = field(default_factory=set)
@@ -176,6 +191,7 @@ class Handler:
         self._is_async = inspect.iscoroutinefunction(function)
 
         self._calls: SimpleQueue[tuple[asyncio.Future[_Outcome], Context, _Call] | None] = new_queue()
+        """The calls that wait for a thread, each with the future for its outcome. None ends one thread."""
         self._threads = 0
         self._databases: Databases | None = None
 
@@ -185,8 +201,10 @@ class Handler:
         self.stuck: dict[Hashable, _Call] = {}
         """The overdue calls that cannot be stopped, by the identity of their message."""
         self.overdue = Failure(f"The handler exceeded its time limit of {time_limit_seconds:g} s")
+        """The failure of a call that has exceeded the time limit."""
 
     def start(self, concurrency: int) -> None:
+        """Prepare the running event loop, and start the threads if the handler is a blocking function."""
         track_jobs(asyncio.get_running_loop())
         if self._is_async:
             return
@@ -201,7 +219,11 @@ class Handler:
             self._calls.put(None)
 
     async def call(self, message: BaseMessage) -> Failure | None:
-        """Run the handler once, and return only when it has ended."""
+        """Run the handler once, and wait until it has ended. Return why it failed, or None after a success.
+
+        The handler's exceptions become the failure, and so does a cancellation by the time limit. If anybody
+        else cancels the task, CancelledError is raised.
+        """
         self._databases = self._databases or find_databases()  # The handler itself may set Django up.
 
         task = asyncio.current_task()
@@ -239,7 +261,10 @@ class Handler:
         return self.overdue if call.was_cancelled else failure
 
     async def call_back(self, callback: KeyCallback, keys: KeySet) -> None:
-        """Run `on_assigned` or `on_revoked`. A plain function gets a thread if the handler does."""
+        """Run `on_assigned` or `on_revoked`, in a thread if the handler is a blocking function.
+
+        Raises HandlerStuck if the callback takes longer than `callback_limit_seconds`.
+        """
 
         def call_in_thread() -> object:
             try:
@@ -259,6 +284,7 @@ class Handler:
                     if inspect.isawaitable(result):
                         await result
         except TimeoutError:
+            # The callback may have raised a TimeoutError of its own, which is passed on.
             if limit.expired():
                 raise HandlerStuck(
                     f"The callback {callback!r} did not return within {limit_seconds:g} s."
@@ -271,7 +297,10 @@ class Handler:
         return lambda: any(call.is_running for call in calls)
 
     def find_overdue(self, now: float) -> BaseMessage | None:
-        """Return a message that `enforce_time_limit` has yet to deal with. Any thread may call this."""
+        """Return the message of a call that was overdue at `now`, or None. Any thread may call this.
+
+        Only the calls that `enforce_time_limit` has yet to cancel or mark as stuck are considered.
+        """
         return next((call.message for call in self._timed.copy() if call.deadline <= now), None)
 
     def enforce_time_limit(self) -> None:
@@ -294,6 +323,7 @@ class Handler:
 
     async def _await(self, call: _Call, result: Any) -> None:
         """Await the coroutine that the handler has returned, with its own thread for Django's ORM."""
+        # A blocking function may have returned this coroutine. From here on, the call runs in the event loop.
         call.is_cancellable = True
         call.is_in_function = True
         call.thread_id = 0
@@ -326,6 +356,7 @@ class Handler:
                 call.is_in_function = False
                 continue
 
+            # As around a Django request, drop broken and expired database connections before and after.
             self._close_connections(only_stale=True)
             try:
                 outcome = _Outcome(context.run(self._function, call.message))
@@ -350,6 +381,7 @@ def _resolve(future: asyncio.Future[_Outcome], outcome: _Outcome) -> None:
 
 
 def _format_stack(thread_id: int) -> str:
+    """Return a thread's stack as the end of a log message, or "" if there is no such thread."""
     # Python 3.11 can deadlock if it collects garbage here: https://github.com/python/cpython/issues/106883
     was_enabled = gc.isenabled()
     gc.disable()

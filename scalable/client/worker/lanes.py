@@ -1,4 +1,14 @@
-"""Share an ordered worker's handlers between new messages, retries and keys that catch up."""
+"""Share an ordered worker's handlers between new messages, retries and keys that catch up.
+
+A *lane* is a queue of the message keys that are ready for a handler. A key's oldest message decides its lane:
+
+* `new`: the message comes straight from the log.
+* `retries`: the message has been attempted before.
+* `catching_up`: the message had to wait on the server, for example behind a failed message of its key.
+
+For example, after an outage, thousands of retries may be due. New messages still get `NEW_SHARE` of the
+handlers' time.
+"""
 
 from collections import OrderedDict
 from typing import Generic, TypeVar
@@ -13,9 +23,12 @@ class Lane(Generic[KeyT]):
 
     def __init__(self, share: float) -> None:
         self.share = share
+        """The fraction of the handlers' time that this lane gets while all lanes have work."""
         self.usage = 0.0
         self.running = 0
+        """How many handlers are running for this lane."""
         self.ready: OrderedDict[KeyT, None] = OrderedDict()
+        """The keys that wait for a handler, oldest first."""
 
 
 class Lanes(Generic[KeyT]):
@@ -36,6 +49,7 @@ class Lanes(Generic[KeyT]):
         self._lowest_retry_limit = max(1, handlers // 2)
         self._highest_retry_limit = max(1, handlers - 1)
         self._retry_limit = self._lowest_retry_limit
+        """How many retries may run at once."""
 
     def on_retry_ended(self, *, has_failed: bool) -> None:
         if has_failed:
@@ -52,15 +66,18 @@ class Lanes(Generic[KeyT]):
                 lane.usage += lane.running * elapsed_seconds / lane.share
 
     def pop(self) -> KeyT | None:
-        """Take the next key of the lane that is furthest below its share."""
+        """Take the next key of the lane that is furthest below its share. Return None if no key may start."""
         ready_lanes = [lane for lane in self._all if lane.ready]
         if self.retries.ready and self.retries.running >= self._retry_limit:
             ready_lanes.remove(self.retries)
         if not ready_lanes:
             return None
 
+        # Among lanes with the same usage, choose the one that runs the fewest handlers for its share.
         chosen_lane = min(ready_lanes, key=lambda lane: (lane.usage, lane.running / lane.share))
-        for lane in self._all:  # A lane without work saves nothing up for later.
+        # Raise the usage of the lanes that could not start a key. Otherwise a lane that has been idle for an
+        # hour would get all handlers until it had made up for that hour.
+        for lane in self._all:
             lane.usage = max(lane.usage, chosen_lane.usage)
 
         key, _ = chosen_lane.ready.popitem(last=False)

@@ -5,6 +5,17 @@ therefore sorts the messages into a queue per key, and starts the first one of a
 failed message does not wait here for its retry. It is *given back* with the rest of its key's queue: the
 messages become pending on the server, where they cost the worker no memory and survive its end.
 
+Terms:
+
+* A *pending* message is an unfinished message that the server tracks individually, because the consumer has
+  read past it. The owner of its key *claims* the message to receive it. To *set aside* is to make pending.
+* A *handover* moves keys to another consumer. The keys are *revoked* once `on_revoked` has been told so.
+* A message is *unfinished* while this consumer still has to acknowledge it. It is *lost* if the consumer can
+  no longer do so, for example after a seek. It is *recalled* if it must not start here: it is lost, finished
+  or part of a handover.
+* The *lease* is the time for which the consumer can be sure that its keys have not moved.
+* A *slot* is the right to run one handler. A *lane* is a queue of keys that wait for a slot (lanes.py).
+
 Invariants:
 
 * A key has at most one running handler, which has its oldest unfinished message.
@@ -53,6 +64,7 @@ from scalable.domain.keyspace import key_hash
 REVIEW_SECONDS = 0.2
 """How often the queued messages are checked for a seek or a handover."""
 REVIEWED_KEYS_PER_SECOND = 20_000
+"""With very many keys, the checks become less frequent, so that they keep to this rate."""
 SLOW_KEY_SECONDS = 1.0
 """A key whose messages start within this time is never paused. Waiting is cheaper than setting more aside."""
 SATURATED_SECONDS = 5.0
@@ -63,6 +75,7 @@ _NO_ATTEMPT = LastAttempt()
 
 class _State(Enum):
     WAITING = auto()
+    """The key waits in a lane, in `_postponed` or as `_next_alone`."""
     RUNNING = auto()
     """A handler has a message, which has left the queue."""
     DEAD_LETTERING = auto()
@@ -71,12 +84,15 @@ class _State(Enum):
 
 @dataclass(eq=False, slots=True)
 class _Key:
+    """A message key of which the worker has a queued or running message."""
+
     name: Hashable
+    """The topic's name and the key's hash. A message without a key uses its id, and so runs unordered."""
     queue: KeyQueue
     lane: Lane[_Key]
     state: _State = _State.WAITING
     retry: LastAttempt | None = None
-    """Set if the key's oldest message has failed."""
+    """The last attempt at the key's oldest message, or None if it has had none."""
     is_suspect: bool = False
     """Whether the key's oldest message is a suspect, whose start must be stored before its handler runs."""
 
@@ -97,6 +113,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}
         self._last_received: _Key | None = None
+        """The key whose queue got the last received message."""
 
         self._lanes = Lanes[_Key](concurrency)
         self._paused_claims: set[StreamReceiveQueue] = set()
@@ -105,10 +122,12 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         """The keys that may not start until their stream's lease is renewed or its callback has run."""
 
         self._is_calling_back = False
+        """Whether a task is running `on_assigned` or `on_revoked`."""
         if self._control.callbacks:
             self._control.callbacks.call_in_worker = handler.call_back
 
         self._running = 0
+        """How many slots are in use."""
         self._unfinished: dict[_Key, Entry] = {}
         """The message that each running key has taken from its queue."""
         self._next_alone: _Key | None = None
@@ -121,7 +140,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         await race(self._dispatch(), self._follow_consumer(), self._review())
 
     async def hand_over(self, stuck: Collection[Hashable], delay_seconds: float) -> None:
-        """Record the attempts that still run, and delay their keys. Only a `stuck` one counts as failed."""
+        """Store an attempt for each message that the stopping worker had started, due in `delay_seconds`.
+
+        No worker starts the message's key before then. The attempt counts as a failure only if the message's
+        identity is in `stuck`.
+        """
         due_at = monotonic() + delay_seconds
 
         writes = []
@@ -143,6 +166,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         while self._error is None:
             self._changed.clear()
             while self._has_free_slot and self._control.failure is None:
+                # Each round receives at most one message and starts at most one. The loop ends if neither is
+                # possible.
                 has_received = self._receive()
                 if has_received and self._should_look_further():
                     continue
@@ -173,6 +198,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._changed.set()
 
     def _resume_postponed(self) -> None:
+        """Put the postponed keys back in their lanes, if their consumer may start messages again."""
         startable_keys = [key for key in self._postponed if key.queue.entries[0].stream.may_start()]
         for key in startable_keys:
             del self._postponed[key]
@@ -180,19 +206,22 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
     @property
     def _has_free_slot(self) -> bool:
+        # A suspect that must run alone leaves only one slot, already while it waits for the others to end.
         is_exclusive = self._runs_alone or self._next_alone is not None
         slots = 1 if is_exclusive else self._concurrency
         return self._running < slots
 
     async def _follow_consumer(self) -> None:
+        """Wake `_dispatch` whenever the consumer changes, for example because messages have arrived."""
         while True:
             await self._control.wait_for_change()
             self._changed.set()
 
     async def _review(self) -> None:
-        """Check regularly for what no event announces, such as queued messages that were taken away.
+        """Check regularly for what no event announces, such as queued messages that were recalled.
 
-        If no handler has become free for a while, tell the leader, which then moves keys to idle workers.
+        If all slots are in use and no handler has started for a while, report the worker as saturated. The
+        topic's leader then moves keys to idle workers.
         """
         while True:
             interval_seconds = max(REVIEW_SECONDS, len(self._keys) / REVIEWED_KEYS_PER_SECOND)
@@ -262,8 +291,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             return True
 
         if self._drop_reassigned(key):
+            # The key's queue has become shorter, so check again whether it needs a pause.
             return self._make_room()
 
+        # A key whose oldest message has been attempted before counts as slow at once.
         slow_at = key.queue.entries[0].received_at + SLOW_KEY_SECONDS
         if key.retry is None and monotonic() < slow_at:
             return False
@@ -276,14 +307,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return [self._unfinished[key].message] if key in self._unfinished else []
 
     def _drop_reassigned(self, key: _Key) -> bool:
-        """Remove a key's queued messages if they are lost, skipped or being handed over.
+        """If a key's first queued message is recalled, remove the recalled messages and return True.
 
-        Return whether that was so, in which case the key has been scheduled again or forgotten.
+        The caller must then not start the key: it is running, has been scheduled again or is forgotten.
         """
         entries = key.queue.entries
         if key.state is _State.DEAD_LETTERING or not entries or not _is_recalled(entries[0]):
             return False
 
+        # Lost and finished messages are just dropped. If the next one is recalled too, the reason is a
+        # handover, and the key's next owner must get the rest of the queue.
         while entries and not _is_unfinished(entries[0]):
             key.queue.pop()
         if entries and _is_recalled(entries[0]):
@@ -326,6 +359,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             key.lane = self._lanes.retries
         elif entry.is_claimed:
             key.lane = self._lanes.catching_up
+            # Claim no more until this message has a handler. `_dispatch` resumes the claims.
             if entry.stream.queue not in self._paused_claims:
                 self._paused_claims.add(entry.stream.queue)
                 entry.stream.queue.set_claims_paused(True)
@@ -334,6 +368,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         key.lane.ready[key] = None
 
     def _unschedule(self, key: _Key) -> None:
+        """Remove a waiting key from whichever place it waits in."""
         if self._next_alone is key:
             self._next_alone = None
         self._postponed.pop(key, None)
@@ -348,7 +383,10 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         return self._lanes.pop()
 
     def _start(self, key: _Key) -> None:
-        """Give a key's oldest message a handler, unless it was taken away or has no attempts left."""
+        """Take a slot for a key's oldest message, and start the task that calls the handler.
+
+        Nothing starts if the message is recalled, has no attempts left, or must first wait to run alone.
+        """
         if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
             return
 
@@ -384,7 +422,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             start = LastAttempt("running", failures, last_attempt.error)
             is_start_stored = await _store_attempt(entry, start)
 
-        # Check `_may_start` last, because another handler may have blocked the event loop since `_start`.
+        # Check `_may_start` only now, because the lease can end or the key can move after `_start`: during
+        # the write above, or while another handler blocks the event loop.
         if not is_start_stored:
             self._put_back(key, entry)
             self._retry_later(key, last_attempt)
@@ -397,6 +436,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         else:
             await self._handle(key, entry)
 
+        # If a suspect ran alone, it was this message, because no other slot was in use.
         self._runs_alone = False
         self._running -= 1
         self._lanes.charge(monotonic())
@@ -414,14 +454,16 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             failure = await self._call(entry.message)
         except asyncio.CancelledError:
             raise
-        except BaseException:  # Such as a panic in an extension. It ends the worker, which records the count.
+        except BaseException:
+            # An error such as a panic in an extension ends the worker. `hand_over` then stores this attempt.
             key.retry = _plan_retry(key.retry, CRASHED)
             raise
 
         if key.lane is self._lanes.retries:
             self._lanes.on_retry_ended(has_failed=failure is not None)
 
-        # This is set if the handler acknowledged the message in a transaction that has not committed.
+        # This is set if the handler acknowledged the message in a transaction, and the message is still
+        # unfinished: the transaction has aborted, is open, or has an unknown outcome.
         transaction = await entry.stream.end_handler(entry.message)
         del self._unfinished[key]
 
@@ -432,6 +474,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             if transaction.failure is None:
                 self._leave_to_transaction(key, entry)
                 return
+            # The handler has returned, but its transaction has failed. That fails the attempt too.
             failure = report_failure(entry.message, transaction.failure)
 
         is_in_doubt = transaction is not None and transaction.state != "ABORTED"
@@ -452,6 +495,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._retry_later(key, retry)
 
     async def _call(self, message: Message) -> Failure | None:
+        """Decode the message and call the handler. Return why either failed, or None after a success."""
         try:
             decoded = deserialize(message, self._control.serializer)
         except DeserializationError as error:
@@ -468,7 +512,11 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._retry_later(key, last_attempt._replace(state="waiting"))
 
     def _retry_later(self, key: _Key, retry: LastAttempt) -> None:
-        """Record an attempt at the first queued message and give the key back, or drop a lost message."""
+        """Store `retry` as the attempt at the first queued message, and give the key's whole queue back.
+
+        The key's owner claims the message again when `retry` is due. If the message is no longer unfinished,
+        only drop it, and continue with the key's next message.
+        """
         entry = key.queue.entries[0]
         if _is_unfinished(entry):
             entry.stream.queue.record_attempt(entry.message, retry)
@@ -478,6 +526,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._schedule(key)
 
     def _finish(self, key: _Key, message: Any) -> None:
+        """Acknowledge a message that has left the queue, and schedule the key's next one."""
         self._consumer.acknowledge_individually(message)
         self._schedule(key)
 
@@ -505,6 +554,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             if needs_operator(error):
                 self._error = error
 
+            # The message keeps its error, and has no attempts left when it comes back, so `_start` only
+            # repeats the publication. A requested delay of 0 means that the server asked for none: use the
+            # backoff.
             cause = error.__cause__
             delay_seconds = requested_delay_seconds(cause) if isinstance(cause, Exception) else None
             self._retry_later(key, _plan_retry(retry, Failure(retry.error, delay_seconds or None)))
@@ -518,6 +570,11 @@ def _is_unfinished(entry: Entry) -> bool:
 
 
 def _may_start(entry: Entry) -> bool:
+    """Return whether a message's handler may be called now.
+
+    The consumer must have its lease and no due callback. The message must be unfinished, and its key not
+    revoked.
+    """
     return entry.stream.may_start() and _is_unfinished(entry) and not entry.stream.is_revoked(entry.message)
 
 
@@ -532,6 +589,7 @@ async def _store_attempt(entry: Entry, attempt: LastAttempt) -> bool:
 
 
 def _plan_retry(previous: LastAttempt | None, failure: Failure) -> LastAttempt:
+    """Return the record of one more failure, with the time at which the retry is due."""
     failures = previous.failures + 1 if previous else 1
     delay_seconds = failure.delay_seconds
     if delay_seconds is None:

@@ -2,6 +2,12 @@
 
 The limits shrink as the memory fills, like the dynamic thresholds of a network switch's shared buffer. A few
 slow keys can therefore have many messages, and many slow keys still leave room for the others.
+
+Two kinds of *pause* enforce the limits (docs/design/ordered-delivery.md#workers):
+
+* A paused segment yields no further messages to the worker.
+* A paused key does not hold up its segment. The key's further messages become *pending*: the server records
+  that they are unfinished, and the consumer *claims* (fetches) them when the key resumes.
 """
 
 from __future__ import annotations
@@ -45,7 +51,10 @@ class Entry(NamedTuple):
 
     @property
     def is_claimed(self) -> bool:
-        """Whether the message was pending on the server. Claims have negative generations."""
+        """Whether the message was pending on the server, rather than read in the order of the log.
+
+        The consumer marks a claimed message by giving it a negative `generation`.
+        """
         return self.message.generation < 0
 
 
@@ -63,6 +72,7 @@ class Budget:
         return limit_bytes - self._segment_bytes[segment]
 
     def add(self, entry: Entry) -> None:
+        """Count a message that now waits. If its segment is already full, also pause the segment."""
         if self._is_full(entry.segment) and entry.segment not in self._paused:
             logger.warning("Too many messages wait. The segment pauses at %s", describe(entry.message))
             self._paused.add(entry.segment)
@@ -79,13 +89,17 @@ class Budget:
             del self._segment_bytes[entry.segment]
 
     def resume_segments(self) -> None:
+        """Resume the paused segments that have room again."""
         segments_with_room = [segment for segment in self._paused if not self._is_full(segment)]
         for stream, segment_id in segments_with_room:
             self._paused.remove((stream, segment_id))
             stream.queue.set_segment_paused(segment_id, False)
 
     def _is_full(self, segment: Segment) -> bool:
-        """A segment without waiting messages may always receive one, so that others cannot starve it."""
+        """Return whether a segment has used up its room.
+
+        A segment without waiting messages is never full, so that other segments cannot starve it.
+        """
         return segment in self._segment_bytes and self.free_bytes(segment) <= 0
 
 
@@ -102,6 +116,7 @@ class KeyQueue:
         """The queue's size at which the pause ends."""
 
     def add(self, entry: Entry, *, first: bool = False) -> None:
+        """Append a message, or with `first`, put one that was popped back at the front."""
         self.entries.insert(0 if first else len(self.entries), entry)
         self._size_bytes += entry.size_bytes
         self._budget.add(entry)
@@ -125,7 +140,11 @@ class KeyQueue:
         return self._size_bytes >= KEY_FRACTION * self._budget.free_bytes(self.entries[-1].segment)
 
     def pause(self, running: Sequence[Message]) -> None:
-        """Leave the key's later messages in the log, until half of the queued bytes are done."""
+        """Leave the key's later messages in the log, until half of the queued bytes are done.
+
+        `running` has the key's message that is in a handler, if any. The worker keeps that message and the
+        queued ones.
+        """
         self._paused_at = self.entries[-1]
         self._resume_bytes = self._size_bytes // 2
 

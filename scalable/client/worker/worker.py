@@ -1,4 +1,9 @@
-"""The worker: its start, its signals and its graceful shutdown."""
+"""The worker: its start, its signals and its graceful shutdown.
+
+A handler is *stuck* if it has exceeded its time limit and cannot be cancelled, usually because it runs in a
+thread. Only the end of the process stops it, so several timers here call `_exit`. Otherwise the handler could
+overlap the retry of its message. See docs/design/queues.md#workers.
+"""
 
 from __future__ import annotations
 
@@ -34,16 +39,20 @@ from scalable.domain.names import TopicName
 MAX_CONCURRENCY = 1_000
 DEFAULT_TIME_LIMIT_SECONDS = 30 * 60.0
 CLOSE_SECONDS = 10.0
+"""How long a stopping worker may take to store its last acknowledgements and attempts."""
 CLEAN_UP_SECONDS = 1.0
 """How long a stopping worker waits for the handlers that it has cancelled."""
 JOIN_SECONDS = 1.0
-"""How long a stopping worker lets its join finish. A cancelled join keeps its keys for the grace period."""
+"""How long a worker that is stopped during its start lets the consumer finish joining the subscription.
+
+If the join were cancelled, its keys would be blocked for the grace period of a disconnected consumer.
+"""
 EXIT_SECONDS = 15.0
 """How long stuck handlers may keep a useless process alive."""
 STUCK_EXIT_SECONDS = 30.0
 """How long a handler may outlive its worker."""
 STUCK_DELAY_SECONDS = 2 * STUCK_EXIT_SECONDS
-"""How long its message waits for the next worker."""
+"""How long the message of such a handler waits for the next worker. By then, this process has ended."""
 DEFAULT_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 """Shorter than the 30 seconds after which Kubernetes kills a pod."""
 
@@ -101,6 +110,7 @@ class Worker:
     ) -> None:
         if not 1 <= concurrency <= MAX_CONCURRENCY:
             raise ValueError(f"concurrency must be between 1 and {MAX_CONCURRENCY:,}, got {concurrency}.")
+        # These two conditions are negated so that they also reject NaN.
         if not shutdown_timeout_seconds >= 0:
             raise ValueError(f"shutdown_timeout_seconds must be at least 0, got {shutdown_timeout_seconds}.")
         if not time_limit_seconds > 0:
@@ -120,7 +130,9 @@ class Worker:
         self._impatient = asyncio.Event()
         """Set by a further Ctrl-C, which ends the wait for the handlers."""
         self._started: Future[None] = Future()
+        """Completes when the consumer has connected. `__enter__` waits for it."""
         self._ended: Future[None] = Future()
+        """Completes when a worker in a `with` block has stopped. `__exit__` waits for it."""
 
     def run(self) -> None:
         """Handle messages until `stop` is called, or until SIGTERM or SIGINT if this is the main thread.
@@ -139,6 +151,7 @@ class Worker:
             ConnectionLost: No node could be reached within 30 seconds of the start.
             RuntimeError: The worker has already run.
         """
+        # `after_loop` comes first, so its callbacks run only once the event loop has been closed.
         with ExitStack() as after_loop, loop_runner(new_event_loop()) as runner:
             if threading.current_thread() is not threading.main_thread():
                 runner.run(self.run_async())
@@ -160,6 +173,8 @@ class Worker:
         """End the process if an overdue handler blocks the event loop, which then cannot cancel it."""
         checked_at = monotonic()
         while not ended.wait(EXIT_SECONDS):
+            # Look for a call that was already overdue at the previous check. A working event loop would have
+            # dealt with that call since then.
             if message := self._handler.find_overdue(checked_at):
                 _exit(HandlerStuck(f"The event loop is blocked, and {describe(message)} is overdue."))
             checked_at = monotonic()
@@ -195,11 +210,13 @@ class Worker:
         self._set_soon(self._stopping)
 
     def _set_soon(self, event: asyncio.Event) -> None:
+        """Set an event of the worker's loop from any thread, or from a signal handler."""
         if self._loop is not None:
             with suppress(RuntimeError):  # The loop is closed, so the worker has stopped.
                 self._loop.call_soon_threadsafe(event.set)
 
     async def _serve(self) -> None:
+        """Start the consumer, and dispatch messages until this is cancelled or something fails."""
         self._handler.start(self._concurrency)
         ConsumerControl(self._consumer).attach_worker()
         await self._consumer.start()
@@ -208,6 +225,7 @@ class Worker:
             await race(self._dispatcher.run(), self._raise_failure())
 
     async def _wait_for_stop(self) -> None:
+        """Return when `stop` has been called. A consumer that is still starting gets a little more time."""
         await self._stopping.wait()
         if not self._started.done():
             await asyncio.sleep(JOIN_SECONDS)
@@ -233,10 +251,15 @@ class Worker:
         return unfinished_count
 
     async def _close(self, stuck: Collection[Hashable], is_running: Callable[[], bool]) -> None:
-        """Record the unfinished attempts, and close the consumer and the dispatcher even if that fails."""
+        """Record the unfinished attempts, and close the consumer and the dispatcher even if that fails.
+
+        `stuck` has the identities of the stuck handlers' messages. `is_running` tells whether any handler's
+        code is still running.
+        """
         close_seconds = CLOSE_SECONDS
         if stuck:  # If a stuck message's failure is not stored, it takes down the next worker too.
             close_seconds += self._shutdown_timeout_seconds
+        # Closing the consumer calls `on_revoked`, which must not get a handler's whole time limit.
         self._handler.callback_limit_seconds = max(CLOSE_SECONDS, self._shutdown_timeout_seconds)
 
         async with AsyncExitStack() as closing:
@@ -249,7 +272,10 @@ class Worker:
                 logger.warning("The worker could not record its unfinished attempts")
 
     async def _hand_over(self, stuck: Collection[Hashable], is_running: Callable[[], bool]) -> None:
-        """Keep other workers from the unfinished messages for as long as their handlers can run."""
+        """Let the cancelled handlers clean up, and then have the dispatcher report their messages.
+
+        If a handler is still running, the messages are delayed until this process has certainly ended.
+        """
         deadline = monotonic() + CLEAN_UP_SECONDS
         try:
             while is_running() and monotonic() < deadline:  # noqa: ASYNC110 - threads end the wait
@@ -262,6 +288,7 @@ class Worker:
             await self._dispatcher.hand_over(stuck, delay_seconds)
 
     async def _wait_for_handlers(self) -> None:
+        """Wait until the dispatcher's tasks have ended, for at most the shutdown timeout."""
         deadline = monotonic() + self._shutdown_timeout_seconds
         # The tasks change meanwhile: a last attempt adds a dead letter, and a handler can become stuck.
         while self._dispatcher.tasks and monotonic() < deadline:
@@ -269,10 +296,13 @@ class Worker:
 
     @contextmanager
     def _handling_signals(self) -> Iterator[None]:
+        """Stop the worker on SIGINT and SIGTERM within the block, and then restore the signal handlers."""
         process = current_process()
 
         def on_signal(number: int, _: object) -> None:
-            if number == signal.SIGTERM and current_process() != process:  # A handler has forked.
+            # A handler has forked, and its child has inherited this function. Give SIGTERM its earlier
+            # meaning there, because the child has no worker to stop.
+            if number == signal.SIGTERM and current_process() != process:
                 signal.signal(number, previous_handlers[signal.SIGTERM])
                 signal.raise_signal(number)
                 return
@@ -302,6 +332,7 @@ class Worker:
         return self
 
     def _run_in_background(self) -> None:
+        """Run the worker for a `with` block, and pass its error to `__enter__` or `__exit__`."""
         try:
             self.run()
         except BaseException as error:
@@ -311,6 +342,7 @@ class Worker:
             awaited_future.set_exception(error)
         else:
             self._ended.set_result(None)
+            # The worker was stopped before it had connected, and `__enter__` is still waiting.
             if not self._started.done():
                 self._started.set_result(None)
 

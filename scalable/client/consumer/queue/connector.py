@@ -17,7 +17,10 @@ from scalable.wire.frames import Hello, Subscribe
 
 
 class QueueConnector:
-    """Only a consumer that has never joined creates the subscription, so a deleted one stays deleted."""
+    """Opens the sockets of one queue consumer.
+
+    Only a consumer that has never joined creates the subscription, so a deleted one stays deleted.
+    """
 
     def __init__(
         self,
@@ -39,6 +42,11 @@ class QueueConnector:
         return self._spare.kept_ready(self._address, "queue", member.topic, member.subscription)
 
     async def connect(self, *, window_bytes: int) -> Connection:
+        """Open a socket on which the server may deliver `window_bytes` at first.
+
+        Until the consumer has joined and learnt the subscription's id, this also creates a missing
+        subscription.
+        """
         hello = self._membership.hello(window_bytes=window_bytes)
         if hello.subscription_id is not None:
             return await self._open(hello)
@@ -46,7 +54,8 @@ class QueueConnector:
         try:
             return await self._open(replace(hello, subscribe=self._describe_subscription()))
         except FrameInvalid:
-            # A 0.4 node does not know the field, and no node takes a very large checkpoint in a `hello`.
+            # A node of version 0.4 does not know `subscribe`, and no node takes a very large checkpoint in a
+            # `hello`.
             await asyncio.to_thread(self._create_by_rest)
             return await self._open(hello)
 
@@ -57,6 +66,7 @@ class QueueConnector:
         )
 
     def _describe_subscription(self) -> Subscribe:
+        # A stream's `register` frame describes the initial position with the same fields.
         start = registration(self._initial_position)
         return Subscribe(
             initial_position=start.initial_position,

@@ -1,4 +1,15 @@
-"""The queue consumer: unordered, shared delivery with individual acknowledgements."""
+"""The queue consumer: unordered, shared delivery with individual acknowledgements.
+
+The consumer ties together the *receive queue*, which holds all messages and acknowledgements, and one
+*fetcher* per socket, which exchanges them with the server. See docs/design/queues.md.
+
+* A *claim* is the consumer's exclusive right to a delivered message. It lasts one *lease* unless renewed. To
+  *release* a message is to give its claim up, so that any consumer can get it.
+* A *reservation* is an acknowledgement in an open transaction.
+* A *suspect* is a message that may have crashed a consumer. While one is being *isolated*, other buffered
+  messages may have to wait (isolation.py).
+* The *watch* is a further socket, which reports the topic's segments.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +66,7 @@ class NegativeAckBackoff(NamedTuple):
 
     def delay_seconds(self, deliveries: int) -> float:
         """Return the delay for a message that has been delivered `deliveries` times (at least 1)."""
+        # The exponent is capped so that the power cannot overflow a float.
         growth = self.multiplier ** min(deliveries - 1, 64)
         return min(self.max_seconds, self.min_seconds * growth)
 
@@ -77,6 +89,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     _declared_options = QueueOptions
     _default_prefetch_messages = DEFAULT_QUEUE_PREFETCH_MESSAGES
     _recreates_topic = True
+    """Whether the watch may create a deleted topic again. A multi-topic consumer turns this off."""
 
     def __init__(
         self,
@@ -117,7 +130,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._dead_letter_tasks: dict[tuple[int, int], asyncio.Task[None]] = {}
         """The dead letters that are being published, by segment id and offset."""
         self._dead_letter_error: DeadLetterFailed | None = None
+        """Why the last attempt to publish a dead letter failed, until a receive call has raised it."""
         self._lost_batch: StoredBatchLost | None = None
+        """The server's report of a batch that it cannot read, until a receive call has raised it."""
 
         self._watch = AsyncTopologyWatch(
             self._address,
@@ -188,6 +203,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             raise
 
     def _run(self) -> None:
+        """Start the background tasks that connect the sockets and follow the watch."""
         self._reservation_sender.start()
         self._add_fetchers()
         self._tasks.append(asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}"))
@@ -229,6 +245,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         try:
             if self._failure is None and self._fetcher_tasks:
                 async with time_limit(timeout_seconds):
+                    # Publishing a dead letter acknowledges its original, so the dead letters come first.
                     await self._flush_dead_letters()
                     await self._wait_for_acks()
                     self._advance(State.LEAVING)
@@ -241,7 +258,10 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             await self._stop()
 
     async def _flush_dead_letters(self) -> None:
-        """Wait for dead letters in flight. Releasing them now would store them twice."""
+        """Give each remaining dead letter one attempt, and wait for the results.
+
+        A message that was released during its publication would be stored as a dead letter twice.
+        """
         if self._dead_letters is not None:
             self._receive_queue.isolation.release_rejected()
             self._schedule_dead_letters(self._dead_letters)
@@ -250,6 +270,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             await asyncio.gather(*self._dead_letter_tasks.values())
 
     async def _stop(self) -> None:
+        """End all tasks and close all sockets, without sending anything more."""
         self._mark_closed()
 
         tasks = [*self._fetcher_tasks, *self._tasks, *self._dead_letter_tasks.values()]
@@ -272,14 +293,20 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         return self._receive_queue.take_ordinary(monotonic())
 
     def _peek(self, limit: int) -> list[QueueMessage]:
+        """Return the next messages as one batch. A message that has failed before comes alone."""
         self._receive_queue.isolation.start_batch()
         return self._receive_queue.peek(monotonic(), limit)
 
     def _take(self, messages: list[QueueMessage], batch_size: int) -> None:
+        """Mark the messages as received, and remember which of them shared a batch."""
         mark_batches(self._receive_queue.take(messages, monotonic()), batch_size)
 
     def _raise_before_waiting(self) -> None:
-        """Raise each problem once, after the readable messages. It is reported again while it lasts."""
+        """Raise the consumer's failure, or else a problem that the consumer survives.
+
+        Such a problem is a failed dead letter or a lost batch. It is raised once per report, and only when no
+        message can be received. The reports repeat while the problem lasts.
+        """
         self._raise_failure()
         self._raise_dead_letter_error()
         if self._lost_batch is not None and not any(self._receive_queue.prefetched()):
@@ -307,6 +334,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._receive_queue.demand = self._receive_queue.isolation.demand = demand
 
     def _return_unhandled(self, message: QueueMessage, delay_seconds: float) -> None:
+        """Release a delivery that a worker did not pass to its handler, without counting an attempt."""
         self._receive_queue.return_unhandled(message, delay_ms=round(delay_seconds * 1_000))
         self._wake_fetchers()
         self._notify_if_isolating()
@@ -325,10 +353,14 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         if self._worker is None:
             self._acknowledge(messages, transaction)
         else:
+            # A blocking handler calls this in its own thread, but only the event loop may change the
+            # consumer.
             self._worker.call(self._acknowledge, list(messages), transaction)
 
     def _acknowledge(self, messages: Iterable[QueueMessage], transaction: BaseTransaction | None) -> None:
+        """Queue the acknowledgements, or with a transaction, their reservation. Runs in the event loop."""
         self._record_activity()
+        # This only wakes the send loops. They run after this method has queued the acknowledgements.
         for fetcher in self._fetchers:
             fetcher.on_acknowledged()
 
@@ -365,6 +397,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
 
     def extend_deadline(self, message: QueueMessage, seconds: float) -> bool:
         """Ask for more time to process a message. See `QueueConsumer.extend_deadline`."""
+        # Only a worker sets `demand`.
         if self._receive_queue.demand is not None:
             raise RuntimeError(
                 "A worker's time limit replaces its consumer's deadlines. "
@@ -382,6 +415,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._wake_fetchers()
 
     def _notify_if_isolating(self) -> None:
+        """Wake a waiting `receive` if a suspect is being isolated, because the next message may now start."""
         if self._receive_queue.isolation.is_active:
             self._notify()
 
@@ -392,9 +426,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             await self._wait_for_acks()
 
     async def _wait_for_acks(self) -> None:
+        """Send the queued acknowledgements, and wait until they and all reservations are confirmed."""
         self._send_acks()
         while self._receive_queue.has_unconfirmed_acks or self._reservation_sender.is_busy:
             self._raise_failure()
+            # The application is waiting for the consumer, so this time does not count as a stall.
             with self._poll_timer:
                 await self._changed.wait()
 
@@ -424,6 +460,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """Report attempts that time out, and give up the prefetched messages if the application stalls."""
         connected_at = monotonic()
         while True:
+            # Check several times per lease and per poll interval, so that neither is overrun by much.
             tick_seconds = self._receive_queue.lease_seconds * TICK_FRACTION
             await asyncio.sleep(
                 min(tick_seconds, self._poll_interval_seconds / 4, MAX_CHECK_INTERVAL_SECONDS)
@@ -433,11 +470,13 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
                 self._wake_fetchers()
             self._notify_if_isolating()
 
+            # An application that has asked for more time is not stalled.
             if self._receive_queue.is_extended(monotonic()):
                 self._poll_timer.reset()
             if self._dead_letter_tasks and self._is_stalled(connected_at):
                 # Releasing a dead letter that is being published would store it twice.
                 await asyncio.wait(self._dead_letter_tasks.values(), timeout=DEAD_LETTER_WAIT_SECONDS)
+            # Check again, because the application may have made progress during that wait.
             if self._is_stalled(connected_at):
                 await self._suspend_until_activity()
 
@@ -447,6 +486,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         return self._max_poll_interval_seconds or default_seconds
 
     def _is_stalled(self, connected_at: float) -> bool:
+        """Return whether the application has been idle for too long while prefetched messages wait for it.
+
+        The limit is the poll interval, or just the acknowledgement timeout if a waiting message has been
+        delivered before. The time before `connected_at` does not count.
+        """
         idle_seconds = min(self._poll_timer.idle_seconds, monotonic() - connected_at)
         prefetched = self._receive_queue.prefetched()
 
@@ -459,6 +503,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         return any(claimed.suspect or claimed.message.deliveries > 1 for claimed in prefetched)
 
     async def _suspend_until_activity(self) -> None:
+        """Release all messages and disconnect, until the application calls the consumer again."""
         logger.warning(
             "Consumer %s of %s has made no progress for %.1f s and releases its messages. If handlers need "
             "more time, extend their deadline or raise ack_timeout_seconds and max_poll_interval_seconds.",
@@ -486,6 +531,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._notify()
 
     def _attach_new_segments(self) -> None:
+        """Have the fetchers attach new segments, and add sockets if those of a running consumer are full."""
         if self._fetchers and self._state < State.LEAVING:
             self._add_fetchers()
         self._wake_fetchers()
@@ -504,6 +550,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._notify()
 
     def _schedule_dead_letters(self, dead_letters: DeadLetterPublisher) -> None:
+        """Start a task for each message that has exceeded `max_deliveries` and has no task yet."""
         for claimed in self._receive_queue.dead_messages():
             location = claimed.message.message_id.segment_id, claimed.offset
             if location not in self._dead_letter_tasks:
@@ -514,6 +561,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
     async def _publish_dead_letter(
         self, dead_letters: DeadLetterPublisher, claimed: Claimed, location: tuple[int, int]
     ) -> None:
+        """Store a dead letter and acknowledge its original. `location` is its key in `_dead_letter_tasks`."""
         try:
             attempts = claimed.message.deliveries - 1  # The application does not get this delivery.
             if await dead_letters.publish(claimed.message, attempts, claimed.reason):

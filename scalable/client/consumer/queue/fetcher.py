@@ -1,4 +1,16 @@
-"""The queue socket: attach segments, grant permits, send acknowledgements and renew claims."""
+"""The queue socket: attach segments, grant permits, send acknowledgements and renew claims.
+
+* To *attach* a segment is to ask the server for its messages. A *drained* segment is sealed and fully
+  acknowledged, and needs no attaching unless a seek *reopens* it.
+* A *claim* is the consumer's exclusive right to a delivered message. It lasts one *lease* unless renewed.
+* Three things limit the deliveries: each segment's *permits* (one per message), the socket's *window* in
+  bytes, and under a worker, the socket's *limit* in messages (demand.py).
+* An *outcome* is an acknowledgement, or a negative one, which *returns* the message to the server.
+* A *suspect* may have crashed a consumer. The server must record its *attempt* before it runs (isolation.py).
+
+The consumer only changes its state and wakes the send loop. That loop calls the `_take_*` methods, which
+return the frames that are due and record them as sent. See docs/design/queues.md.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +101,9 @@ class QueueFetcher:
 
         self._prefetch = prefetch
         self._message_window: MessageWindow | None = None
+        """The limit in messages. Only a worker's consumer has one."""
         self._is_buffer_full = False
+        """Whether at least half of the byte budget is in use, so taking a message may reopen the window."""
         self._has_many_buffered = False
         """Whether `MAX_BUFFERED_SEGMENTS` segments have prefetched messages."""
 
@@ -100,6 +114,7 @@ class QueueFetcher:
 
         self._ack_timeout_seconds = ack_timeout_seconds
         self._renew_at = 0.0
+        """When the claims of the buffered messages are next renewed."""
         self._last_tick = 0.0
         self._arrived_after = 0.0
         """The frames being read arrived after this time. See `_track_arrival_time`."""
@@ -114,7 +129,11 @@ class QueueFetcher:
         self._wake.set()
 
     def on_buffer_change(self, segment: QueueSegment) -> None:
-        """Wake the send loop if it must report an attempt, or if permits or the window may be free."""
+        """React to messages that have left a segment's buffer, or to a suspect that is about to start.
+
+        Wake the send loop only if it may have a frame to send: the suspect's attempt, a larger window, more
+        permits or a higher limit.
+        """
         may_resume = self._is_buffer_full or (self._has_many_buffered and not segment.buffer)
         are_permits_due = segment.owed_permits * 2 >= segment.granted_permits
         if segment.starting or may_resume or are_permits_due:
@@ -123,6 +142,10 @@ class QueueFetcher:
             self._message_window.on_taken()
 
     def on_acknowledged(self) -> None:
+        """Wake the send loop for a new acknowledgement, unless it is already collecting them for later.
+
+        While a suspect is being isolated, the application's next message waits for the acknowledgement.
+        """
         if not self._delays_acks or self._receive_queue.isolation.is_active:
             self._wake.set()
 
@@ -148,6 +171,7 @@ class QueueFetcher:
                 )
 
     async def _session(self) -> None:
+        """Connect, and exchange frames until the socket fails, or the fetcher leaves or is suspended."""
         window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
         connection = await self._connector.connect(window_bytes=window.limit_bytes)
         if self._receive_queue.demand is not None:
@@ -155,6 +179,7 @@ class QueueFetcher:
 
         try:
             self._on_welcome(connection)
+            # The consumer does not attach the drained segments, so it must be told if one reopens.
             if connection.welcome.drained_segments:
                 await connection.send(WatchDrained())
             await race(
@@ -169,11 +194,14 @@ class QueueFetcher:
             await connection.close()
 
     def _on_welcome(self, connection: Connection) -> None:
+        """Apply the server's first frame: the subscription's id, the timeout and the drained segments."""
         welcome = connection.welcome
         self._membership.pin(welcome.incarnation, welcome.subscription_id)
         self.has_connected = True
         self.backoff.reset()
 
+        # A message can be up to one renewal interval into its lease when the application receives it. The
+        # lease is longer than the timeout by that interval, so the application still gets the whole timeout.
         timeout_seconds = self._ack_timeout_seconds or welcome.ack_timeout_ms / 1_000
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
         self._renew_at = monotonic() + self._renewal_seconds
@@ -192,6 +220,7 @@ class QueueFetcher:
     # Sending
 
     async def _send(self, connection: Connection, window: ReceiveWindow) -> None:
+        """Send the frames that are due after each wake-up, and release all messages at the end."""
         while not (self._leaving or self._suspended):
             self._wake.clear()
             prefetch = self._prefetch.within(connection.welcome.permits)
@@ -219,6 +248,10 @@ class QueueFetcher:
         await _send_together(connection, [Window(limit_bytes=0), *outcomes])
 
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
+        """Return all frames that are due, in the order in which the server must apply them.
+
+        `prefetch` is the number of messages that each segment may buffer.
+        """
         queue = self._receive_queue
         now = monotonic()
         segments = queue.busy_segments(self._socket)
@@ -238,14 +271,17 @@ class QueueFetcher:
             if segment.attached:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
-            # Wait for earlier acknowledgements first, or the server could redeliver their messages.
+            # Attach only once earlier acknowledgements are confirmed, or the server could redeliver their
+            # messages.
             elif not (segment.paused or segment.has_unconfirmed_acks):
                 frames.append(self._attach(segment, prefetch))
 
             if segment.is_idle:
                 queue.mark_idle(segment)
 
-        if any(segment.dead for segment in segments):  # A rejected message gets there without a frame.
+        # The consumer looks for dead letters in `on_change`. A rejected last attempt becomes one without any
+        # frame from the server, so nothing else would call that.
+        if any(segment.dead for segment in segments):
             self._on_change()
         return frames
 
@@ -275,6 +311,11 @@ class QueueFetcher:
         return [] if limit is None else [QueueLimit(messages=limit)]
 
     def _take_renewals(self, segment: QueueSegment, now: float, *, is_due: bool) -> list[QueueRequest]:
+        """Return a segment's `renew` frames.
+
+        They report a suspect's attempt, renew the buffered messages if that `is_due`, and renew the running
+        messages that need more time.
+        """
         queue = self._receive_queue
         frames: list[QueueRequest] = []
         if attempt := queue.take_attempt(segment, now):
@@ -285,9 +326,12 @@ class QueueFetcher:
         return frames
 
     def _take_outcomes(self, segments: list[QueueSegment], now: float) -> list[QueueRequest]:
+        """Return the frames for the queued outcomes, or none while acknowledgements are being collected."""
         self._receive_queue.isolation.release_rejected()
 
         segments_with_outcomes = [segment for segment in segments if segment.acknowledged or segment.returned]
+        # Negative acknowledgements never wait. Nor do the acknowledgements of a detached segment, because the
+        # segment is not attached again until they are confirmed.
         is_due = (
             now >= self._next_ack_at
             or self._receive_queue.isolation.is_active  # The application waits for the confirmation.
@@ -306,6 +350,7 @@ class QueueFetcher:
         return frames
 
     def _attach(self, segment: QueueSegment, prefetch: int) -> QueueAttach:
+        """Mark a segment as attached, and return the frame that asks for its messages."""
         segment.attached = True
         return QueueAttach(
             segment_id=segment.segment_id,
@@ -327,6 +372,7 @@ class QueueFetcher:
             self._last_tick = monotonic()
 
     async def _receive(self, connection: Connection, window: ReceiveWindow) -> None:
+        """Apply the server's frames until the socket fails."""
         while True:
             frame = await connection.receive()
             if isinstance(frame, QueueDeliveries):
@@ -353,6 +399,7 @@ class QueueFetcher:
         self._receive_queue.deliver(delivery, self._arrived_after)
 
     def _on_state(self, frame: SegmentDone | SegmentReopened | Detached) -> None:
+        """Apply the news that a segment is drained, has been reopened by a seek, or was detached."""
         if isinstance(frame, SegmentDone):
             self._receive_queue.on_drained(frame.segment_id)
         elif isinstance(frame, SegmentReopened):
@@ -363,6 +410,7 @@ class QueueFetcher:
             segment.drop_claims()  # The server released them after an error.
 
     def _on_error(self, frame: ErrorFrame) -> None:
+        """Handle an error that leaves the socket open. Most such errors concern one segment."""
         error = error_from_frame(frame)
         if isinstance(error, StoredBatchLost):
             self._on_lost_batch(error)
@@ -375,28 +423,34 @@ class QueueFetcher:
             if segment is not None:
                 self._receive_queue.discard(segment.segment_id)
         elif segment is None:
+            # The error names no segment, or one that the consumer has dropped and no longer cares about.
             level = logging.WARNING if frame.segment_id is None else logging.DEBUG
             logger.log(level, "consumer %s: %s", self._consumer, error)
         elif isinstance(error, CursorReset):
+            # A seek has invalidated acknowledgements that were sent for the cursor's earlier incarnation.
             self._receive_queue.on_cursor_reset(segment.segment_id, error.incarnation, error.current)
         else:
             logger.warning("consumer %s, segment %s: %s", self._consumer, segment.segment_id, error)
             self.interruptions += 1  # The server detaches the segment and releases its claims.
             if isinstance(error, PositionInvalid):
+                # The server has refused the acknowledged offsets, and would refuse them again.
                 segment.sent.clear()
             segment.paused = True
             asyncio.get_running_loop().call_later(RETRY_SECONDS, self._resume, segment)
 
     def _resume(self, segment: QueueSegment) -> None:
+        """Attach a segment again after an error, once its acknowledgements have been repeated."""
         segment.paused = False
         segment.resend_acks()
         self.wake()
 
 
 async def _send_together(connection: Connection, frames: list[QueueRequest]) -> None:
+    """Send the frames in order, combined into as few as their size allows."""
     for group in group_by_ranges(frames, _size_in_ranges):
         await connection.send(QueueBatch(frames=group) if len(group) > 1 else group[0])
 
 
 def _size_in_ranges(frame: QueueRequest) -> int:
+    """Estimate a frame's size in offset ranges, the unit in which `group_by_ranges` limits a group."""
     return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | NegativeAck | Renew) else 0)

@@ -4,6 +4,15 @@ A message that has failed before gets a batch of its own. After a crash, the ser
 worker's messages the application was processing, so all of them become *suspects*. So do messages that fail
 together on their last attempt. A suspect reaches the application only after the server has recorded the
 attempt. Its last attempt also runs alone, so that a concurrent handler cannot take it down. Performs no I/O.
+
+* A *batch* is the messages that one receive call returns to the application.
+* A *last attempt* is one whose failure makes the message a dead letter.
+* A message is *waiting* while it is prefetched, and *running* once the application has received it.
+* A message is *reserved* if the application has acknowledged it in a transaction that is still open.
+
+Example: a consumer crashes with offsets 1 to 3, because of 2. The next consumer reports 1, receives it alone
+and acknowledges it. Only when that is stored does it report and receive 2. The next crash thus counts against
+2 only. See docs/design/queues.md#poison-messages.
 """
 
 from __future__ import annotations
@@ -27,7 +36,10 @@ WAIT_FRACTION = 1 / 4
 
 @dataclass(frozen=True, slots=True)
 class Attempt:
-    """An attempt to process a suspect. Its state is derived from the segment, so a lost claim ends it."""
+    """An attempt to process a message, usually a suspect.
+
+    Its state is derived from the segment, so the attempt ends by itself if the consumer loses the message.
+    """
 
     segment: QueueSegment
     claimed: Claimed
@@ -41,12 +53,16 @@ class Attempt:
         return self.segment.running.get(self.claimed.offset) is self.claimed
 
     def is_reserved(self, started_after: float) -> bool:
-        """Return whether a recent attempt can still fail with its transaction."""
+        """Return whether the attempt began after `started_after`, and can still fail with its transaction.
+
+        The limit keeps a transaction that never ends from blocking other messages forever.
+        """
         work = self.claimed.transaction
         return work is not None and work.state == "OPEN" and self.claimed.started_at > started_after
 
     @property
     def has_unconfirmed_ack(self) -> bool:
+        """Whether the message is acknowledged, and the server's confirmation can still be expected."""
         return self.segment.attached and self.segment.is_acknowledged(self.claimed.message)
 
     def is_open(self, started_after: float) -> bool:
@@ -61,6 +77,7 @@ class SuspectIsolation:
 
     def __init__(self) -> None:
         self.segments: WeakSet[QueueSegment] = WeakSet()
+        """The segments that may have running messages."""
         self.transactions: WeakKeyDictionary[TransactionWork, Callable[[TransactionWork], None] | None] = (
             WeakKeyDictionary()
         )
@@ -72,6 +89,7 @@ class SuspectIsolation:
         """Set by a worker."""
 
         self._attempts: list[Attempt] = []
+        """The attempts of suspects that were still open at the last `_may_start`."""
         self._error: LastAttemptShared | None = None
         """The error for the application's next receive call."""
         self._has_rejected = False
@@ -116,22 +134,26 @@ class SuspectIsolation:
             self._error = LastAttemptShared(transaction_id=transaction_id)
 
     def is_isolated(self, segment: QueueSegment, offset: int) -> bool:
+        """Return whether this message is a suspect on its last attempt, which must run alone."""
         return any(
             attempt.segment is segment and attempt.claimed.offset == offset and attempt.claimed.is_isolated
             for attempt in self._attempts
         )
 
     def admit(self, segment: QueueSegment, claimed: Claimed, now: float, ack_timeout_seconds: float) -> bool:
-        """Return whether the message may join the current batch.
+        """Return whether the message may join the current batch, and if so, count it as part of the batch.
 
-        For a suspect, this sets `segment.starting`, which makes the fetcher report the attempt.
+        An ordinary message always may, unless the batch is closed. A suspect is refused until the server has
+        recorded its attempt: this sets `segment.starting`, which makes the fetcher report the attempt.
         """
         if self._batch_is_closed:
             return False
 
+        # A message needs a batch of its own if it has failed before, or while a suspect's attempt is open.
         if claimed.alone or self._attempts:
             if self._batch_has_messages or not self._may_start(segment, claimed, now, ack_timeout_seconds):
                 return False
+            # `_may_start` has dropped the attempts that ended, so the batch may stay open after all.
             self._batch_is_closed = claimed.alone or bool(self._attempts)
 
         self._batch_has_messages = True
@@ -151,22 +173,28 @@ class SuspectIsolation:
         if waiting is None and claimed.suspect:
             self._attempts.append(Attempt(segment, claimed))
 
+        # A suspect's last attempt runs alone: it waits for the running messages, and others wait for it.
         has_last_attempt = any(attempt.claimed.last for attempt in self._attempts)
         if has_last_attempt and self._must_wait_for_handlers(now, ack_timeout_seconds):
             return False
 
+        # The server must record a suspect's attempt first, or another crash would not count.
         if claimed.suspect and not claimed.recorded:
             if not segment.is_reporting(claimed):
                 segment.starting = claimed
             return False
 
-        # If this message crashed the worker now, a successful attempt would count as a failure.
+        # Wait until the suspects' acknowledgements are stored. If this message crashed the process before
+        # that, their successful attempts would count as failures.
         return not any(attempt.has_unconfirmed_ack for attempt in self._attempts)
 
     def _must_wait_for_handlers(self, now: float, ack_timeout_seconds: float) -> bool:
-        if self.demand is not None:  # The worker's time limit ends the wait.
+        """Return whether a message must wait because the application is still processing others."""
+        # A worker knows whether any handler is running. Its time limit ends the wait.
+        if self.demand is not None:
             return self.demand.free_slots < self.demand.slots
 
+        # A suspect that was acknowledged in a transaction is no longer running, but can still fail.
         start_times = [attempt.claimed.started_at for attempt in self._running()]
         start_times += [
             attempt.claimed.started_at for attempt in self._attempts if attempt.claimed.transaction
@@ -183,13 +211,18 @@ class SuspectIsolation:
         return any(segment.running for segment in self.segments)
 
     def _running(self) -> list[Attempt]:
+        """Return an attempt for every running message, whether or not it is a suspect."""
         running = []
         for segment in self.segments:
             running += [Attempt(segment, claimed) for claimed in segment.running.values()]
         return running
 
     def mark_concurrent(self) -> None:
-        """Treat all running messages like a batch, because one handler may be delaying the others."""
+        """Treat all running messages like a batch, because one handler may be delaying the others.
+
+        If several are running, each of them gets a `batch`. That makes `Claimed.may_be_blamed` true for a
+        last attempt, so that a timeout makes the message a suspect instead of a dead letter.
+        """
         running = self._running()
         if len(running) > 1:
             for attempt in running:
@@ -201,9 +234,9 @@ class SuspectIsolation:
         claimed.rejected = self._has_rejected = True
 
     def release_rejected(self) -> None:
-        """Release the rejected messages of finished batches.
+        """Release the rejected messages of each batch in which no other message is still running.
 
-        The failure counts if a batch has only one. Several messages that fail together become suspects.
+        If only one message of a batch was rejected, its failure counts. Several become suspects instead.
         """
         if not self._has_rejected:
             return
@@ -211,16 +244,21 @@ class SuspectIsolation:
         running = self._running()
         unfinished_batches = {attempt.claimed.batch for attempt in running if not attempt.claimed.rejected}
         failures_by_batch = Counter(attempt.claimed.batch for attempt in running if attempt.claimed.rejected)
+        # Rejections in unfinished batches remain for a later call.
         self._has_rejected = not unfinished_batches.isdisjoint(failures_by_batch)
 
         for attempt in running:
             claimed = attempt.claimed
+            # A running message outside the unfinished batches is a rejected one.
             if claimed.batch not in unfinished_batches:
                 attempt.segment.fail_attempt(claimed.offset, suspect=failures_by_batch[claimed.batch] > 1)
 
 
 def mark_batches(claims: list[Claimed], batch_size: int) -> None:
-    """Record which of the claims the application received together."""
+    """Give the messages that the application received together the same `batch` marker.
+
+    The application received `claims` in this order, in calls of `batch_size` messages.
+    """
     if batch_size > 1:
         # The loop ends early, because a last batch of one message needs no mark.
         for start in range(0, len(claims) - 1, batch_size):

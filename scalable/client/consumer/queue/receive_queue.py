@@ -1,4 +1,19 @@
-"""A queue consumer's prefetched messages, claims and unconfirmed acknowledgements. Performs no I/O."""
+"""A queue consumer's prefetched messages, claims and unconfirmed acknowledgements. Performs no I/O.
+
+* A *claim* is the consumer's exclusive right to a delivered message. It lasts one *lease*, unless a *renewal*
+  starts the lease again. To *release* or *return* a message is to give its claim up.
+* A message is *buffered* until the application receives it, and then *running* until its outcome. A *dead*
+  message has exceeded `max_deliveries`, and waits to be published as a dead letter.
+* A *permit* lets the server deliver one more message of a segment. It is *owed* once that message has left
+  the buffer.
+* A cursor's *incarnation* changes with each seek, which invalidates all earlier deliveries.
+* A *suspect* is a message that may have crashed a consumer (isolation.py).
+* A segment is *retained* until it is *pruned* from the topic. It is *drained* if it is sealed and fully
+  acknowledged. A *fetcher* runs one socket, and *attaches* the other segments to get their messages.
+
+Example: an acknowledgement timeout of 30 seconds gives a lease of 40. Buffered messages are renewed every 10
+seconds, and discarded after 20 without a renewal. See docs/design/queues.md.
+"""
 
 from __future__ import annotations
 
@@ -73,6 +88,7 @@ class QueueReceiveQueue:
         """The segments that may have prefetched messages, next first."""
         self._request_ids = count(1)
         self.lease_seconds = 0.0
+        """How long a claim lasts. The fetcher sets this when it connects."""
 
         self.isolation = SuspectIsolation()
         self.demand: Demand | None = None
@@ -107,11 +123,16 @@ class QueueReceiveQueue:
         self._add(self._retained - previously_retained)
 
     def on_welcome(self, socket: int, drained: set[int], *, max_attached: int = 0) -> None:
-        """Start again from a new session's drained segments, because a seek may have reopened others."""
+        """Redistribute the segments when a socket has connected and learnt the `drained` ones.
+
+        The list replaces the earlier one, because a seek may have reopened segments meanwhile. `max_attached`
+        is the node's limit on the segments of one socket, or 0 if the node does not say.
+        """
         segments = self._segments_by_socket[socket]
         for segment_id in drained & segments.keys():
             self.discard(segment_id)
 
+        # On a large topic, the node allows more than MAX_ATTACHED. The socket may use all of that extra.
         capacity = SEGMENTS_PER_SOCKET + max(0, max_attached - MAX_ATTACHED)
         self._capacities[socket] = capacity
         # The previous node may have allowed more segments. The excess moves to other sockets. Segments with
@@ -120,7 +141,8 @@ class QueueReceiveQueue:
         for segment in by_priority[capacity:]:
             self.discard(segment.segment_id)
 
-        self._drained = drained - self.segments.keys()  # The other sockets report their own segments.
+        # A segment that another socket serves stays until that socket reports it as drained.
+        self._drained = drained - self.segments.keys()
         self._add(self._retained)
 
     def on_drained(self, segment_id: int) -> None:
@@ -129,12 +151,15 @@ class QueueReceiveQueue:
             self.discard(segment_id)
 
     def on_reopened(self, segment_id: int) -> None:
+        """Serve a drained segment again, because a seek has given it unacknowledged messages."""
         if self._drained:
             self._drained.discard(segment_id)
         self._add({segment_id} & self._retained)
 
     def _add(self, segment_ids: set[int]) -> None:
+        """Assign a socket to each of these segments, unless it is drained or already has one."""
         if self._drained is None:
+            # It is not yet known which segments are drained. `on_welcome` adds all the others.
             return
 
         for segment_id in sorted(segment_ids - self._drained):
@@ -161,6 +186,7 @@ class QueueReceiveQueue:
         self.isolation.segments.discard(segment)
 
     def _choose_socket(self) -> int:
+        """Return the index of the first socket with room for a segment. Add a socket if all are full."""
         for socket, segments in enumerate(self._segments_by_socket):
             if len(segments) < self._capacities.get(socket, SEGMENTS_PER_SOCKET):
                 return socket
@@ -174,6 +200,7 @@ class QueueReceiveQueue:
         return len(self._segments_by_socket)
 
     def discard(self, segment_id: int) -> None:
+        """Forget a segment, with its messages and its unconfirmed acknowledgements."""
         segment = self.segments.pop(segment_id, None)
         if segment is not None:
             segment.on_connection_lost()
@@ -182,6 +209,7 @@ class QueueReceiveQueue:
             self.mark_idle(segment)
 
     def on_connection_lost(self, socket: int) -> None:
+        """Drop the claims of a socket's segments, and have its fetcher attach the segments again."""
         for segment in self._segments_by_socket[socket].values():
             segment.on_connection_lost()
             self.use_segment(segment.segment_id)
@@ -201,12 +229,17 @@ class QueueReceiveQueue:
             self._begin_incarnation(segment, delivery.incarnation)
 
         for claims in self._decode(delivery, since):
+            # The messages of one range have the same delivery count, so the first one stands for all.
             buffer = segment.dead if self.is_dead(claims[0].message) else segment.buffer
             buffer.extend(self._replace_copies(segment, claims))
         self._rotation[segment] = None
 
     def _replace_copies(self, segment: QueueSegment, claims: list[Claimed]) -> list[Claimed]:
-        """Drop the earlier deliveries of consecutive messages. Return the unacknowledged messages."""
+        """Return those of a range's newly delivered messages that belong in the buffer.
+
+        That is normally all of them. In a redelivery, the new claims replace any earlier ones, and the
+        messages that the application has already acknowledged are left out.
+        """
         is_new = claims[0].offset >= segment.seen_end
         segment.seen_end = max(segment.seen_end, claims[-1].offset + 1)
         if is_new:
@@ -237,6 +270,8 @@ class QueueReceiveQueue:
 
         # The node usually cuts the batch down to the claimed messages. If it cannot, it sends them all.
         is_cut = len(records) == sum(delivered.end - delivered.first for delivered in delivery.ranges)
+        # For the offsets 12, 13 and 17 of a batch at 10, a cut batch has the records at the indexes 0, 1 and
+        # 2. An uncut batch has them at 2, 3 and 7.
         end_index = 0
         for delivered in delivery.ranges:
             start_index = end_index if is_cut else delivered.first - delivery.base_offset
@@ -252,12 +287,14 @@ class QueueReceiveQueue:
         since: float,
     ) -> list[Claimed]:
         """Build the messages of one claimed range, which all have the same history of deliveries."""
-        # An unreported delivery may never have reached the application. It does not count towards
-        # `max_deliveries`, but the message may have crashed its worker.
+        # An earlier delivery is unreported if its claim ended without an outcome, as in a crash. It may never
+        # have reached the application, so it does not count towards `max_deliveries`. But the message may
+        # have caused the crash, so it is a suspect.
         reported_deliveries = delivered.deliveries - delivered.unreported
         is_suspect = delivered.unreported > 0 and self._max_deliveries is not None
         deliveries = reported_deliveries if is_suspect else delivered.deliveries
         is_last = deliveries == self._max_deliveries
+        # The count includes this delivery, so more than one means that an earlier attempt has failed.
         runs_alone = is_suspect or reported_deliveries > 1
 
         topic = self._membership.topic
@@ -282,7 +319,10 @@ class QueueReceiveQueue:
         return claims
 
     def peek(self, now: float, limit: int) -> list[QueueMessage]:
-        """Return up to `limit` more messages for the batch. Each segment in turn gives what it has."""
+        """Return up to `limit` buffered messages for the application's next batch, without removing them.
+
+        Each segment in turn gives all that it has. `take` moves a segment to the back, so none is starved.
+        """
         messages: list[QueueMessage] = []
         empty_segments = []
         for segment in self._rotation:
@@ -320,7 +360,11 @@ class QueueReceiveQueue:
         return messages
 
     def take_ordinary(self, now: float) -> QueueMessage | None:
-        """Take the next message in the usual case, in which it is neither expired nor isolated."""
+        """Take the next message, as a shortcut for `peek` and `take`.
+
+        Return None unless this is the usual case: the first segment has a message that has not expired or
+        failed before, and no suspect is being isolated.
+        """
         segment = next(iter(self._rotation), None)
         if segment is None or not segment.buffer or self.isolation.is_active:
             return None
@@ -333,7 +377,11 @@ class QueueReceiveQueue:
         return claimed.message
 
     def take(self, messages: Sequence[QueueMessage], now: float) -> list[Claimed]:
-        """Remove peeked messages from the buffer, and return the claims that are now `running`."""
+        """Remove peeked messages from the buffer, and return the claims that are now `running`.
+
+        Running messages are tracked only to count their attempts or to renew them for a worker. Without
+        `max_deliveries` or a worker, the result is therefore empty.
+        """
         tracks_running = self._max_deliveries is not None or self.demand is not None
         started: list[Claimed] = []
         segments = {}
@@ -392,13 +440,19 @@ class QueueReceiveQueue:
             segment.discard(offset)
 
     def return_message(self, message: QueueMessage, *, delay_ms: int, reason: str | None = None) -> None:
-        """Queue a negative acknowledgement that requests redelivery after `delay_ms`."""
+        """Queue a negative acknowledgement that requests redelivery after `delay_ms`.
+
+        Nothing is sent if a seek or a later delivery has overtaken this one, or if the message is already
+        dead.
+        """
         segment = self.find_segment(message)
         offset = message.message_id.offset
         if segment is None or message.incarnation != segment.incarnation or offset in segment.dead:
             return
+        # Under a worker, a received message is in `running` for as long as its claim lasts. After that,
+        # send nothing: the frame names only the offset, and could end a newer claim on the message.
         if self.demand is not None and not segment.is_running(message):
-            return  # Its claim has ended. The frame names only the offset, so it could end the next claim.
+            return
 
         claimed = segment.running.get(offset)
         latest_delivery = claimed or segment.buffer.get(offset)
@@ -407,9 +461,12 @@ class QueueReceiveQueue:
 
         if claimed is not None:
             claimed.reason = reason
+        # If the claim had expired, a redelivered copy may be buffered. The frame releases that copy too.
         if segment.buffer.remove(offset) is not None:
             segment.owed_permits += 1
 
+        # A last attempt that shared its batch waits for the rest of the batch. If other messages fail too,
+        # this one may be innocent, and must not become a dead letter.
         if claimed is not None and claimed.may_be_blamed:
             self.isolation.reject(claimed)
         else:
@@ -436,9 +493,11 @@ class QueueReceiveQueue:
             # With `max_deliveries`, every running message is tracked, so this attempt has ended.
             if self._max_deliveries is not None:
                 return False
+            # The message has been delivered again, or is already finished.
             if offset in segment.buffer or segment.is_acknowledged(message):
                 return False
-            # The age of the claim is unknown, so it must not count as fresh.
+            # Start to track the message. The age of its claim is unknown, so make it old enough for
+            # `take_extensions` to renew it at once. It has left the buffer, and so has no size.
             since = now - 2 * self.lease_seconds * FRESH_FRACTION
             segment.running[offset] = Claimed(message, since, size_bytes=0, started_at=now)
 
@@ -458,9 +517,11 @@ class QueueReceiveQueue:
         return max(claimed.started_at + self.ack_timeout_seconds, claimed.extended_until)
 
     def take_extensions(self, segment: QueueSegment, now: float) -> list[Renew]:
-        """Return frames that renew the claims that would end before the deadlines of their messages.
+        """Return frames that renew the claims of running messages that need more time.
 
-        Each message has its own frame, so that the loss of one claim does not affect the others.
+        A message needs more time if its deadline is later than its claim allows. A worker's messages have no
+        deadline here, and are renewed until their outcome. Each message has its own frame, so that the loss
+        of one claim does not affect the others.
         """
         segment.has_new_deadline = False
         renewing = {renewal.running for renewal in segment.renewals.values()}
@@ -468,6 +529,7 @@ class QueueReceiveQueue:
         frames = []
         for offset, claimed in segment.running.items():
             is_fresh = now - claimed.since < self.lease_seconds * FRESH_FRACTION
+            # `expire_attempts` gives the message up at this time, unless its claim has been renewed.
             report_at = claimed.since + self.lease_seconds * REPORT_FRACTION
             lasts_until_deadline = self.demand is None and self._deadline(claimed) <= report_at
             if is_fresh or lasts_until_deadline or claimed in renewing:
@@ -480,13 +542,16 @@ class QueueReceiveQueue:
         return frames
 
     def expire_attempts(self, now: float) -> bool:
-        """Report the messages whose handlers are about to time out. Return whether any report is unsent.
+        """Fail the running messages whose deadline has passed, or whose claim is about to expire.
+
+        Each gets a negative acknowledgement, the *report*. Return whether the fetchers have any to send.
 
         A claim that merely expires is not counted as a failed attempt, because the server cannot know whether
         the application saw the message. The report delays the redelivery until the deadline, so the
         handler can still finish in time.
         """
         if self.demand is not None:
+            # A worker enforces its own time limit instead.
             return False
 
         expired = []
@@ -499,6 +564,8 @@ class QueueReceiveQueue:
                 elif not left_seconds or age_seconds >= self.lease_seconds * REPORT_FRACTION:
                     expired.append((segment, claimed, round(left_seconds * 1_000)))
 
+        # One slow handler may have delayed the others. If several messages are running, a last attempt that
+        # times out therefore makes its message a suspect, and not a dead letter.
         if expired:
             self.isolation.mark_concurrent()
         for segment, claimed, delay_ms in expired:
@@ -506,7 +573,11 @@ class QueueReceiveQueue:
         return any(segment.returned for segment in self._busy)
 
     def fail_attempts(self, socket: int) -> None:
-        """Release the socket's messages that the application is still processing."""
+        """Release the socket's running messages, because the consumer is closing or has stalled.
+
+        Each counts as a failed attempt. Under a worker it does not, because the worker has already rejected
+        the messages that were at fault.
+        """
         self.isolation.release_rejected()
         self.isolation.mark_concurrent()
 
@@ -529,8 +600,9 @@ class QueueReceiveQueue:
     # Frames
 
     def take_outcomes(self, segment: QueueSegment) -> list[QueueRequest]:
-        """Return frames for the queued acknowledgements, followed by the negative ones."""
+        """Return frames for the queued acknowledgements and then the negative ones, and mark them as sent."""
         frames: list[QueueRequest] = []
+        # A frame names one incarnation, but acknowledgements from before a seek may still be queued.
         for incarnation in sorted({ack_incarnation for ack_incarnation, _ in segment.acknowledged}):
             offsets = [
                 offset for ack_incarnation, offset in segment.acknowledged if ack_incarnation == incarnation
@@ -553,7 +625,8 @@ class QueueReceiveQueue:
 
     def take_renewals(self, segment: QueueSegment, now: float) -> list[QueueRequest]:
         """Return frames that renew the claims on buffered messages, unless a renewal is in flight."""
-        # The other kinds of renewal are each about one message.
+        # Look only for an earlier renewal of the buffer. The reports of attempts and the renewals of running
+        # messages are each about one message.
         if any(renewal.attempt is None and renewal.running is None for renewal in segment.renewals.values()):
             return []
 
@@ -567,7 +640,10 @@ class QueueReceiveQueue:
         ]
 
     def take_attempt(self, segment: QueueSegment, now: float) -> Renew | None:
-        """Return the frame that reports the attempt of a suspect, unless it was sent already."""
+        """Return the frame that tells the server that the suspect in `segment.starting` is about to run.
+
+        Return None if there is no such suspect, if it has left the buffer, or if it was reported already.
+        """
         claimed, segment.starting = segment.starting, None
         if claimed is None or segment.buffer.get(claimed.offset) is not claimed:
             return None
@@ -580,7 +656,12 @@ class QueueReceiveQueue:
         return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:
-        """Extend the leases from the time of the request. If any claim was lost, release them all."""
+        """Apply the server's answer to a renewal. `complete` says whether all its claims were still valid.
+
+        If so, their leases start again from the time of the request, the earliest at which the server can
+        have renewed them. If not, the answer does not say which claim was lost, so all the renewal's buffered
+        messages are released.
+        """
         segment = self.segments.get(segment_id)
         if segment is None:
             return
@@ -588,6 +669,7 @@ class QueueReceiveQueue:
         if renewal is None:
             return
 
+        # A running message cannot be taken from the application, so a lost claim just keeps its old lease.
         if renewal.running is not None:
             if complete:
                 renewal.running.since = max(renewal.running.since, renewal.requested_at)
@@ -612,7 +694,11 @@ class QueueReceiveQueue:
             segment.sent -= {(incarnation, offset) for first, end in ranges for offset in range(first, end)}
 
     def on_cursor_reset(self, segment_id: int, rejected: int, current: int) -> None:
-        """Drop the acknowledgements that a cursor reset has invalidated."""
+        """Drop the acknowledgements that a cursor reset has invalidated.
+
+        The server has `rejected` an acknowledgement of that incarnation, because the cursor now has the
+        `current` one.
+        """
         segment = self.segments.get(segment_id)
         if segment is None:
             return

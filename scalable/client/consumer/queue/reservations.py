@@ -1,4 +1,12 @@
-"""Acknowledge queue messages in a transaction. Once they are reserved, the server handles the outcome."""
+"""Acknowledge queue messages in a transaction. Once they are reserved, the server handles the outcome.
+
+To *reserve* a message is to store its acknowledgement as part of an open transaction. The commit acknowledges
+the message, and an abort has it delivered again and counts a failed attempt.
+
+A reservation is *shared* if another message may be the cause of the abort. A shared last attempt does not
+make its message a dead letter, but a *suspect*. The last attempt of a suspect is *isolated*: it must run
+alone, so that its failure can count. See isolation.py.
+"""
 
 from collections.abc import Iterable
 from functools import partial
@@ -28,11 +36,20 @@ class QueueReservations:
         self._queue = queue
         self._sender = sender
         self._limits_attempts = limits_attempts
+        """Whether the consumer has `max_deliveries`. Otherwise the cause of an abort does not matter."""
         self._deliveries: WeakKeyDictionary[TransactionWork, dict[MessageId, MessageId]] = WeakKeyDictionary()
-        """Each delivery has its own id object, which reveals a message that was processed twice."""
+        """For each transaction, the id object of the first delivery of each message that it has acknowledged.
+
+        Two deliveries of a message have equal ids, but not the same object. So `is` reveals a message that
+        was processed twice in one transaction.
+        """
 
     def acknowledge(self, messages: Iterable[QueueMessage], work: TransactionWork) -> None:
-        """Reserve the messages. A conflict makes the commit fail."""
+        """Queue the reservation of the messages in the transaction `work`.
+
+        The commit fails with a conflict if a message is from before a seek, has become a dead letter, is
+        already acknowledged, or was processed twice in this transaction.
+        """
         request = self._sender.next_request(work)
         first_deliveries = self._deliveries.setdefault(work, {})
 
@@ -60,6 +77,7 @@ class QueueReservations:
                 # The message is still reserved below, so that the abort returns it.
                 report_conflict(work, segment.segment_id, "repeated")
 
+            # From here on, the transaction's outcome decides about the message, and not its deadline.
             claimed = segment.running.pop(message_id.offset, None)
             if claimed is not None:
                 claimed.transaction = work
@@ -67,6 +85,7 @@ class QueueReservations:
                 isolated = isolated or claimed.is_isolated
             segment.discard(message_id.offset)  # A redelivered copy may already be buffered.
 
+            # A queue's cursor always covers its whole segment.
             source = segment.segment_id, ALL_HASHES, message.incarnation
             by_source.setdefault(source, []).append(message_id.offset)
 
@@ -85,7 +104,8 @@ class QueueReservations:
         """
         isolation = self._queue.isolation
 
-        # Concurrent handlers do not excuse an isolated attempt, or a slow poison message would never end.
+        # Messages that are still running may cause the abort too. That does not excuse an isolated attempt,
+        # or a slow message that always fails would never become a dead letter.
         if isolated:
             shared = False
         elif isolation.has_running:
@@ -98,6 +118,7 @@ class QueueReservations:
             isolation.transactions[work] = reserve_as_shared
             return
 
+        # If the transaction's first message was reserved as its only one, correct that too, but only once.
         reserve_as_shared(work)
         reserve_first_as_shared = isolation.transactions.get(work)
         if reserve_first_as_shared is not None:
@@ -105,6 +126,7 @@ class QueueReservations:
         isolation.transactions[work] = None
 
     def _reserve_as_shared(self, by_source: Offsets, isolated: bool, work: TransactionWork) -> None:
+        """Reserve messages again with the `shared` flag, and warn if one of them had to run alone."""
         request = self._sender.next_request(work)
         request.shared = True
         _add(request, by_source)
@@ -119,8 +141,10 @@ class QueueReservations:
         for source, reserved in rejected.sources.items():
             segment = self._queue.use_segment(source.segment_id)
             if segment is None or segment.incarnation != source.fence:
+                # The segment is gone, or a seek has already ended these deliveries.
                 continue
 
+            # A message in `buffer` or `dead` has been delivered again, and that delivery must stay.
             for offset in reserved.offsets.difference(segment.buffer, segment.dead):
                 if self._queue.demand is not None and offset in segment.running:
                     continue  # The worker has received a newer delivery.

@@ -1,4 +1,14 @@
-"""A queue consumer's messages, claims and unconfirmed acknowledgements in one segment."""
+"""A queue consumer's messages, claims and unconfirmed acknowledgements in one segment.
+
+* A *claim* is the consumer's exclusive right to a delivered message. It lasts one *lease*, unless a *renewal*
+  starts the lease again. To *release* or *return* a message is to give its claim up.
+* A *permit* lets the server deliver one more message. A segment is *attached* while the server delivers it.
+* The *incarnation* is the version of the subscription's cursor. A seek starts a new one.
+* A *suspect* is a message that may have crashed a consumer. Its attempt is *reported* to the server before
+  the application gets the message, so that another crash counts. See isolation.py.
+
+A message usually moves from `buffer` to `running`, `acknowledged` and `sent`. See docs/design/queues.md.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +51,11 @@ class QueueMessage(BaseMessage[ValueT_co], frozen=True):
 
 
 class Claimed(msgspec.Struct, eq=False, gc=False):
-    """A prefetched message and the start of its lease, in seconds on the local clock."""
+    """A message on which the consumer has a claim."""
 
     message: QueueMessage
     since: float
+    """When the current lease began, at the earliest, in seconds on the local clock."""
     size_bytes: int
     suspect: bool = False
     """Whether an earlier delivery may have crashed a worker."""
@@ -69,7 +80,10 @@ class Claimed(msgspec.Struct, eq=False, gc=False):
 
     @property
     def may_be_blamed(self) -> bool:
-        """Whether the failure of another message could make this one a dead letter."""
+        """Whether the failure of another message could make this one a dead letter.
+
+        That is so on a last attempt that shares its batch. A suspect is not excused a second time.
+        """
         return self.last and not self.suspect and self.batch is not None
 
     @property
@@ -91,6 +105,7 @@ class Release(NamedTuple):
 
 
 UNSEEN = Release(count_delivery=False)
+"""Releases a message that the application never got: at once, and without counting the delivery."""
 
 
 class MessageBuffer(OrderedDict[int, Claimed]):
@@ -138,8 +153,9 @@ class QueueSegment:
     socket: int = 0
     """The index of the socket that attaches this segment."""
     buffer: MessageBuffer = field(default_factory=MessageBuffer)
+    """The prefetched messages that wait for the application."""
     dead: MessageBuffer = field(default_factory=MessageBuffer)
-    """Messages that exceeded `max_deliveries`."""
+    """Messages that exceeded `max_deliveries`, and wait to be published as dead letters."""
     starting: Claimed | None = None
     """A suspect whose attempt the fetcher must report."""
     running: dict[int, Claimed] = field(default_factory=dict)
@@ -152,15 +168,18 @@ class QueueSegment:
     acknowledged: set[tuple[int, int]] = field(default_factory=set)
     """Pairs of cursor incarnation and offset."""
     sent: set[tuple[int, int]] = field(default_factory=set)
+    """Like `acknowledged`, for the acknowledgements that wait for the server's confirmation."""
     returned: dict[Release, set[int]] = field(default_factory=dict)
-    """The offsets to release."""
+    """The offsets to release, by the options of their negative acknowledgement."""
     renewals: dict[int, Renewal] = field(default_factory=dict)
     """Unanswered renewals by request id."""
     incarnation: int = 0
     seen_end: int = 0
     """No message from this offset on has been delivered or acknowledged here."""
     owed_permits: int = 0
+    """How many of the granted permits are free again, because their messages have left the buffers."""
     granted_permits: int = 0
+    """The prefetch limit at the last grant of permits."""
     attached: bool = False
     paused: bool = False
     """Set for a moment after a server error. The fetcher does not attach the segment meanwhile."""
@@ -173,7 +192,7 @@ class QueueSegment:
         return self.attached and not (has_messages or has_requests)
 
     def drop_claims(self) -> None:
-        """Discard prefetched messages whose claims the server has released."""
+        """Forget all messages, and the requests about them, because the server has released their claims."""
         self.owed_permits += len(self.buffer) + len(self.dead)
         self.buffer.clear()
         self.dead.clear()
@@ -189,9 +208,10 @@ class QueueSegment:
         self.resend_acks()
 
     def resend_acks(self) -> None:
-        """Queue unconfirmed acknowledgements to be sent again."""
+        """Queue unconfirmed acknowledgements to be sent again, after a disconnect or a server error."""
         self.acknowledged |= self.sent
         self.sent.clear()
+        # The server has released the claims, so the answers to earlier renewals no longer matter.
         self.renewals.clear()
 
     def initial_permits(self, prefetch: int) -> int:
@@ -219,7 +239,12 @@ class QueueSegment:
         self.returned.setdefault(UNSEEN, set()).add(offset)
 
     def fail_attempt(self, offset: int, *, delay_ms: int = 0, suspect: bool = False) -> None:
-        """Release a message that the application received. The delivery counts, or makes it a suspect."""
+        """Release a message that the application has failed to process, for redelivery after `delay_ms`.
+
+        The attempt counts, unless `suspect` asks the server to make the message a suspect instead. A last
+        attempt that was rejected with a reason is not released: only this consumer knows the reason, so it
+        publishes the dead letter itself.
+        """
         claimed = self.running.pop(offset, None)
         if claimed is not None and claimed.last and claimed.reason is not None and not suspect:
             self._keep_as_dead_letter(claimed)
@@ -227,15 +252,16 @@ class QueueSegment:
             self.returned.setdefault(Release(delay_ms, suspect=suspect), set()).add(offset)
 
     def _keep_as_dead_letter(self, claimed: Claimed) -> None:
-        """Treat a message as if it had been delivered again. No other consumer knows why it failed."""
+        """Move a message to `dead`, as if the server had delivered it once more than `max_deliveries`."""
         deliveries = claimed.message.deliveries + 1
         claimed.message = msgspec.structs.replace(claimed.message, deliveries=deliveries)
         self.dead.extend([claimed])
         self.owed_permits -= 1  # Take back the permit that was freed when the application got the message.
 
     def is_running(self, message: QueueMessage) -> bool:
-        """Return whether this very delivery is running. Each delivery has its own id object."""
+        """Return whether this very delivery is running, rather than another delivery of the same message."""
         claimed = self.running.get(message.message_id.offset)
+        # The ids of two deliveries are equal, but each delivery has its own id object.
         return claimed is not None and claimed.message.message_id is message.message_id
 
     def is_reporting(self, claimed: Claimed) -> bool:
@@ -243,6 +269,7 @@ class QueueSegment:
         return any(renewal.attempt is claimed for renewal in self.renewals.values())
 
     def is_acknowledged(self, message: QueueMessage) -> bool:
+        """Return whether the message has an acknowledgement that the server has yet to confirm."""
         ack = message.incarnation, message.message_id.offset
         return ack in self.acknowledged or ack in self.sent
 
