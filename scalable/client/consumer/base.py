@@ -826,7 +826,7 @@ def checkpoint_body(checkpoint: Checkpoint) -> CheckpointBody:
 
 
 def parse_checkpoint_body(body: CheckpointBody) -> Checkpoint:
-    positions = {int(key): position for key, position in body.positions.items()}
+    positions = {int(segment_id): position for segment_id, position in body.positions.items()}
     return Checkpoint(body.incarnation, positions, body.restored, body.timeline)
 
 

@@ -201,18 +201,18 @@ class DeadLetterPublisher:
 
         # Only a message of a multi-topic consumer has `consumer`, the number of its per-topic consumer. That
         # number tells a recreated source topic from its predecessor, whose versions mean other schemas.
-        key = getattr(message, "consumer", 0), version
+        source_version = getattr(message, "consumer", 0), version
         # `_versions` is replaced when it becomes invalid. If that happens during the copy, the outdated
         # result must go into the old dict.
         versions = self._versions
 
         async with self._registering:
-            if key not in versions:
+            if source_version not in versions:
                 try:
-                    versions[key] = await asyncio.to_thread(self._copy_schema, version)
+                    versions[source_version] = await asyncio.to_thread(self._copy_schema, version)
                 except (SchemaNotFound, SchemaInvalid, SchemaLimitExceeded) as error:
                     logger.warning("Publishing a dead letter to %s without its schema: %s", self.topic, error)
-        return versions.get(key)
+        return versions.get(source_version)
 
     def _copy_schema(self, version: int) -> int:
         """Register a version of the source's schema in the dead-letter topic, and return its number there."""

@@ -35,7 +35,7 @@ class Demand:
         """How long the started messages must wait for another worker, once this one has stopped."""
         self._finished = 0
         """How many handlers have finished in the current period, of those that took less than a period."""
-        self._finished_before = 0
+        self._previously_finished = 0
         """The same number for the previous period."""
         self._is_stopped = False
 
@@ -44,7 +44,7 @@ class Demand:
         """One message for each free slot, and as many more as the worker finishes in a period."""
         if self._is_stopped:
             return 0
-        return self.free_slots + max(self._finished, self._finished_before)
+        return self.free_slots + max(self._finished, self._previously_finished)
 
     def on_started(self) -> None:
         """Count a handler that has taken a slot. A favoured window has then had its turn."""
@@ -66,7 +66,7 @@ class Demand:
 
     def end_period(self) -> None:
         """Start a new period, and have each window check whether it holds too many messages."""
-        self._finished_before = self._finished
+        self._previously_finished = self._finished
         self._finished = 0
 
         self._end_favour()

@@ -24,7 +24,7 @@ MessageT = TypeVar("MessageT")
 MAX_DECODERS = 10_000
 
 
-class _Key(NamedTuple):
+class _SchemaKey(NamedTuple):
     """Identifies the schema of a message.
 
     Attributes:
@@ -39,7 +39,7 @@ class _Key(NamedTuple):
     stated_in: TopicName | None = None
 
 
-def _find_key(message: Any) -> _Key:
+def _find_schema_key(message: Any) -> _SchemaKey:
     """Return which schema describes a message.
 
     That is normally a version in the message's own topic. A dead letter whose schema could not be copied
@@ -51,8 +51,10 @@ def _find_key(message: Any) -> _Key:
     if dead_letters.ORIGINAL_SCHEMA_VERSION in properties:
         origin = dead_letters.original_topic(properties)
         if origin:
-            return _Key(origin, dead_letters.original_schema_version(properties), consumer, message.topic)
-    return _Key(message.topic, message.schema_version, consumer)
+            return _SchemaKey(
+                origin, dead_letters.original_schema_version(properties), consumer, message.topic
+            )
+    return _SchemaKey(message.topic, message.schema_version, consumer)
 
 
 class SchemaLoader:
@@ -67,49 +69,49 @@ class SchemaLoader:
         self._serializer = serializer
         self._get_address = get_address
         self._notify = notify
-        self._decoders: dict[_Key, Decode] = {}
-        self._outdated: set[_Key] = set()
+        self._decoders: dict[_SchemaKey, Decode] = {}
+        self._outdated: set[_SchemaKey] = set()
         """The keys whose decoder has refused a message. They are loaded again for the next message."""
         self._task: asyncio.Task[None] | None = None
         self._backoff = Backoff()
 
     def select_ready(self, messages: list[MessageT]) -> list[MessageT]:
         """Return the leading messages whose schemas are loaded, and start to load the first missing one."""
-        for index, key in enumerate(map(_find_key, messages)):
-            if key not in self._decoders or key in self._outdated:
+        for index, schema_key in enumerate(map(_find_schema_key, messages)):
+            if schema_key not in self._decoders or schema_key in self._outdated:
                 if self._task is None:
-                    self._task = asyncio.create_task(self._load(key))
+                    self._task = asyncio.create_task(self._load(schema_key))
                 return messages[:index]
         return messages
 
     def read(self, message: Any) -> Any:
         """Return a message's decoded value."""
-        key = _find_key(message)
-        decode = self._decoders.get(key)
+        schema_key = _find_schema_key(message)
+        decode = self._decoders.get(schema_key)
         if decode is None:  # The event loop may just have evicted it.
-            decode = self._fetch(key)
+            decode = self._fetch(schema_key)
         return decode(message.value)
 
     def close(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    async def _load(self, key: _Key) -> None:
+    async def _load(self, schema_key: _SchemaKey) -> None:
         """Try once to load a decoder, and then wake the consumer.
 
         After a failure, `select_ready` starts the next attempt if a message still needs the schema.
         """
         try:
-            self._decoders[key] = await asyncio.to_thread(self._fetch, key)
+            self._decoders[schema_key] = await asyncio.to_thread(self._fetch, schema_key)
         except Exception as error:
             wait_seconds = requested_delay_seconds(error) + self._backoff.next_seconds()
             logger.warning(
-                "Could not read a schema of %s: %s; retrying in %.2f s", key.topic, error, wait_seconds
+                "Could not read a schema of %s: %s; retrying in %.2f s", schema_key.topic, error, wait_seconds
             )
             await asyncio.sleep(wait_seconds)
         else:
             self._backoff.reset()
-            self._outdated.discard(key)
+            self._outdated.discard(schema_key)
             if len(self._decoders) > MAX_DECODERS:
                 oldest_key = next(iter(self._decoders))
                 del self._decoders[oldest_key]
@@ -118,26 +120,26 @@ class SchemaLoader:
         self._task = None
         self._notify()
 
-    def _fetch(self, key: _Key) -> Decode:
+    def _fetch(self, schema_key: _SchemaKey) -> Decode:
         """Return the decoder for a schema. If the schema is unusable, the decoder raises the reason."""
-        if key.stated_in and not dead_letters.may_follow(key.stated_in, key.topic):
-            return partial(_refuse, f"it names a schema of {key.topic}, which is in another namespace")
+        if schema_key.stated_in and not dead_letters.may_follow(schema_key.stated_in, schema_key.topic):
+            return partial(_refuse, f"it names a schema of {schema_key.topic}, which is in another namespace")
 
         address = self._get_address()
         try:
             with Admin(address.urls, address.token) as admin:
-                schema = fetch_schema(admin, key.topic, key.version)
+                schema = fetch_schema(admin, schema_key.topic, schema_key.version)
         except (SchemaNotFound, SchemaInvalid) as error:
             # The message has no version, and the topic has no usable schema to assume for it.
-            if key.version is None:
+            if schema_key.version is None:
                 return self._serializer.decode
-            return partial(self._refuse_once, key, str(error))
+            return partial(self._refuse_once, schema_key, str(error))
         except ScalableError as error:
             # Raising makes the consumer wait and retry. But any producer can name any origin, such as a topic
             # that this consumer may not read. A lasting error about an origin fails only the message.
             is_temporary = error.http_status >= 500 or error.http_status == 429
-            if key.stated_in and not is_temporary:
-                return partial(self._refuse_once, key, str(error))
+            if schema_key.stated_in and not is_temporary:
+                return partial(self._refuse_once, schema_key, str(error))
             raise
 
         if schema.problem:
@@ -147,9 +149,9 @@ class SchemaLoader:
         except Exception as error:
             return partial(_refuse, str(error))
 
-    def _refuse_once(self, key: _Key, problem: str, value: bytes) -> NoReturn:
+    def _refuse_once(self, schema_key: _SchemaKey, problem: str, value: bytes) -> NoReturn:
         """Refuse a message, and ask again for the next one, because the version may exist by then."""
-        self._outdated.add(key)
+        self._outdated.add(schema_key)
         _refuse(problem, value)
 
 

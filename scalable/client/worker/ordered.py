@@ -126,9 +126,9 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if self._control.callbacks:
             self._control.callbacks.call_in_worker = handler.call_back
 
-        self._running = 0
+        self._used_slots = 0
         """How many slots are in use."""
-        self._unfinished: dict[_Key, Entry] = {}
+        self._running_entries: dict[_Key, Entry] = {}
         """The message that each running key has taken from its queue."""
         self._next_alone: _Key | None = None
         """The key of a suspect that must run alone, while it waits for the running handlers to end."""
@@ -148,7 +148,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         due_at = monotonic() + delay_seconds
 
         writes = []
-        for key, entry in self._unfinished.items():
+        for key, entry in self._running_entries.items():
             attempt = key.retry or _NO_ATTEMPT
             if identify(entry.message) in stuck:
                 attempt = LastAttempt("stuck", attempt.failures + 1, self._handler.overdue.reason, due_at)
@@ -209,7 +209,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         # A suspect that must run alone leaves only one slot, already while it waits for the others to end.
         is_exclusive = self._runs_alone or self._next_alone is not None
         slots = 1 if is_exclusive else self._concurrency
-        return self._running < slots
+        return self._used_slots < slots
 
     async def _follow_consumer(self) -> None:
         """Wake `_dispatch` whenever the consumer changes, for example because messages have arrived."""
@@ -228,7 +228,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             await asyncio.sleep(interval_seconds)
 
             for key in list(self._keys.values()):
-                self._drop_reassigned(key)
+                self._drop_recalled(key)
             self._resume_postponed()
             self._budget.resume_segments()
 
@@ -253,8 +253,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         entry = Entry.of(message, self._control.find_stream(message))
 
         # Keys with the same hash share a queue, because the server cannot tell them apart.
-        identity = message.message_id if message.key is None else key_hash(message.key)
-        name = message.topic.name, identity
+        key_id = message.message_id if message.key is None else key_hash(message.key)
+        name = message.topic.name, key_id
         key = self._keys.get(name)
         if key is not None:
             key.queue.add(entry)
@@ -290,7 +290,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if key is None or not key.queue.needs_pause:
             return True
 
-        if self._drop_reassigned(key):
+        if self._drop_recalled(key):
             # The key's queue has become shorter, so check again whether it needs a pause.
             return self._make_room()
 
@@ -299,14 +299,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         if key.retry is None and monotonic() < slow_at:
             return False
 
-        key.queue.pause(self._list_running(key))
+        key.queue.pause(self._list_running_messages(key))
         return True
 
-    def _list_running(self, key: _Key) -> list[Message]:
+    def _list_running_messages(self, key: _Key) -> list[Message]:
         """Return the message that the key's handler has, as a list of at most one."""
-        return [self._unfinished[key].message] if key in self._unfinished else []
+        return [self._running_entries[key].message] if key in self._running_entries else []
 
-    def _drop_reassigned(self, key: _Key) -> bool:
+    def _drop_recalled(self, key: _Key) -> bool:
         """If a key's first queued message is recalled, remove the recalled messages and return True.
 
         The caller must then not start the key: it is running, has been scheduled again or is forgotten.
@@ -333,7 +333,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         If the key has a running message, this worker keeps that message and holds the key until it ends.
         """
         stream = key.queue.entries[0].stream
-        running_messages = self._list_running(key)
+        running_messages = self._list_running_messages(key)
         queued_messages = [key.queue.pop().message for _ in range(len(key.queue.entries))]
         stream.queue.give_back([*running_messages, *queued_messages], keep=len(running_messages))
 
@@ -387,25 +387,25 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
         Nothing starts if the message is recalled, has no attempts left, or must first wait to run alone.
         """
-        if self._drop_reassigned(key) or self._give_up_if_exhausted(key):
+        if self._drop_recalled(key) or self._give_up_if_exhausted(key):
             return
 
         # A process ended while this message ran, perhaps among others. Running the message alone shows
         # whether it was the cause.
         has_crashed = key.retry is not None and key.retry.state == "running"
         if key.is_suspect and has_crashed:
-            if self._running:
+            if self._used_slots:
                 self._next_alone = key
                 return
             self._runs_alone = True
 
         key.state = _State.RUNNING
         self._last_started_at = monotonic()
-        self._running += 1
+        self._used_slots += 1
         key.lane.running += 1
 
         entry = key.queue.pop()
-        self._unfinished[key] = entry
+        self._running_entries[key] = entry
         self._spawn(self._attempt, key, entry)
 
     # Attempts
@@ -438,14 +438,14 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
 
         # If a suspect ran alone, it was this message, because no other slot was in use.
         self._runs_alone = False
-        self._running -= 1
+        self._used_slots -= 1
         self._lanes.charge(monotonic())
         lane.running -= 1
         self._changed.set()
 
     def _put_back(self, key: _Key, entry: Entry) -> None:
         """Return a message whose handler has not started to the front of its key's queue."""
-        del self._unfinished[key]
+        del self._running_entries[key]
         key.queue.add(entry, first=True)
 
     async def _handle(self, key: _Key, entry: Entry) -> None:
@@ -465,7 +465,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         # This is set if the handler acknowledged the message in a transaction, and the message is still
         # unfinished: the transaction has aborted, is open, or has an unknown outcome.
         transaction = await entry.stream.end_handler(entry.message)
-        del self._unfinished[key]
+        del self._running_entries[key]
 
         if failure is None:
             if transaction is None:

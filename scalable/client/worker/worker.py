@@ -171,13 +171,13 @@ class Worker:
 
     def _watch_loop(self, ended: threading.Event) -> None:
         """End the process if an overdue handler blocks the event loop, which then cannot cancel it."""
-        checked_at = monotonic()
+        previous_check_at = monotonic()
         while not ended.wait(EXIT_SECONDS):
             # Look for a call that was already overdue at the previous check. A working event loop would have
             # dealt with that call since then.
-            if message := self._handler.find_overdue(checked_at):
+            if message := self._handler.find_overdue(previous_check_at):
                 _exit(HandlerStuck(f"The event loop is blocked, and {describe(message)} is overdue."))
-            checked_at = monotonic()
+            previous_check_at = monotonic()
 
     async def run_async(self, *, handle_signals: bool = False) -> None:
         """Like `run`, in the current event loop. Cancelling the call also stops the worker gracefully.

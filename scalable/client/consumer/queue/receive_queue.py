@@ -652,7 +652,7 @@ class QueueReceiveQueue:
 
         request_id = next(self._request_ids)
         ranges = [(claimed.offset, claimed.offset + 1)]
-        segment.renewals[request_id] = Renewal(now, ranges, claimed)
+        segment.renewals[request_id] = Renewal(now, ranges, attempt=claimed)
         return Renew(segment_id=segment.segment_id, ranges=ranges, request_id=request_id, attempt=True)
 
     def on_renewed(self, segment_id: int, request_id: int, *, complete: bool) -> None:

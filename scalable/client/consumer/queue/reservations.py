@@ -54,7 +54,7 @@ class QueueReservations:
         first_deliveries = self._deliveries.setdefault(work, {})
 
         by_source: Offsets = {}
-        shared = isolated = False
+        has_batch_message = has_isolated_message = False
         for message in messages:
             message_id = message.message_id
             segment = self._queue.find_segment(message)
@@ -81,8 +81,8 @@ class QueueReservations:
             claimed = segment.running.pop(message_id.offset, None)
             if claimed is not None:
                 claimed.transaction = work
-                shared = shared or claimed.batch is not None
-                isolated = isolated or claimed.is_isolated
+                has_batch_message = has_batch_message or claimed.batch is not None
+                has_isolated_message = has_isolated_message or claimed.is_isolated
             segment.discard(message_id.offset)  # A redelivered copy may already be buffered.
 
             # A queue's cursor always covers its whole segment.
@@ -91,7 +91,7 @@ class QueueReservations:
 
         _add(request, by_source)
         if by_source and self._limits_attempts:
-            self._check_shared(work, by_source, shared=shared, isolated=isolated)
+            self._check_shared(work, by_source, shared=has_batch_message, isolated=has_isolated_message)
 
     def _check_shared(
         self, work: TransactionWork, by_source: Offsets, *, shared: bool, isolated: bool
