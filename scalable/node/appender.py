@@ -14,6 +14,9 @@ If the topic stores its payloads in Pulsar, a request joins the main lane only a
 
 Each request gets exactly one outcome, and a receipt only after the commit. The readers of the segments learn
 of the batches after that. See docs/design/group-commit.md.
+
+An *incarnation* is a topic's id. A *quota credit* is the number of bytes that this node may accept before it
+must measure a quota again. An *allocation* is a tenant's share of the node (see `scalable.node.fairness`).
 """
 
 import asyncio
@@ -175,7 +178,11 @@ class Appender:
         return self._direct is not None
 
     async def connect(self, timeline: int) -> None:
-        """Give the main lane its own connection until that fails. Without one, it uses a service thread."""
+        """Give the main lane its own connection until that fails. Without one, it uses a service thread.
+
+        `timeline` is the run of the database that the node's state belongs to. The connection is not used
+        after a restart or failover has started another.
+        """
         if (database := await self._connector.try_open(timeline)) is None:
             return
 
@@ -187,6 +194,7 @@ class Appender:
             database.close()
 
     async def renew_credits(self) -> None:
+        """Renew the quota credits before they expire, so that the next append need not wait to measure."""
         if monotonic() < self._active_until:
             await self._call(quotas.renew_credits)
 
@@ -211,7 +219,8 @@ class Appender:
         requests[0].caller.allocation.note_publish()
         self._active_until = monotonic() + quotas.ACTIVE_SECONDS
 
-        # There is no backend if the node must measure the topic's quotas before it can admit the payloads.
+        # `backend` is where the topic stores its payloads. It is None if the quota credits do not cover the
+        # payloads, and an admission lane must then measure the quotas.
         incarnation = requests[0].request.incarnation
         payloads = [batch.payload for pending in requests for batch in pending.request.batches]
         backend = quotas.admit_from_memory(incarnation, payloads)
@@ -260,12 +269,14 @@ class Appender:
             self._uploads.pop(pending, None)
 
     def _enqueue(self, key: LaneKey, pending: PendingAppend) -> None:
+        """Add a request to a lane, or fail it if its tenant already has too many bytes waiting there."""
         allocation = pending.caller.allocation
         if self._lanes.count_waiting_bytes(key, allocation) >= MAX_LANE_BYTES:
             limit_name = "queued append bytes per tenant"
             pending.finish(fairness.refusal(pending.caller, "append lanes", limit_name, MAX_LANE_BYTES))
             return
 
+        # The main lane serves all tenants, so it must not wait for the time or the threads of any one.
         run_as = fairness.NODE.allocation if key == MAIN_LANE else allocation
         self._lanes.put(key, pending, run_as=run_as)
 
@@ -280,14 +291,15 @@ class Appender:
             lanes.charge(group, monotonic() - started_at)
         self._finish(key, group, outcomes)
 
-        # A statement does not wait for a locked producer, so the lock lane must.
+        # A statement skips a producer whose row is locked. Without a pause, the lock lane would spin on it.
         is_stuck = key.wait == "briefly" and all(isinstance(outcome, LogLocked) for outcome in outcomes)
         return LOCK_RETRY_SECONDS if is_stuck else 0
 
     async def _store(self, key: LaneKey, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
+        """Run a lane's statement for a group. Return an outcome per request, in order, instead of raising."""
         requests = [pending.request for pending in group]
         try:
-            if key.wait is None:
+            if key.wait is None:  # A rejection lane
                 rejections = [pending.rejection for pending in group if pending.rejection]
                 return await self._call(appends.explain, rejections)
 
@@ -308,6 +320,7 @@ class Appender:
             return [error] * len(group)
 
     async def _reject_for_disk(self, requests: Sequence[AppendRequest], wait: LockWait) -> Sequence[Outcome]:
+        """Fail the requests with DiskFull, except for retries of stored batches, which get their receipts."""
         quotas.rejections["disk"] += len(requests)
         try:
             return await self._call(appends.reject_new, requests, DiskFull(), wait=wait)
@@ -321,9 +334,11 @@ class Appender:
                 pending.finish(outcome)
             elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
-            elif isinstance(outcome, Refusal):  # Nothing was stored, so a service thread can start again.
+            elif isinstance(outcome, Refusal):
+                # The error needs further statements. Nothing was stored, so a lock lane can start again.
                 self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
             elif isinstance(outcome, appends.AdmissionDeferred):
+                # Earlier requests of the group have used up the measured space, so the lane measures again.
                 self._enqueue(key, pending)
             elif isinstance(outcome, appends.Unexplained):
                 pending.rejection = appends.Rejection(pending.name, pending.request.incarnation, outcome)
@@ -337,6 +352,7 @@ class Appender:
         asyncio.get_running_loop().call_soon(_notify_readers, group, outcomes)
 
     def _wait_for_lock(self, pending: PendingAppend) -> None:
+        """Retry a request in its tenant's lock lane, or fail it once the lock timeout has passed."""
         if pending.lock_deadline is None:
             LOCK_WAITS.inc()
             timeout_ms = settings.DATABASES[DEFAULT_DB_ALIAS]["TIMEOUTS_MS"]["lock_timeout"]
@@ -352,6 +368,7 @@ class Appender:
 
 
 async def _wait_for_pulsar(pending: PendingAppend) -> AppendRequest:
+    """Upload a request's payloads to Pulsar, and return the request to store in its place."""
     if not memory.uploads.has_room(pending.caller):
         raise refuse_upload(pending.caller)
 
@@ -391,5 +408,5 @@ def _notify_readers(group: Sequence[PendingAppend], outcomes: Sequence[Outcome])
     tail_cache.add(appended)
     keys = {segment_key(incarnation, segment_id) for incarnation, segment_id in appended}
     if keys:
-        notifier.fire(*keys, skip=tail_cache)
+        notifier.fire(*keys, skip=tail_cache)  # `add` has already told the cache's readers.
         pubsub.notify_other_nodes(keys)

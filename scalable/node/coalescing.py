@@ -8,7 +8,16 @@ register at once. Three classes turn such bursts into a few calls, and `Coalesce
 * `GroupedCalls` runs different service calls together, so that they share their statements.
 
 A `Caller` is a role within a tenant. Only the calls of one such caller are combined, because a shared call
-would wait in another caller's queue. A *line* is a caller together with a key.
+would wait in another caller's queue. A `key` is any value that tells which calls may be combined. A *line*
+is a caller together with a key. A *service* is a function that uses the database, and so runs on a thread.
+
+`CoalescedServices` uses these terms of docs/design/controller.md:
+
+* An *incarnation* is a topic's id.
+* A *key range* is the part of a segment's keys that one consumer owns. The *assignment* says who owns which.
+* In a *handover*, the old owner *releases* a key range, and the next owner can then read it.
+* A `Leader` names the node that manages a topic's consumers. Its calls raise TermSuperseded once another
+  node has taken over.
 """
 
 import asyncio
@@ -71,9 +80,11 @@ class ReadCoalescer(Generic[K, T]):
     async def _read(
         self, line: tuple[Caller, K], read: Callable[[], Awaitable[T]], previous_read: asyncio.Task[T] | None
     ) -> T:
+        """Wait for the line's running read to end, and then run this one."""
         if previous_read is not None:
             await asyncio.wait([previous_read])
 
+        # From here on, new callers queue another read, because this one may miss their changes.
         this_read = self._waiting.pop(line)
         self._running[line] = this_read
         try:
@@ -122,6 +133,7 @@ class WriteBatcher(Generic[K, T, R]):
         return await result
 
     async def _drain(self, line: tuple[Caller, K]) -> None:
+        """Write a line's values batch by batch, until none are waiting."""
         _, key = line
         try:
             while waiting := self._waiting[line]:
@@ -135,6 +147,7 @@ class WriteBatcher(Generic[K, T, R]):
                 future.cancel()
 
     async def _write_batch(self, key: K, batch: Sequence[tuple[T, asyncio.Future[R]]]) -> None:
+        """Write a batch, and give each caller its result. If the write fails, all of them get its error."""
         try:
             results = await self._write(key, [value for value, _ in batch])
         except asyncio.CancelledError:  # The callers would otherwise wait forever.
@@ -153,6 +166,7 @@ class WriteBatcher(Generic[K, T, R]):
 
 
 _GroupedCall = tuple[Hashable, Callable[[], Any]]
+"""A value that identifies the call's topic, and the call with its arguments."""
 
 
 class GroupedCalls:
@@ -165,8 +179,12 @@ class GroupedCalls:
     async def call(
         self, topic: Hashable, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Like `Node.call`. `topic` is any value that tells the call's topic from the others."""
+        """Run `function` on a thread together with the caller's other waiting calls, and return its result.
+
+        `topic` is any value that identifies the call's topic. It only affects the pause between groups.
+        """
         grouped_call = topic, partial(function, *args, **kwargs)
+        # With None as the only key, all calls of one caller share a line.
         outcome: Returned[T] | Exception | None = await self._batcher.write(None, grouped_call)
 
         if isinstance(outcome, Exception):
@@ -188,7 +206,10 @@ class GroupedCalls:
 
 
 def _choose_pause(group: Sequence[_GroupedCall]) -> float:
-    """The consumers of one topic cause no pause, because their handovers wait for these calls."""
+    """Return the seconds to wait before the next group, so that it collects more of a burst on many topics.
+
+    One or two topics cause no pause, because the handovers among a topic's consumers wait for these calls.
+    """
     topics = {topic for topic, _ in group}
     return min(max(0, len(topics) - 2) * PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
@@ -212,8 +233,8 @@ class CoalescedServices:
     async def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Like `Node.call` for an idempotent service, but waiting calls with equal arguments run as one.
 
-        A V5 queue consumer, for example, sends nearly the same commands for thousands of segments at once.
-        The arguments must be hashable, and callers must not modify the result.
+        For example, a queue consumer of Pulsar's V5 client sends nearly the same commands for thousands of
+        segments at once. The arguments must be hashable, and callers must not modify the result.
         """
         key = function, args, tuple(kwargs.items())
         result: T = await self._equal_calls.read(key, lambda: self._call(function, *args, **kwargs))
@@ -225,12 +246,16 @@ class CoalescedServices:
         )
 
     async def owned(self, subscription: SubscriptionRecord, segment_ids: Collection[int]) -> Owned:
-        """Return at least the ranges of these segments and the owned ones. Raises SubscriptionNotFound."""
+        """Return who owns each key range of these segments, and of every other segment that has an owner.
+
+        The result can also include the segments that concurrent calls ask for. Raises SubscriptionNotFound.
+        """
         return await self._owned.write(subscription.subscription_id, (subscription, segment_ids))
 
     async def _read_owned(
         self, subscription_id: int, requests: Sequence[tuple[SubscriptionRecord, Collection[int]]]
     ) -> Sequence[Owned]:
+        """Answer several calls of `owned` with one read. All of them are for the same subscription."""
         subscription, _ = requests[0]
         segment_ids: set[int] = set()
         for _, requested_ids in requests:
@@ -270,12 +295,15 @@ class CoalescedServices:
         )
 
     async def register(self, leader: Leader, subscription_id: int, session: ConsumerSession) -> None:
-        """Raises ConsumerBusy, SessionSuperseded, TermSuperseded or SubscriptionNotFound."""
+        """Store a consumer's membership of a subscription, together with others that join at the same time.
+
+        Raises ConsumerBusy, SessionSuperseded, TermSuperseded or SubscriptionNotFound.
+        """
         if error := await self._registrations.write((leader, subscription_id), session):
             raise error
 
     async def release(self, leader: Leader, subscription_id: int, release: Release) -> ReleaseError | None:
-        """End a consumer's ownership of a segment. Return the error if the controller rejects the release.
+        """End a consumer's ownership of a key range. Return None, or the error if the release is rejected.
 
         Raises TermSuperseded or SubscriptionNotFound.
         """
@@ -284,6 +312,7 @@ class CoalescedServices:
     async def _register_all(
         self, key: tuple[Leader, int], sessions: Sequence[ConsumerSession]
     ) -> Sequence[ScalableError | None]:
+        """Register a batch of consumers. Return None or an error for each session, in order."""
         leader, subscription_id = key
         register = partial(
             session_service.register_consumers,

@@ -2,6 +2,9 @@
 
 Two thread switches and a psycopg cursor take longer than a short statement. This module therefore uses
 `psycopg.pq`, the wrapper of libpq's asynchronous interface. See docs/design/group-commit.md.
+
+A *timeline* is one uninterrupted run of the database. A restart or failover starts a new one, which may lack
+commits that the node has seen. A connection therefore works only on the timeline for which it was opened.
 """
 
 import asyncio
@@ -66,7 +69,10 @@ class LoopConnection:
             raise
 
     def check(self) -> bool:
-        """Return whether the connection is usable. Close it if it may have gone silent with the others."""
+        """Return whether the connection is usable.
+
+        A suspect connection is closed first. For example, it may be dead if another one has gone silent.
+        """
         if self._connection.is_suspect:
             self.close()
         return self._failure is None
@@ -93,7 +99,7 @@ class LoopConnection:
         """
         placeholders = ", ".join([f"${number + 1}" for number in range(len(arguments))])
         rows = await self._run(f"SELECT {function}({placeholders})", arguments)
-        if not rows:
+        if not rows:  # The timeline condition that `_run` adds was false.
             self._fail(_timeline_error(self._timeline))
         return rows[0][0]
 

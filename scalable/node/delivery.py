@@ -11,6 +11,16 @@ is the same for them, and lives in `DeliveryStages` so that no read path can for
 
 A read path implements `Read`. The stages call its `fetch`, *prepare* each batch with stages 2 and 3, and pass
 the results to its `assemble`. See docs/design/delivery.md.
+
+Terms:
+
+* A *replica* is the same subscription on another installation. The *filter* finds what it has acknowledged.
+* A *redrive* publishes dead letters to their topic again, usually only for the subscription where they
+  failed. The batch's `target` names that subscription.
+* A *page* (`ReadResult`) has consecutive batches of one segment, and the offset at which to continue.
+* A `Budget` limits how much one step decodes. When it is spent, the read returns what it has so far.
+* A *service call* (`node.call`) runs on a thread. Queries must run there, and not on the event loop.
+* An *incarnation* is a topic's id. A topic that is deleted and created again gets a new one.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -44,6 +54,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 Pages = Sequence[ReadResult | ScalableError]
+"""A page or an error for each request of a `PageRead`, in the order of the requests."""
 Sent = tuple[int, int, int]
 """A segment id, and the messages and bytes that a consumer got from it."""
 
@@ -91,8 +102,10 @@ class DeliveryStages:
         self._incarnation = incarnation
         self._subscription = subscription
         self._source = source
+        """The kind of consumer, under which the statistics and the node's load count the deliveries."""
 
         self._replicated = subscription if subscription and subscription.replicated else None
+        """The subscription if it has replicas, and otherwise None."""
         self.is_filtered = self._replicated is not None
         """Whether the batches of a shared read or of the tail cache must pass `filter_pages`."""
         self._throttle = Throttle.for_delivery(topic)
@@ -120,10 +133,17 @@ class DeliveryStages:
         timeout_seconds: float = inf,
         shared: bool = False,
     ) -> T:
-        """Fetch batches, load their payloads and filter them. Without Pulsar, this is one service call.
+        """Fetch batches, load their payloads, filter them, and return the result of `read.assemble`.
 
-        It releases `memory` before it waits for Pulsar, whose outage must not stop the role's other topics.
-        A `shared` read also serves other subscriptions, so it is not filtered.
+        This takes one service call, unless a payload is stored in Pulsar.
+
+        Args:
+            read: Chooses the batches and builds the result.
+            memory: The caller's reservation for the result. It is released before a wait for Pulsar, so that
+                an outage of Pulsar does not use up the memory for the client's other topics.
+            timeout_seconds: How long to wait for Pulsar. A batch that is late gets an `error`.
+            shared: Whether the result also serves other subscriptions. It is then not filtered, and each
+                subscription calls `filter_pages` for itself.
         """
         fetched, result = await node.call(self._fetch_and_try_to_finish, read, shared)
         if result is not None:
@@ -146,18 +166,23 @@ class DeliveryStages:
         entries = await payloads.download_async(_locations(fetched), timeout_seconds=timeout_seconds)
 
         prepared = self._prepare(fetched, entries, shared=shared)
-        # The filter queries the database while `assemble` iterates over the batches.
+        # `prepared` is lazy, so the filter's queries run inside `assemble`, which then needs a thread.
         if self.is_filtered and not shared:
             return await node.call(read.assemble, prepared)
         return read.assemble(prepared)
 
     async def filter_pages(self, read: "PageRead", keys: Collection[KeyRange]) -> Pages:
-        """Filter pages that are in memory. The filter can ignore the messages outside the `keys`."""
+        """Return the pages that `read` already has, without this subscription's covered messages.
+
+        `keys` are the key ranges that the consumer reads. The filter can ignore the messages of other keys.
+        """
+        # These batches have their payloads already, so they need no entries from Pulsar.
         return await node.call(read.assemble, self._prepare(read.list_batches(), {}, keys=keys))
 
     def excludes(self, batch: StoredBatch | ClaimedBatch) -> bool:
         """Return whether a batch was redriven for another subscription. This needs no query."""
-        if isinstance(batch, ClaimedBatch) or self._subscription is None:  # A claim has passed such batches.
+        # The statement that claims a queue's batches has already left out those of other subscriptions.
+        if isinstance(batch, ClaimedBatch) or self._subscription is None:
             return False
         return self._subscription.excludes(batch.target)
 
@@ -167,7 +192,10 @@ class DeliveryStages:
         self._count(sent)
 
     def serve_request(self, segment_id: int, offset: int, *, max_bytes: int, max_batches: int) -> ReadResult:
-        """Run all stages for one page, in a request's thread. Raises Throttled or the page's error."""
+        """Return the page at an offset for a REST request, and count it as delivered.
+
+        This blocks the request's thread. Raises Throttled at a rate limit, or the error of reading the page.
+        """
         self._throttle.admit()
         room_messages, room_bytes = self.measure_room()
         requests = [ReadRequest(segment_id, offset, room_messages)]
@@ -186,7 +214,7 @@ class DeliveryStages:
 
             sent = [(segment_id, messages, size_bytes)]
             self._spend(sent)
-            node.call_on_loop(self._count, sent)
+            node.call_on_loop(self._count, sent)  # Unlike the rate limits, the statistics have no lock.
         return page
 
     def _fetch_and_try_to_finish(
@@ -208,7 +236,11 @@ class DeliveryStages:
         shared: bool = False,
         keys: Collection[KeyRange] = (),
     ) -> Iterator[Prepared[B]]:
-        """Yield each batch with its payload and its covered offsets, until the filter's budget is spent."""
+        """Yield each batch with its payload and its covered offsets, until the filter's budget is spent.
+
+        `entries` has the payloads that were downloaded from Pulsar. A batch whose payload cannot be loaded is
+        yielded with its error. For a `shared` read, nothing is covered. See `filter_pages` for `keys`.
+        """
         replica_filter = None
         if self._replicated and not shared:
             replica_filter = DeliveryFilter(self._replicated, fetched, keys)
@@ -231,10 +263,12 @@ class DeliveryStages:
                 return
 
     def _spend(self, sent: Sequence[Sent]) -> None:
+        """Count a delivery towards the rate limits."""
         _, messages, sizes = zip(*sent, strict=True)
         self._throttle.spend(sum(messages), sum(sizes))
 
     def _count(self, sent: Sequence[Sent]) -> None:
+        """Add a delivery to the topic's statistics and to the estimate of this node's CPU work."""
         sampler.work.add(*DELIVERY_COSTS[self._source])
         for segment_id, messages, size_bytes in sent:
             if self._source == "queues":
@@ -256,7 +290,9 @@ def _locations(fetched: Iterable[tuple[int, StoredBatch | ClaimedBatch]]) -> lis
 
 @dataclass(slots=True)
 class PageRead:
-    """Reads a page or an error per request, for streams and REST. The limits can leave out the last ones.
+    """The `Read` of streams and REST. It returns a page or an error for each request, in order.
+
+    Once `max_bytes` or `max_batches` is reached, the remaining requests get no page at all.
 
     Covered messages leave gaps, which readers pass like those of aborted transactions.
     """
@@ -267,6 +303,7 @@ class PageRead:
     max_bytes: int
     max_batches: int
     pages: Pages = ()
+    """The unfiltered pages. `fetch` sets them, unless the caller already has them in memory."""
 
     def fetch(self) -> list[tuple[int, StoredBatch]]:
         self.pages = streams.read_index(
@@ -279,16 +316,23 @@ class PageRead:
         return self.list_batches()
 
     def list_batches(self) -> list[tuple[int, StoredBatch]]:
+        """Return the batches of all pages in one list, each with its segment id."""
         batches = []
+        # Not strict: the last requests have no page if the read has reached its limits.
         for request, page in zip(self.requests, self.pages, strict=False):
             if isinstance(page, ReadResult):
                 batches += [(request.segment_id, batch) for batch in page.batches]
         return batches
 
     def assemble(self, prepared: Iterator[Prepared[StoredBatch]]) -> list[ReadResult | ScalableError]:
-        """Rebuild the pages from the prepared batches. Leave out the last pages if a budget is spent."""
+        """Divide the prepared batches into their pages again, and remove the covered messages.
+
+        A page whose first batch is unreadable becomes that batch's error. The last pages are left out once
+        the filter's budget, or the budget for cutting batches, is spent.
+        """
         pages: list[ReadResult | ScalableError] = []
         budget = Budget()
+        # Not strict: the last requests have no page if the read has reached its limits.
         for request, page in zip(self.requests, self.pages, strict=False):
             if isinstance(page, ScalableError) or not page.batches:
                 pages.append(page)
@@ -296,8 +340,9 @@ class PageRead:
             if budget.is_spent:
                 break
 
+            # `prepared` has the batches of all pages in order, so the next ones belong to this page.
             prepared_batches = list(islice(prepared, len(page.batches)))
-            if not prepared_batches:
+            if not prepared_batches:  # The filter has spent its budget before this page.
                 break
 
             if first_error := prepared_batches[0].error:
@@ -309,13 +354,18 @@ class PageRead:
     def _build_page(
         self, offset: int, page: ReadResult, prepared: Sequence[Prepared[StoredBatch]], budget: Budget
     ) -> ReadResult:
-        """Return a page without its covered messages. A batch becomes one for each run of the other messages.
+        """Return a page without its covered messages. `offset` is where the reader has asked to start.
 
-        The page ends before the first batch that is unreadable, unprepared or beyond the budget for cutting.
+        A partly covered batch is *cut* into a new batch for each run of uncovered messages. For example, a
+        batch with the offsets 10 to 19, of which 13 and 14 are covered, becomes 10 to 12 and 15 to 19.
+
+        The page ends early at a batch that is unreadable or missing from `prepared`, when the `budget` for
+        cutting is spent, or when cutting has produced `max_batches`. Its `next_offset` then points there.
         """
         batches: list[StoredBatch] = []
         handled_count = 0
         for batch, covered, error in prepared:
+            # The first batch is handled whatever the budget, so that the reader makes progress.
             if error or (handled_count and budget.is_spent):
                 break
 
@@ -325,6 +375,7 @@ class PageRead:
                 continue
 
             uncovered = subtract_ranges([(batch.base_offset, batch.base_offset + batch.count)], covered)
+            # A read can start within a batch. The reader has already passed the runs that end before that.
             runs = [range(first, end) for first, end in uncovered if end > offset]
             if runs:
                 budget.charge(batch.payload)

@@ -130,6 +130,7 @@ class ServiceExecutor:
     def _run(self, connection: BaseDatabaseWrapper, job: Job, jobs: SimpleQueue[Job | None]) -> None:
         """Run a job on this thread, and have the event loop complete its future."""
         future, call, slot = job
+        # `complete` gives the future its outcome. It runs on the event loop, as futures are not thread-safe.
         complete: Callable[[], object] = future.cancel
         started_at = cpu_time()
         if not future.cancelled():
@@ -154,6 +155,7 @@ class ServiceExecutor:
 def _finish(
     future: asyncio.Future[Any], complete: Callable[[], object], slot: Reservation, cpu_seconds: float
 ) -> None:
+    """Complete a call on the event loop, charge its tenant for the CPU time, and free its slot."""
     if not future.cancelled():
         complete()
     slot.caller.allocation.charge(cpu_seconds)
@@ -161,6 +163,7 @@ def _finish(
 
 
 def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:
+    """Return the result of `call`. Drop the connection after a database error that may have broken it."""
     try:
         return call()
     except StopIteration as error:  # A future rejects this exception, and its waiter would hang.

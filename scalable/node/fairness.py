@@ -35,6 +35,7 @@ TIME_SLICE_SECONDS = 0.002
 TIME_SLICE_BYTES = 64 * 1024
 """How much of a list of batches, uncompressed, a task may process before it waits for its next time slice."""
 WAKES_PER_TIME_SLICE = 16
+"""The most waiting callbacks of a tenant that one time slice runs."""
 BURST_SECONDS = 1.0
 """A tenant can save up the CPU quota of this much time."""
 MAX_PAUSE_SECONDS = 2.0
@@ -171,6 +172,7 @@ class TenantAllocation:
 
     @property
     def must_wait(self) -> bool:
+        """Whether the tenant has earlier work waiting, or has used up its time slice or its CPU quota."""
         return (
             self._serving_loop is not None
             or self._slice_seconds >= TIME_SLICE_SECONDS
@@ -416,7 +418,7 @@ class FairPool:
     async def wait_for_room(self) -> None:
         """Wait until the current caller is below its limits. This reserves nothing."""
         while not self.has_room(current()):
-            await self.reservation().acquire(0)
+            await self.reservation().acquire(0)  # An amount of 0 waits in the queue, but takes nothing.
 
     def check_room(self, caller: Caller) -> None:
         """Raise TooManyRequests if the caller has reached a limit."""
@@ -433,6 +435,7 @@ class FairPool:
         if self.used >= node_limit:
             return "node", self.total
 
+        # The role limit counts the whole tenant's use, so that the rest stays free for roles that use little.
         role_limit = self._per_role * allocation.weight
         if tenant_used >= role_limit and self._by_role.get(caller, 0) >= self._floor:
             return "role", role_limit
@@ -454,12 +457,15 @@ class FairPool:
             self._dispatch()
 
     def _can_grant(self, caller: Caller) -> bool:
+        """Return whether a caller has time and room, and no earlier request that is still waiting."""
         return not (
             self._waiting.count_role(caller) or caller.allocation.must_wait or self._find_limit(caller)
         )
 
     def _enqueue(self, reservation: Reservation) -> None:
+        """Let a reservation wait. Raises TooManyRequests if its role or tenant has too many waiting."""
         caller = reservation.caller
+        # The node's own work has no role, and is never refused.
         if caller.role and len(self._waiting) >= self._waiting_per_role and _is_refusable.get():
             self._check_waiting_limits(caller)
 

@@ -2,6 +2,10 @@
 
 A lane runs one write at a time. Requests that arrive meanwhile form its next group, so groups grow with the
 load and an idle node adds no delay. See docs/design/group-commit.md.
+
+A request's `caller` is the client's role together with its tenant's *allocation*, which records how much of
+the node the tenant uses. A *quiet* tenant uses little, and the others are *contended* while it publishes.
+See `scalable.node.fairness`.
 """
 
 import asyncio
@@ -37,6 +41,7 @@ class _Lane(Generic[R]):
     waiting: FairQueue[R] = field(default_factory=FairQueue)
     waiting_bytes: dict[TenantAllocation, int] = field(default_factory=dict)
     group: list[R] = field(default_factory=list)
+    """The requests of the running write."""
 
     def fill_group(self) -> None:
         """Take the oldest waiting requests from the tenants in turn."""
@@ -87,6 +92,7 @@ class Lanes(Generic[K, R]):
         return [request for lane in lanes for request in (*lane.group, *lane.waiting)]
 
     async def _run(self, key: K) -> None:
+        """Write a lane's groups until no request is waiting, and then remove the lane."""
         lane = self._lanes[key]
         while lane.waiting:
             lane.fill_group()

@@ -9,6 +9,14 @@ in the database, and its `Session` is here in memory. A session is in one of the
 * *Inherited*: it was connected to a former leader. The grace period starts again, and is extended while other
   inherited consumers keep arriving, because thousands of them need time to reconnect.
 
+Other terms:
+
+* A topic's *incarnation* is its id. Here, `led` is a `LedTopic` and `key` is usually a `SessionKey`.
+* A *lease* promises a connected consumer that its session will not expire for some time. The consumer starts
+  messages only during its lease, so that it has stopped by the time another consumer gets its keys.
+* A consumer has *vanished* if it is removed without having asked to leave. The messages that it had are then
+  suspected of having crashed it.
+
 Invariants:
 
 * Each takeover raises the topic's *term*, by which the database rejects the writes of a former leader.
@@ -53,7 +61,7 @@ RETURN_SECONDS = 20.0
 MAX_RETURN_SECONDS = 600.0
 """How long the return of some of those consumers can keep the sessions of the others."""
 MIN_GRACE_SECONDS = 1.0
-"""A lease ends within the grace period, and has to outlast a round trip."""
+"""The shortest grace period. A consumer's lease lasts at most that long, and has to outlast a round trip."""
 
 SessionKey = tuple[int, str]
 """A subscription's id and a consumer's name."""
@@ -74,6 +82,7 @@ class Connection(Protocol):
 
     session_id: str
     is_saturated: bool
+    """Whether all the consumer's handlers are occupied by long jobs."""
 
     def fail(self, error: BaseException) -> None:
         """Send the error and close."""
@@ -109,8 +118,9 @@ class LedTopic:
     None stands for those that a former leader has reported, which makes the next report replace them.
     """
     reporting: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while a report is written, so that reports are stored in order."""
     grace_seconds: float = 0.0
-    """The session grace when it was last read."""
+    """The topic's grace period as a sweep has last read it, or 0 before the first read."""
 
 
 class SessionTracker:
@@ -132,7 +142,7 @@ class SessionTracker:
         self._leads_until: float | None = None
         """No other node can take over a topic before this time. None until a sweep has named a time."""
         self._leased: set[int] = set()
-        """The topics that have granted a lease since the last sweep."""
+        """The incarnations of the topics that have granted a consumer a lease since the last sweep."""
 
     @property
     def led(self) -> int:
@@ -140,7 +150,10 @@ class SessionTracker:
         return len(self._led)
 
     async def lead(self, name: TopicName, *, node_id: uuid.UUID) -> LedTopic:
-        """Acquire or confirm the leadership of a topic. Raises NotLeader or TopicNotFound."""
+        """Acquire or confirm the leadership of a topic, and return its state in memory.
+
+        Raises NotLeader, with the leader's URL, or TopicNotFound.
+        """
         leadership = await self._grouped.call(name, sessions.acquire_leadership, name=name, node_id=node_id)
         if not leadership.is_local:
             error = NotLeader(topic=str(name), url=leadership.url)
@@ -171,6 +184,7 @@ class SessionTracker:
         If the caller is cancelled, the registration completes and the grace period starts.
         """
         async with self._lock_session(led, key):
+            # The node may have stepped down during the wait. Without a URL, the client retries with backoff.
             if self._led.get(led.leader.incarnation) is not led:
                 raise NotLeader(topic=str(led.leader.topic), url="")
 
@@ -209,16 +223,20 @@ class SessionTracker:
         return led.sessions.setdefault(key, Session(disconnected_at=self._clock()))
 
     def holds(self, led: LedTopic, key: SessionKey, connection: Connection) -> bool:
+        """Return whether this is the session's current connection."""
         session = led.sessions.get(key)
         return session is not None and session.connection is connection
 
     def grant_lease(self, led: LedTopic) -> float | None:
-        """Return the seconds for which no connected session can expire, or None if another node may lead."""
+        """Return the length of a consumer's lease: the seconds for which no connected session can expire.
+
+        Return None if this node has stepped down, or if its heartbeat is so old that another node may lead.
+        """
         may_be_replaced = self._leads_until is not None and self._clock() > self._leads_until
         if may_be_replaced or self._led.get(led.leader.incarnation) is not led:
             return None
 
-        self._leased.add(led.leader.incarnation)
+        self._leased.add(led.leader.incarnation)  # The next sweep then reads the topic's grace period again.
         return max(MIN_GRACE_SECONDS, led.grace_seconds)
 
     def state(self, incarnation: int, key: SessionKey) -> SessionState:
@@ -285,10 +303,12 @@ class SessionTracker:
     async def _end(
         self, led: LedTopic, key: SessionKey, may_end: Callable[[Session], bool], *, vanished: bool = False
     ) -> None:
+        """Remove a session and its registration, if `may_end` accepts the session."""
         session = led.sessions.get(key)
         if session is None or not may_end(session):
             return
 
+        # The session counts as disconnected before the removal, so that it expires if the removal fails.
         async with self._lock_session(led, key) as session:
             if may_end(session):  # The consumer may have reconnected while we waited for the lock.
                 session.connection = None
@@ -319,11 +339,17 @@ class SessionTracker:
         grace_periods = await self._read_grace_periods()
         for led in list(self._led.values()):
             grace_seconds = grace_periods.get(led.leader.incarnation)
-            if grace_seconds is None and led.sessions and not led.reported:  # Nobody is absent.
+            # No grace period was read if no consumer is absent. The topic then needs a sweep only to withdraw
+            # an earlier report, or to be forgotten once it has no sessions.
+            if grace_seconds is None and led.sessions and not led.reported:
                 continue
             await self._sweep_topic(led, grace_seconds)
 
     async def _sweep_topic(self, led: LedTopic, grace_seconds: float | None) -> None:
+        """Report a topic's disconnected consumers, remove the expired ones, and forget an idle topic.
+
+        `grace_seconds` is None if it was not read because no consumer was absent. No session expires then.
+        """
         # Report first, or disconnected consumers could get the ranges of those that expire.
         if not led.reporting.locked():
             await self.report_disconnected(led)
@@ -336,7 +362,7 @@ class SessionTracker:
             self._led.pop(led.leader.incarnation, None)
 
     async def report_disconnected(self, led: LedTopic) -> None:
-        """Store the changes, so that disconnected consumers get no ranges and the diagnosis can name them."""
+        """Store the disconnected consumers, so that they get no new key ranges and operators see them."""
         async with led.reporting:
             await _run_to_completion(self._report_changes(led))
 
@@ -346,8 +372,9 @@ class SessionTracker:
         disconnected: dict[int, dict[str, float]] = {subscription_id: {} for subscription_id in led.reported}
         for key, session in led.sessions.items():
             subscription_id, consumer = key
+            # A locked session is joining or leaving, so it is not reported as newly disconnected.
             if session.lock.locked() and consumer not in (led.reported.get(subscription_id) or ()):
-                continue  # It is joining or leaving.
+                continue
             if self._is_absent(led, key) and not self._may_be_returning(session, RETURN_SECONDS):
                 disconnected.setdefault(subscription_id, {})[consumer] = session.disconnected_at
 
@@ -365,7 +392,7 @@ class SessionTracker:
         }
 
     async def _drop_lost_leaderships(self, node_id: uuid.UUID) -> None:
-        """Step down from topics that another node has taken over. A former leader is not notified."""
+        """Step down from topics that another node has taken over. Nobody else tells this node of that."""
         terms = {incarnation: led.leader.term for incarnation, led in self._led.items()}
         if not terms:
             return
@@ -390,6 +417,7 @@ class SessionTracker:
             session = Session(disconnected_at=self._clock(), is_inherited=not registration.is_disconnected)
             led.sessions[registration.subscription_id, registration.name] = session
             if registration.is_disconnected:
+                # None differs from any report, so the next sweep replaces the former leader's report.
                 led.reported[registration.subscription_id] = None
 
         already_led = self._led.get(leader.incarnation)
@@ -402,6 +430,7 @@ class SessionTracker:
         return led
 
     async def _adopt(self, name: TopicName, node_id: uuid.UUID) -> None:
+        """Try to lead a topic whose leader has died, so that its consumers' sessions can expire."""
         try:
             await self.lead(name, node_id=node_id)
         except (NotLeader, NoLeader, TopicNotFound):
@@ -428,6 +457,7 @@ class SessionTracker:
         return grace_periods
 
     async def _expire(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> None:
+        """Remove a session whose grace period has ended, unless its consumer is coming back right now."""
         session = led.sessions.get(key)
         if session is None or not self._is_expired(led, key, grace_seconds):
             return
@@ -446,6 +476,7 @@ class SessionTracker:
         return led.sessions[key].connection is None and (led.leader.topic, consumer) not in self._expected
 
     def _is_expired(self, led: LedTopic, key: SessionKey, grace_seconds: float | None) -> bool:
+        """Return whether an absent consumer's time to return is over. It never is without `grace_seconds`."""
         if grace_seconds is None or not self._is_absent(led, key):
             return False
 
@@ -456,12 +487,14 @@ class SessionTracker:
     def _may_be_returning(self, session: Session, patience_seconds: float) -> bool:
         """Return whether a former leader's consumer may be waiting behind others, unseen by this node.
 
-        That is assumed until no such consumer has arrived for `patience_seconds`. Arrivals count only during
-        the first MAX_RETURN_SECONDS of the session.
+        After a takeover, thousands of consumers can reconnect at once. An inherited session is therefore
+        presumed to be returning until no inherited consumer of any topic has arrived for `patience_seconds`.
+        Only the arrivals within MAX_RETURN_SECONDS of the takeover count, so that the wait has an end.
         """
         if not session.is_inherited:
             return False
 
+        # For an inherited session, `disconnected_at` is when this node took over the topic.
         quiet_since = session.disconnected_at
         if self._last_return_at is not None:
             last_counted_return_at = min(self._last_return_at, session.disconnected_at + MAX_RETURN_SECONDS)

@@ -60,7 +60,10 @@ class _Line:
 
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     has_free_turn: bool = False
-    """Requests cannot wait in line, and would never find room. One may follow each client that waited."""
+    """Whether one REST request may pass a full meter.
+
+    Requests cannot wait in line, and would never find room. So one may follow each client that has waited.
+    """
 
 
 _lock = threading.RLock()
@@ -126,7 +129,10 @@ class Throttle:
                 self._line.has_free_turn = True
 
     def admit(self, messages: int = 0, size_bytes: int = 0) -> None:
-        """Spend for a request, which cannot wait. A read calls `spend` afterwards. Raises Throttled."""
+        """Count a REST request, or raise Throttled if a rate has no room, because a request cannot wait.
+
+        A read does not know its amounts yet. It passes none here, and calls `spend` afterwards.
+        """
         with _lock:
             if full_key := self._find_full():
                 may_follow_waiter = self._line.has_free_turn and self._line.turn.locked()
@@ -139,6 +145,7 @@ class Throttle:
             self.spend(messages, size_bytes)
 
     def _find_full(self) -> _Key | None:
+        """Return the path and the name of a rate limit that has no room, if there is one."""
         now = monotonic()
         for key in self._keys:
             if _meters[key].wait_seconds(now):
@@ -172,7 +179,10 @@ def _refuse(path: str, name: Limit, limit: int, seconds: float = RETRY_AFTER_SEC
 
 
 class SegmentConnection(NamedTuple):
-    """A V5 client opens a consumer for each segment. `group` is its TCP connection and the topic."""
+    """One of the consumers that Pulsar's V5 client opens, one per segment.
+
+    `group` identifies the client's TCP connection and the topic.
+    """
 
     group: Hashable
     segment_id: int
@@ -208,7 +218,8 @@ class ConnectionCounts:
     ) -> None:
         """Count a connection, or raise TooManyRequests. `granted` is None for a role that has no tenant.
 
-        New clients are refused first, which leaves room for the connections of consumers that have joined.
+        A *follow-up* is a further connection of a consumer that has already joined. It has higher limits, so
+        that new clients are refused first.
         """
         _check_socket_limit(len(self._added), settings.SCALABLE_MAX_SOCKETS, "connections per node")
 

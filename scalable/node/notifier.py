@@ -3,6 +3,8 @@
 A key such as `topic:5` or `segment:5:3` identifies a resource. Firing it carries no data: the waiter
 rereads the database. Repeated notifications are merged, so memory does not grow with the event rate.
 `scalable.node.poll` fires the keys whose notifications were lost.
+
+The 5 in those keys is the topic's *incarnation*: its id, which changes if it is deleted and created again.
 """
 
 import asyncio
@@ -40,7 +42,7 @@ def segment_key(incarnation: int, segment_id: int) -> str:
 
 
 def subscription_key(subscription_id: int) -> str:
-    """Fires when a subscription's assignment changes or a sealed segment may have drained."""
+    """Fires when a subscription's assignment changes, or it may have finished reading a sealed segment."""
     return f"subscription:{subscription_id}"
 
 
@@ -199,6 +201,7 @@ class Notifier:
 
         with self._lock:
             loop = self._loop
+            # Whoever adds the first pending key schedules `_drain`, which then takes all of them.
             is_drain_scheduled = bool(self._pending)
             # Unwatched keys can be dropped, because a new waiter reads the database after it subscribes.
             self._pending.update(key for key in keys if key in self._watches)

@@ -33,7 +33,7 @@ class PausedSubscriptions:
                 state = await self._call(pause_metadata.read_state, node_id)
                 self.apply(state.subscription_ids)
 
-                # A pause request returns once all nodes have confirmed it, so this must come second.
+                # A pause request returns once all nodes have confirmed it, so confirm only after `apply`.
                 if state.confirmed_version != state.version:
                     await self._call(pause_metadata.confirm, node_id, state.version)
                 if state.has_ended:
@@ -41,7 +41,7 @@ class PausedSubscriptions:
                 await watch.wait(POLL_SECONDS)
 
     def apply(self, subscription_ids: frozenset[int]) -> None:
-        """Pause exactly these subscriptions, and wake the consumers of those that were paused before."""
+        """Pause exactly these subscriptions, and wake the consumers of those that are no longer paused."""
         resumed = self._subscription_ids - subscription_ids
         self._subscription_ids = subscription_ids
         notifier.fire(*map(resume_key, resumed))

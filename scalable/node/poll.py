@@ -1,5 +1,8 @@
 """Make up for lost notifications with one poll for the whole node. See docs/design/websockets.md.
 
+A *key* such as `segment:5:3` names a resource that tasks wait for, and *firing* the key wakes them (see
+`scalable.node.notifier`). A *version* is any value that changes with the resource, such as a log's bounds.
+
 The poll reads a version for each watched key, and fires the keys whose versions have changed. A waiter
 therefore needs no timeout, provided that the version covers everything that it waits for.
 """
@@ -64,14 +67,17 @@ class Poller:
                 self._fire_changed(zip(keys, versions, strict=True))
 
     def _fire_changed(self, versions: Iterable[tuple[str, object]]) -> None:
+        """Wake the waiters of each key whose resource is deleted or has a new version."""
         for key, version in versions:
             if version is None:  # It is deleted. Fire each time, because a waiter may arrive later.
                 notifier.fire(key)
-            # A new key fires too, because the version that its waiters have read is unknown.
+            # A new key fires too, because the version that its waiters have read is unknown. The exception is
+            # a key with the version EXISTS, whose waiters only need to learn of a deletion.
             elif version != self._versions.get(key, poll.EXISTS):
                 self._versions[key] = version
                 notifier.fire(key, skip=tail_cache)
 
-            # Stream readers compare the bounds with their own, and read only if they missed something.
+            # The tail cache was skipped above, because firing would make all its stream readers query. They
+            # compare the bounds with their own instead, and read only if they have missed something.
             if isinstance(version, LogBounds):
                 tail_cache.on_polled(key, version)

@@ -92,10 +92,12 @@ class Node:
         """An executor for each of the VITAL_ALLOCATIONS."""
         self._tasks: list[asyncio.Task[None]] = []
         self._reconciled_up_to = 0
+        """The subscription id after which `_reconcile_next_page` continues, or 0 to start again."""
 
         self.timeline = 0
         """The database timeline to which all sockets and cached state belong, or 0 while stopped."""
         self.changing_timeline = False
+        """Whether the node is discarding the state of the previous timeline."""
         self._timeline_task: asyncio.Task[None] | None = None
         """It is not among `_tasks`, because it restarts those."""
 
@@ -302,7 +304,12 @@ class Node:
         await asyncio.to_thread(close_transfers)
 
     async def call(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run a synchronous service on a thread. A full queue raises TooManyRequests, except in sessions."""
+        """Run a synchronous service on a thread, and return its result.
+
+        Raises:
+            TooManyRequests: The client has too many calls waiting. A session's calls are exempt, and wait.
+            OperationalError: Among other causes, the database is no longer on the node's timeline.
+        """
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
 
@@ -333,6 +340,7 @@ class Node:
             self._not_ready_reason = "the heartbeat cannot be written"
             raise
 
+        # The database has recorded a time after `started_at`, so the node never overrates its heartbeat.
         self._heartbeat_at = started_at
         self._not_ready_reason = None
 
@@ -341,10 +349,12 @@ class Node:
         await self.leader.sweep(node_id=self.id, alive_until=alive_until)
 
     async def _balance_groups(self) -> None:
+        """Even out the segments of the consumers that read several topics."""
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
             await self.call(reconcile.balance_groups)
 
     async def _balance_key_ranges(self, range_balancer: balancer.Balancer) -> None:
+        """Let the balancer adjust the key ranges of the subscriptions whose consumers are connected here."""
         if connected_consumers := self.leader.list_connected():
             saturated_consumers = self.leader.list_saturated()
             await self.call(
@@ -354,6 +364,7 @@ class Node:
                 saturated=saturated_consumers,
             )
 
+        # Deliveries wait while neighbouring key ranges are being joined, so that cannot wait a full interval.
         while range_balancer.rejoining:
             await asyncio.sleep(balancer.REJOIN_POLL_SECONDS)
             await self.call(
@@ -361,6 +372,7 @@ class Node:
             )
 
     async def _reconcile_next_page(self) -> None:
+        """Catch up on assignments that a crash left outdated, for the next page of subscriptions."""
         self._reconciled_up_to = await self.call(reconcile.sweep, above=self._reconciled_up_to)
 
     def _start_task(

@@ -4,6 +4,10 @@ A batch is stored as its producer sent it, but these consumers may get only some
 new batch with just those. Many consumers want parts of the same batch, so the decoded batches are cached.
 
 A record's *position* is its index in the stored batch. Its offset is the batch's base offset plus that.
+
+Each record has a 16-bit *bucket hash*, which follows from its key. A *key range* is an interval of those
+hashes (`Hashes`), which one consumer reads. A record that is itself an encrypted batch is *hidden*: the node
+cannot see the keys of the messages inside it, so only a reader of the whole segment can get it.
 """
 
 import threading
@@ -35,7 +39,7 @@ class KeysHidden(Exception):
 
 
 class Selection(NamedTuple):
-    """The selected records among the first `scanned` of a batch.
+    """The selected records among the first `scanned` of a batch. The reader continues after those.
 
     If some were selected, `payload` is a new batch with the records at `positions`. If all or none were,
     `positions` is empty, and `payload` is the stored batch or empty.
@@ -56,8 +60,10 @@ def is_oversized(batch: StoredBatch) -> bool:
 
 
 def hash_records(batch: StoredBatch) -> Sequence[int] | None:
-    """Return a batch's bucket hashes, or None if it hides some. Raises BatchInvalid."""
-    if batch.count == 1:  # It is never cut, so it needs no index.
+    """Return the bucket hashes of a batch's records, or None if a record is hidden. Raises BatchInvalid."""
+    # A single record is delivered whole or not at all, so it is not worth an entry in the cache. Only if it
+    # may be encrypted does it take the full decode below to tell whether it is hidden.
+    if batch.count == 1:
         hash16, properties = hash_single_record(batch.payload, offset=batch.base_offset)
         if reserved.ENCRYPTION.encode() not in properties:
             return (hash16,)
@@ -67,9 +73,13 @@ def hash_records(batch: StoredBatch) -> Sequence[int] | None:
 
 
 def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledged: Ranges) -> Selection:
-    """Select a key range's unacknowledged records from an offset on. Thread-safe.
+    """Select the records with these `hashes` that are at or after `first_offset` and not `acknowledged`.
 
-    Raises BatchInvalid, or KeysHidden for a part of a segment.
+    The selection covers the whole batch, unless the new batch would be too large. Thread-safe.
+
+    Raises:
+        BatchInvalid: The batch is corrupt, or a single selected record is too large.
+        KeysHidden: A hidden record is still to be delivered, and `hashes` is only a part of the segment.
     """
     index = _decoded.get(batch, _Index)
     positions = index.find(hashes)
@@ -78,6 +88,7 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
     base_offset = batch.base_offset
     acknowledged_ranges = clip_ranges(acknowledged, base_offset, base_offset + batch.count)
     if acknowledged_ranges or first_offset > base_offset:
+        # This starts with the records before `first_offset`, of which there may be none.
         unwanted_positions = set(range(first_offset - base_offset))
         for first, end in acknowledged_ranges:
             unwanted_positions.update(range(first - base_offset, end - base_offset))
@@ -101,7 +112,7 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
             if len(positions) == 1:
                 raise
             half = len(positions) // 2
-            scanned_count = positions[half]
+            scanned_count = positions[half]  # The reader continues at the first record that is left out.
             positions = positions[:half]
 
 
@@ -128,10 +139,12 @@ class _DecodedCache:
 
     def __init__(self) -> None:
         self._entries: OrderedDict[tuple[object, int, bytes], tuple[DecodedBatch, int]] = OrderedDict()
+        """Each decoded batch and its size in bytes, by decoder, base offset and payload. Oldest first."""
         self._size_bytes = 0
         self._lock = threading.Lock()
 
     def get(self, batch: B, decode: Callable[[B], D]) -> D:
+        """Return `decode(batch)`, from the cache if possible. Thread-safe."""
         key = decode, batch.base_offset, batch.payload
         if entry := self._entries.get(key):
             cached_batch, _ = entry

@@ -3,9 +3,16 @@
 Most consumers read at the tail of a log, so they can get a batch from here instead of from the database.
 A reader *follows* its segment, and looks up the batch that starts at its offset.
 
-If a segment is divided into 64 key ranges, a message that was sent alone concerns only one of 64 readers. The
-cache therefore indexes consecutive small batches by hash, in a *stretch*. A reader finds its own batches in a
-stretch by binary search, and then moves to the end of the stretch.
+Each message has a 16-bit *hash*, which follows from its key. A *key range* is an interval of those hashes,
+which one consumer reads. If a segment is divided into 64 key ranges, a message that was sent alone concerns
+only one of 64 readers. The cache therefore indexes consecutive small batches by hash, in a *stretch*.
+A reader finds its own batches in a stretch by binary search, and then moves to the end of the stretch.
+
+For example, a stretch has three single messages at the offsets 7, 8 and 9, with the hashes 900, 20 and 500.
+The reader of the hashes 0 to 99 gets the batch at offset 8, and continues at offset 10.
+
+A segment is identified by its id and its topic's id, the *incarnation*. In this module, `key` is the string
+that `segment_key` builds from the two, and never a message's key.
 
 Invariants:
 
@@ -35,7 +42,9 @@ from scalable.utils.budget import Budget
 ENTRY_OVERHEAD_BYTES = 400
 """The memory of a cached batch in addition to its payload. It dominates for small batches."""
 STRETCH_RECORDS = 1_024
+"""A stretch is full once it has this many records."""
 STRETCH_RECORD_BYTES = 10
+"""The memory of a record in a stretch: 2 bytes for its hash and 8 for its batch's base offset."""
 SMALL_BATCH_RECORDS = 64
 """A larger batch joins no stretch, because it is cheap per message even if every reader examines it."""
 APPEND_CPU_SECONDS = 0.005
@@ -58,6 +67,7 @@ class Stretch:
         return len(self._hashes) >= STRETCH_RECORDS
 
     def extend(self, batch: StoredBatch, hashes: Sequence[int]) -> None:
+        """Add the next batch, given the hashes of its records."""
         for hash16 in hashes:
             index = bisect_right(self._hashes, hash16)
             self._hashes.insert(index, hash16)
@@ -79,13 +89,16 @@ class Follower(Protocol):
     """Whether it reads all keys."""
 
     def on_appended(self, first_offset: int, end_offset: int, hashes: Sequence[int] | None) -> None:
-        """Handle batches that this node has committed. `hashes` has all of theirs in order, if known."""
+        """Handle batches that this node has committed.
+
+        `hashes` has the sorted hashes of all their messages, or is None if the batches were not hashed.
+        """
 
     def on_changed(self) -> None:
         """Handle any other change, such as a seal, a trim or an append on another node."""
 
     def on_polled(self, bounds: LogBounds) -> None:
-        """Check whether a change was missed."""
+        """Compare the log's bounds, as the node's periodic poll has read them, to detect a missed change."""
 
 
 @dataclass(slots=True)
@@ -105,7 +118,7 @@ class TailCache:
     def __init__(self) -> None:
         self._tails: dict[str, _Tail] = {}
         self._oldest_first: OrderedDict[tuple[str, int], int] = OrderedDict()
-        """The size of each batch."""
+        """The size in bytes of each cached batch, by segment key and base offset, in order of arrival."""
         self.size_bytes = self.hits = self.misses = 0
 
     def follow(self, incarnation: int, segment_id: int, follower: Follower) -> None:
@@ -128,6 +141,7 @@ class TailCache:
 
     def add(self, appended: Mapping[tuple[int, int], Sequence[StoredBatch]]) -> None:
         """Cache the batches of a commit, given by incarnation and segment id, and tell the followers."""
+        # One budget limits the hashing for the whole commit. Its clock starts when it is first needed.
         budget = None
         for (incarnation, segment_id), batches in appended.items():
             key = segment_key(incarnation, segment_id)
@@ -138,6 +152,7 @@ class TailCache:
             for batch in batches:
                 self._keep(key, batch)
 
+            # Only the readers of a part of the segment need hashes, to tell whether a batch concerns them.
             hashes = None
             if not all(follower.is_whole for follower in tail.followers):
                 if budget is None:
@@ -151,10 +166,14 @@ class TailCache:
         self.shrink(settings.SCALABLE_TAIL_CACHE_BYTES)
 
     def share(self, incarnation: int, segment_id: int, batch: StoredBatch, *, after: int) -> None:
-        """Cache and hash a committed batch, if its segment has followers.
+        """Cache a batch that one reader has read from the database, for the segment's other readers.
 
-        The log must have no visible messages between the offset `after` and the batch. A corrupt batch is
-        left out, because an operator may skip it. The caller must have decoded one that is oversized.
+        A small batch also joins the stretch that ends at the offset `after`, or starts a new one. The log
+        must have no visible messages between `after` and the batch.
+
+        Nothing happens if the segment has no followers, or if the batch is already in a stretch. A corrupt
+        batch is not cached, because an operator may skip it. An oversized batch is too large to check here,
+        on the event loop, so the caller must have decoded it successfully.
         """
         key = segment_key(incarnation, segment_id)
         tail = self._tails.get(key)
@@ -182,6 +201,7 @@ class TailCache:
         return None if tail is None else tail.batches.get(base_offset)
 
     def notify(self, key: str) -> None:
+        """Tell a segment's followers of a change that did not come through `add`. The notifier calls this."""
         for follower in self._tails[key].followers:
             follower.on_changed()
 
@@ -192,6 +212,7 @@ class TailCache:
 
     def evict_without_timestamps(self, incarnation: int) -> None:
         """Evict the batches that were cached without a commit timestamp, so that readers load it."""
+        # The keys of all the topic's segments start with `segment:<incarnation>:`.
         topic_prefix = segment_key(incarnation, 0).removesuffix("0")
         for key, tail in self._tails.items():
             if not key.startswith(topic_prefix):
@@ -208,10 +229,12 @@ class TailCache:
             self._evict(key, base_offset)
 
     def _keep(self, key: str, batch: StoredBatch) -> None:
+        """Cache a batch unless it is cached already. The caller must then `shrink` the cache."""
         batches = self._tails[key].batches
         if batch.base_offset in batches:
             return
 
+        # This is an upper bound, because the batch may join a stretch later or never.
         stretch_bytes = min(batch.count, SMALL_BATCH_RECORDS) * STRETCH_RECORD_BYTES
         size_bytes = len(batch.payload) + ENTRY_OVERHEAD_BYTES + stretch_bytes
 
@@ -224,12 +247,17 @@ class TailCache:
 
         tail = self._tails[key]
         batch = tail.batches.pop(base_offset)
+        # If the batch is the last of an open stretch, close that stretch, so that it can be freed.
         if tail.stretches.pop(base_offset, None) is not None:
             tail.open_stretches.pop(base_offset + batch.count, None)
 
 
 def _hash_appended(tail: _Tail, batches: Sequence[StoredBatch], budget: Budget) -> list[int] | None:
-    """Return the sorted hashes of consecutive small batches, or None if every reader must look for itself."""
+    """Add a commit's batches to the segment's stretches, and return the sorted hashes of all their messages.
+
+    Stop and return None at a batch that is large, corrupt or encrypted as a whole, that follows a gap, or
+    that exceeds the budget. Each reader must then examine the batches for itself.
+    """
     all_hashes: list[int] = []
     next_offset = batches[0].base_offset
     for batch in batches:

@@ -4,6 +4,9 @@ A *watcher* is a client that follows a topic's layout, such as a producer or the
 watchers of one topic join one *feed*. Each gets a snapshot first, and then a delta for each change.
 
 A feed subscribes before its first read, so it misses no change. It rereads the topic on each notification.
+
+An *incarnation* is a topic's id. A *timeline* is one uninterrupted run of the database. After a restart or
+failover, the new timeline may lack recent commits. See docs/design/timelines.md.
 """
 
 import asyncio
@@ -189,19 +192,26 @@ feeds = TopicFeeds()
 
 
 async def wait_for_deletion(incarnation: int) -> None:
+    """Return once the topic has been deleted."""
     with notifier.watch(topic_key(incarnation)) as watch:
+        # No query is needed before the first wait, because the poll keeps firing a deleted topic's key.
         await watch.wait()
         while await node.coalesced.topic_exists(incarnation):
             await watch.wait()
 
 
 def require_settled_timeline() -> None:
+    """Raise Unavailable while the node discards the state of the previous timeline."""
     if node.changing_timeline:
         raise Unavailable(reference=f"timeline {node.timeline}")
 
 
 async def verify_timeline(subject: Subject, topic: TopicName | None, observed: Observed | None) -> None:
-    """Raise DatabaseRolledBack if the database has lost something that the client saw of the topic."""
+    """Raise DatabaseRolledBack if the database has lost something that the client saw of the topic.
+
+    `observed` has the highest counters that a reconnecting client has seen, and their timeline. Nothing can
+    have been lost if the database is still on that timeline.
+    """
     require_settled_timeline()
     if observed is None or observed.timeline == node.timeline:
         return
