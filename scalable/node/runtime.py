@@ -88,7 +88,7 @@ class Node:
 
         self._loop: asyncio.AbstractEventLoop | None = None
         self._executor: ServiceExecutor | None = None
-        self._reserved: dict[TenantAllocation, ServiceExecutor] = {}
+        self._vital_executors: dict[TenantAllocation, ServiceExecutor] = {}
         """An executor for each of the VITAL_ALLOCATIONS."""
         self._tasks: list[asyncio.Task[None]] = []
         self._reconciled_up_to = 0
@@ -142,7 +142,7 @@ class Node:
         self.presence = PresenceTracker(self.id, self.call)
 
         self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
-        self._reserved = {
+        self._vital_executors = {
             allocation: ServiceExecutor(threads=1, name=f"{allocation.name} threads")
             for allocation in VITAL_ALLOCATIONS
         }
@@ -158,7 +158,7 @@ class Node:
 
         self._loop = asyncio.get_running_loop()
         self._start_tasks()
-        follow_timeline = partial(self._follow_timeline, self._reserved[HEARTBEAT])
+        follow_timeline = partial(self._follow_timeline, self._vital_executors[HEARTBEAT])
         self._timeline_task = asyncio.create_task(
             _forever("timeline", follow_timeline, TIMELINE_SECONDS), name="timeline"
         )
@@ -298,8 +298,8 @@ class Node:
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
 
-        reserved_executors, self._reserved = self._reserved, {}
-        for open_executor in (executor, *reserved_executors.values()):
+        vital_executors, self._vital_executors = self._vital_executors, {}
+        for open_executor in (executor, *vital_executors.values()):
             await asyncio.to_thread(open_executor.close)
         await asyncio.to_thread(close_transfers)
 
@@ -313,7 +313,7 @@ class Node:
         if self._executor is None:
             self._executor = ServiceExecutor(threads=settings.SCALABLE_EXECUTOR_THREADS)
 
-        executor = self._reserved.get(fairness.current().allocation, self._executor)
+        executor = self._vital_executors.get(fairness.current().allocation, self._executor)
         if self.timeline:
             work = partial(function, *args, **kwargs)
             return await executor.call(timelines.run_on_timeline, self.timeline, work)
