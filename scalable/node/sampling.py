@@ -10,6 +10,9 @@ Those leave the node in two ways:
 
 If samples are lost or very late, the node records a *gap*, so that the missing traffic is not taken for
 idleness. See docs/design/load-pipeline.md.
+
+An *incarnation* is a topic's id. A *part* is 1/32 of a segment's hash range. The sampler *tracks* a topic,
+with a schedule for its samples, from its first traffic until it has long been unused.
 """
 
 import asyncio
@@ -414,7 +417,7 @@ class Sampler:
         header: BatchHeader,
         source: LoadSource = "segments",
     ) -> None:
-        """Count a batch that was stored."""
+        """Count a batch that was stored. Its keys are sampled later, together with those of other batches."""
         for traffic in (self.totals, self.traffic.counts[incarnation]):
             traffic.messages_in += header.count
             traffic.bytes_in += len(publish.batch)
@@ -427,6 +430,7 @@ class Sampler:
                 self._count_waiting()
 
     def _count_waiting(self) -> None:
+        """Add the waiting batches to their segments' counts, and sample their keys."""
         waiting, self._waiting = self._waiting, []
         self._waiting_bytes = 0
 
@@ -453,7 +457,7 @@ class Sampler:
         size: int,
         source: LoadSource = "segments",
     ) -> None:
-        """Count a batch that was delivered, unless it has load samples. An idle cluster reads those too."""
+        """Count a batch that was delivered, except on a system topic, which even an idle cluster reads."""
         if topic.tenant == SYSTEM_TENANT:
             return
 
@@ -542,6 +546,7 @@ class Sampler:
         return counts
 
     def _take_topic(self, tracked: SampledTopic, now_ms: int, limit_cores: float) -> Iterator[Sample]:
+        """Yield a sample for each of a topic's segments that has traffic, or had some in its last sample."""
         counts = self._counts.pop(tracked.sampling.incarnation, {})
         tracked.due_ms = _next_multiple(now_ms, tracked.sampling.interval_ms)
         if counts:
@@ -593,6 +598,7 @@ class Sampler:
             self._changed.difference_update(incarnations)
 
     async def _refresh_topics(self, call: Call, watch: Watch, incarnations: Sequence[int]) -> None:
+        """Read these topics' layouts and settings. Track those that exist, and forget the others."""
         for incarnation in incarnations:
             watch.add(topic_key(incarnation))  # Subscribe before reading so that no change is missed.
         topics = await call(load_samples.topic_sampling, incarnations=incarnations)
