@@ -1,5 +1,14 @@
 """Batch a producer's pending messages and decide which batch to send next. Performs no I/O.
 
+Terms:
+
+* An *entry* is one unconfirmed message. A *run* is many keyed messages of one call. See `batches.py`.
+* A *stream* is what the producer has queued or in flight for one segment.
+* A batch is *in flight* from its sending to its response, and uses one of the node's *permits* meanwhile.
+* A split or merge *seals* segments, which then take no messages. Their *successors* take over their hashes.
+* The server recognizes a retry by its *sequence id*. An *explicit* id is one that the application has set.
+* The *home* node is the node at the producer's own URL. See `sender.py`.
+
 Five rules preserve the order of each key:
 
 1. A sequence id is assigned when a message is first batched and never changes.
@@ -7,6 +16,8 @@ Five rules preserve the order of each key:
 3. A sealed segment's messages are rerouted only when none of its batches is in flight.
 4. Its successors send nothing until then.
 5. A segment moves to another node only when none of its batches is in flight.
+
+See docs/design/producers.md.
 """
 
 from __future__ import annotations
@@ -47,9 +58,10 @@ from scalable.wire.records.deduplication import SequenceRange
 
 
 class KeylessRouter:
-    """Gives each run of messages to the segment that has received the fewest keyless bytes.
+    """Gives each run of keyless messages to the segment that has received the fewest keyless bytes.
 
     A run is at most one batch long. The segments therefore differ by at most one batch, whatever the timing.
+    Here, a run is only a series of consecutive messages, and is unrelated to the class `Run`.
     """
 
     def __init__(self, segment_starts: Sequence[int]) -> None:
@@ -68,6 +80,7 @@ class KeylessRouter:
         return start
 
     def end_run(self) -> None:
+        """Add the run's bytes to its segment. The segment with the fewest bytes gets the next run."""
         total_bytes, start = self._heap[0]
         heapreplace(self._heap, (total_bytes + self._run_bytes, start))
         self._run_messages = self._run_bytes = 0
@@ -102,6 +115,7 @@ class Pacer:
         self._next_check_at = 0.0
         """When to check whether the burst that is being held still lasts."""
         self._messages_at_check = 0
+        """The total of submitted messages at the last check. `_messages_at_send` is that at the last send."""
         self._messages_at_send = 0
 
     def hold_until(self, now: float, *, submitted_messages: int, segments: int) -> float | None:
@@ -149,7 +163,9 @@ BLOCKED_ERRORS = (QuotaExceeded, DiskFull, TopicLeased)
 """The topic takes no messages for now."""
 BLOCKED_CODES = frozenset(error.code for error in BLOCKED_ERRORS)
 _STALE_LAYOUT_CODES = frozenset({"segment_terminated", "segment_not_active", "segment_not_found"})
+"""The segment takes no messages, so the batch waits for a newer layout."""
 _RESEND_CODES = frozenset({"stream_broken", "batch_partly_duplicate"})
+"""The batch itself is not at fault, so it is sent again without a backoff."""
 
 
 class SendResult(msgspec.Struct, frozen=True, gc=False):
@@ -162,7 +178,8 @@ class SendResult(msgspec.Struct, frozen=True, gc=False):
 class SegmentStream:
     """The unsent messages, in-flight batches and pending retries of one segment.
 
-    The messages in `runs` are newer than those in `keyed`.
+    Each queue has the oldest message first. `retries` has the batches to send again, which go first. `keyed`,
+    `runs` and `keyless` have the messages that were never sent. Those in `runs` are newer than `keyed`.
     """
 
     def __init__(self, segment_id: int, start: int, end: int) -> None:
@@ -208,6 +225,7 @@ class SegmentStream:
         return self.keyless if keyless else self.keyed
 
     def expand_runs(self) -> None:
+        """Turn the queued runs into entries at the end of `keyed`."""
         while self.runs:
             self.keyed += self.runs.popleft().expand()
 
@@ -242,8 +260,9 @@ class SegmentStream:
     ) -> list[Entry] | deque[Run] | None:
         """Return the queue from which to take the next batch, or None to wait for more messages.
 
-        A queue is ready if it fills a batch, or if its first message is due. A message is due if it was
-        flushed, or if its linger time had ended at a moment when nothing was in flight.
+        A queue is ready if it fills a batch, or if its first message is due. A message is due if it was added
+        before the last flush, or if it had waited `linger_seconds` at a moment when nothing was in flight.
+        A partial batch thus keeps growing while an earlier batch awaits its response.
         """
         if not self.in_flight:
             self._idle_at = now
@@ -320,8 +339,8 @@ class MessageAccumulator:
     def check_name_conflict(self, last_sequence: int) -> None:
         """Raise StreamBroken if another producer's sequence ids make a retry unsafe.
 
-        If the server has stored a higher id than this producer assigned, it would discard retried messages
-        as duplicates whether or not they were stored.
+        `last_sequence` is the highest id that the server has stored under this name. If this producer never
+        assigned that id, the server would discard retried messages as duplicates, stored or not.
         """
         if last_sequence < self._next_sequence:
             return
@@ -374,6 +393,7 @@ class MessageAccumulator:
     def _add_run(self, run: Run) -> None:
         """Divide a run among the active segments."""
         if len(self._starts) == 1:
+            # Below this size, each segment's share would on average be too short to be worth a run.
             self._route(0).runs += run.pieces()
             return
         if len(run.keys) < MIN_RUN_MESSAGES * len(self._starts):
@@ -479,7 +499,7 @@ class MessageAccumulator:
         return Batch(stream.segment_id, entries)
 
     def _mark_in_flight(self, stream: SegmentStream, batch: Batch, node: str) -> None:
-        batch.request_id = next(self._request_ids) & 0xFFFFFFFF
+        batch.request_id = next(self._request_ids) & 0xFFFFFFFF  # The id has 32 bits on the wire.
         batch.restart = stream.restart
         stream.restart = False
 
@@ -495,7 +515,7 @@ class MessageAccumulator:
     def on_receipt(
         self, segment_id: int, request_id: int, base_offset: int, *, duplicate: bool = False
     ) -> list[SendResult]:
-        """Complete a stored batch. Receipts for unknown requests are ignored.
+        """Return a result for each entry or run of a stored batch, or none if the request is unknown.
 
         Raises StreamBroken if another producer is using the same name.
         """
@@ -510,6 +530,7 @@ class MessageAccumulator:
         self._after_response(stream)
 
         if batch.runs:
+            # The index in the batch of each run's first message. The last item is the total, and is not used.
             first_indexes = accumulate([len(run.keys) for run in batch.runs], initial=0)
             return [
                 SendResult(run, MessageId(segment_id, base_offset + index, index))
@@ -526,7 +547,7 @@ class MessageAccumulator:
     def on_send_error(
         self, segment_id: int, request_id: int, code: str, body: Mapping[str, Any], now: float
     ) -> list[SendResult]:
-        """Retry, split, reroute or fail a rejected batch, depending on the error code.
+        """Retry, split, reroute or fail a rejected batch, and return the results that are now final.
 
         Raises StreamBroken if another producer is using the same name.
         """
@@ -558,6 +579,7 @@ class MessageAccumulator:
             error = error_from_json(body)
             return [SendResult(entry, error) for entry in (*batch.entries, *later_entries)]
 
+        # The first two kinds of error and `_RESEND_CODES` lead to a retry. Any other error is final.
         batch.record_error(code, body)
         if code in _STALE_LAYOUT_CODES:
             stream.terminated = True
@@ -574,6 +596,7 @@ class MessageAccumulator:
         self, stream: SegmentStream, batch: Batch, body: Mapping[str, Any]
     ) -> list[SendResult]:
         """Confirm the entries that the server already has, and requeue the rest of the batch."""
+        # The error lists the last stored sequence id of each of the segment's hash ranges.
         last_sequences = [SequenceRange(*fields) for fields in body["fields"]["sequence_ranges"]]
         stored = [entry for entry in batch.entries if is_duplicate(entry, last_sequences)]
         if any(entry.is_new for entry in stored):
@@ -605,6 +628,7 @@ class MessageAccumulator:
         self._reroute_sealed()
 
     def _pop_in_flight(self, segment_id: int, request_id: int) -> tuple[SegmentStream | None, Batch | None]:
+        """Remove an answered batch, and return its stream and the batch. Either is None if unknown."""
         stream = self._streams.get(segment_id)
         batch = stream.in_flight.pop(request_id, None) if stream is not None else None
         if batch is not None:
@@ -644,7 +668,10 @@ class MessageAccumulator:
         return stream
 
     def _reroute_sealed(self) -> None:
-        """Move the entries of sealed segments to the active segments that cover their hashes."""
+        """Move the entries of sealed segments to the active segments that cover their hashes.
+
+        A sealed segment with batches in flight waits in `_sealed`, because those may still be rejected.
+        """
         sealed = [stream for stream in self._streams.values() if self._is_sealed(stream)]
 
         answered_streams = [stream for stream in sealed if not stream.in_flight]
@@ -704,6 +731,7 @@ def _submission_order(entry: Entry | Run) -> tuple[float, int]:
 
 
 def _all_entries(stream: SegmentStream) -> list[Entry]:
+    """Return a stream's sent entries, then its unsent ones. The caller has expanded the queued runs."""
     sent_entries: list[Entry] = []
     for batch in (*stream.in_flight.values(), *stream.retries):
         sent_entries += batch.entries

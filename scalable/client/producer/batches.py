@@ -1,4 +1,13 @@
-"""Pending messages and the rules for grouping them into batches."""
+"""A producer's unconfirmed messages and the rules for grouping them into batches.
+
+* An `Entry` is one message. A `Run` holds many plain messages of one call, without an object for each.
+* The server recognizes a retry by its *sequence id*. An *explicit* id is one that the application has set.
+* `last_sequences` is the producer's last stored id in each hash range. After a merge, the ranges of one
+  segment can differ. If one range has reached id 10 and another id 5, a batch with ids 6 to 8 for both is a
+  *partial duplicate*, which the server rejects.
+
+See docs/design/producers.md.
+"""
 
 from __future__ import annotations
 
@@ -115,6 +124,8 @@ class Entry(msgspec.Struct, eq=False, gc=False):
 
         If the server reports such an entry as a duplicate, another producer has used its sequence id.
         """
+        # A transaction that began here has checked that its explicit ids are unused. In a joined one, which
+        # began elsewhere, another process may already have sent the message.
         may_repeat = self.explicit_sequence and (self.transaction is None or self.transaction.is_joined)
         return not (self.maybe_stored or may_repeat)
 
@@ -170,6 +181,7 @@ class Run(msgspec.Struct, eq=False):
         sequences = repeat(NO_SEQUENCE) if self.sequence == NO_SEQUENCE else count(self.sequence)
         columns = self.keys, self.values, self.hashes, self.sizes, self.result_indexes, sequences
 
+        # `sequences` is endless, so the zip cannot be strict.
         return [
             Entry(
                 key.decode(),
@@ -191,7 +203,9 @@ Submitted = Sequence[Entry] | tuple[Run]
 
 
 class Batch:
-    """Messages sent together to one segment. `restart` resumes the stream after a send error.
+    """Messages sent together to one segment.
+
+    After a send error, the node rejects the segment's further batches until one has `restart` set.
 
     A batch has either `runs` or entries. Reading `entries` expands the runs.
     """
@@ -284,7 +298,10 @@ class BatchLimits:
 
 
 def batch_length(entries: Sequence[Entry], limits: BatchLimits) -> int:
-    """Return how many of the leading unsent entries belong in the next batch."""
+    """Return how many of the leading unsent entries belong in the next batch.
+
+    A batch ends at the limits, or at an entry that differs in something that a batch states only once.
+    """
     if len(entries) == 1:
         return 1
 
@@ -326,6 +343,7 @@ def take_runs(runs: deque[Run], limits: BatchLimits) -> list[Run]:
     free_records = min(limits.max_records, MAX_RECORDS)
     free_bytes = limits.max_bytes
 
+    # A batch belongs to at most one transaction.
     while runs and (not taken or runs[0].transaction is taken[0].transaction):
         run = runs[0]
         length = min(len(run.keys), free_records)
@@ -394,6 +412,10 @@ def _widen(span: HashRange, entry: Entry) -> HashRange:
 
 
 def _can_share_batch(first: Entry, entry: Entry) -> bool:
+    """Return whether an entry with a sequence id may join the batch that starts with `first`.
+
+    A batch has one delivery time, transaction and schema version. A keyless batch also has only one hash.
+    """
     if first.deliver_at_ms != entry.deliver_at_ms or entry.sequence - first.sequence > MAX_SPAN:
         return False
     if first.transaction is not entry.transaction or first.schema_version != entry.schema_version:
@@ -415,6 +437,7 @@ def _overlaps_stored(first: Entry, span: HashRange, last_sequences: Sequence[Seq
 
 
 def make_publish(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int, producer_id: int) -> Publish:
+    """Encode a batch, and return the request that publishes it."""
     if batch.runs:
         work = batch.runs[0].transaction
         data, parts = _encode_runs(batch.runs, segment, codec, now_ms)
@@ -429,7 +452,10 @@ def make_publish(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int,
 
 
 Encoded = tuple[bytes, tuple[int, ...] | None]
-"""An encoded batch, and its `Publish.parts`: a histogram of its messages over the segment's hash range."""
+"""An encoded batch, and its `Publish.parts`: a histogram of its messages over the segment's hash range.
+
+The histogram has `PARTS` equal parts, and shows the server where in the segment the load is.
+"""
 
 
 def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
@@ -450,6 +476,7 @@ def _encode_runs(runs: Sequence[Run], segment: SegmentFrame, codec: Codec, now_m
         codec=codec,
     )
 
+    # The upper 16 bits of a key's hash are its position in the segments' hash ranges.
     segment_hashes = [hash32 >> 16 for hash32 in hashes]
     return data, count_parts(HashRange(segment.start, segment.end), segment_hashes)
 
@@ -459,11 +486,13 @@ def _spread_evenly(count: int) -> tuple[int, ...]:
     per_part, remainder = divmod(count, PARTS)
     parts = (per_part + 1,) * remainder + (per_part,) * (PARTS - remainder)
 
+    # Rotate the histogram, so that the remainder does not always fall on the first parts.
     shift = random.randrange(PARTS)
     return parts[shift:] + parts[:shift]
 
 
 def _encode_entries(batch: Batch, segment: SegmentFrame, codec: Codec, now_ms: int) -> Encoded:
+    """Encode a batch of entries. The first entry supplies the settings that all of them share."""
     entries = batch.entries
     keyless_hash = batch.keyless_hash
     version = entries[0].schema_version

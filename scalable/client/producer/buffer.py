@@ -1,4 +1,14 @@
-"""Track a producer's messages from their submission to their result, and limit their memory."""
+"""Track a producer's messages from their submission to their result, and limit their memory.
+
+A *call* is one `submit` or `submit_batch`. Its messages are entries or a run (see `batches.py`). Its *handle*
+receives their results: a future for a single message, and `BatchResults` for a batch. A call has three steps:
+
+1. The caller's thread *accepts* it into the inbox, if the buffer has space.
+2. The event loop *collects* it from the inbox, and passes its messages on to be sent.
+3. The event loop *completes* each message with its id or an error, which frees its space.
+
+A *rejection* means that the topic takes no messages for now, for example because of a quota.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +64,7 @@ class BatchResults:
         elif isinstance(entry, Entry):
             self._ids[entry.result_index] = result
         else:
-            # The messages of a run have consecutive offsets and indexes.
+            # `result` is the id of the run's first message. The others follow it, and `ids` is endless.
             ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
             for index, message_id in zip(entry.result_indexes, ids, strict=False):
                 self._ids[index] = message_id
@@ -110,7 +120,9 @@ class SendBuffer:
         self._max_messages = max_messages
 
         self.limits = MessageLimits(0, 0)
+        """The server's size limits. They are 0 until the producer has connected."""
         self.failure: Exception | None = None
+        """The error with which the producer has stopped for good."""
         self.rejection: Rejection | None = None
 
         self.added_messages = self._added_bytes = 0
@@ -124,7 +136,9 @@ class SendBuffer:
         """The collected calls without a complete result, oldest first."""
 
         self._progress = asyncio.Event()
+        """Wakes the current waiters whenever messages are completed."""
         self._turn = asyncio.Lock()
+        """Serves the callers that wait for space in their order of arrival."""
         self._waiting_callers = 0
 
     @property
@@ -176,7 +190,8 @@ class SendBuffer:
         try:
             async with self._turn:
                 while True:
-                    # Each waiter must fail, or it would take the place of the rejected messages.
+                    # A rejection since this call began fails every waiter, even if it was already reported.
+                    # Otherwise a waiter's messages would overtake the rejected ones.
                     self.report_rejection(again=self.rejection is not earlier_rejection)
                     if self._accept(entries, handle):
                         break
@@ -187,10 +202,11 @@ class SendBuffer:
         self.collect()
 
     def _accept(self, entries: Submitted, handle: Any) -> bool:
-        """Put a call's entries in the inbox, or return False if the buffer has no space for them."""
+        """Put a call's entries in the inbox and return True, or return False if they do not fit."""
         if self.failure is not None:
             raise self.failure
 
+        # After a rejection, the application must first see the error. It may then reuse the rejected ids.
         rejection = self.rejection
         if rejection is not None and not rejection.rewound:
             self.report_rejection()
@@ -226,7 +242,7 @@ class SendBuffer:
         return True
 
     def collect(self) -> None:
-        """Take over the accepted entries on the event loop."""
+        """Move the accepted calls from the inbox to `_pending`, and pass their entries to `on_entries`."""
         self._is_collect_scheduled = False
         collected: list[Entry | Run] = []
 
@@ -277,14 +293,15 @@ class SendBuffer:
         self._progress.clear()
 
     def reject(self, error: Exception, outcomes: Sequence[SendResult]) -> None:
-        """Record that the server had no space for these entries."""
+        """Record that the topic has refused these entries, so that the application's next call raises."""
         first_sequence = min(outcome.entry.sequence for outcome in outcomes)
+        # If the previous rejection's ids have not been made reusable yet, this rejection covers them too.
         if self.rejection is not None and not self.rejection.rewound:
             first_sequence = min(first_sequence, self.rejection.first_sequence)
         self.rejection = Rejection(error, first_sequence)
 
     def report_rejection(self, *, again: bool = False) -> None:
-        """Raise the latest rejection, unless the application already knows it."""
+        """Raise the latest rejection, unless it was already reported. With `again`, raise it even then."""
         rejection = self.rejection
         if rejection is not None and (again or not rejection.reported):
             rejection.reported = True
@@ -333,6 +350,7 @@ class SendBuffer:
 
 
 def _pending_of(entry: Any) -> Pending:
+    """Return what stands for an entry's call in `SendBuffer._pending`."""
     handle = entry.handle
     return handle if type(handle) is BatchResults else entry
 

@@ -2,6 +2,9 @@
 
 A connection has one task that writes and one that reads. They call the producers' channels directly, so a
 message costs no task switch of its own, and one frame carries the batches of many producers.
+
+A *channel* is one producer's session on such a connection. A *retired* connection keeps its channels, but
+gets no new ones. `ConnectionLost` carries a WebSocket close code, of which 1000 is a normal closure.
 """
 
 from __future__ import annotations
@@ -145,7 +148,10 @@ class Channel(ABC):
         self._failed.set()
 
     async def close(self, *, final: bool = False) -> None:
-        """End the session within a few seconds. The last one also closes the connection."""
+        """End the session within a few seconds. The last one also closes the connection.
+
+        `final` tells the node that the producer has finished, and will not retry any batch.
+        """
         self.fail(ConnectionLost(1000, "the producer was closed"))
         connection = self._connection
         self._connection = None
@@ -163,6 +169,7 @@ class Channel(ABC):
             await connection.remove(self)
 
     def accept(self, connection: Connection, opened: ProducerOpened) -> None:
+        """Start sending, now that the node has opened the session."""
         self._send_monitor = connection.monitor_sends()
         self._address.credentials.record_acceptance()
         self.on_opened(connection.welcome, opened)
@@ -212,6 +219,7 @@ class SharedConnection:
         self._task.add_done_callback(lambda _: self._end(ConnectionLost(1000, "the connection was closed")))
 
     def add(self, channel: Channel, request: OpenProducer) -> None:
+        """Give a channel its producer id on this connection, and ask the node to open its session."""
         channel.producer_id = next(self._ids)
         self._channels[channel.producer_id] = channel
 
@@ -225,6 +233,7 @@ class SharedConnection:
             del _connections[self._key]
 
     async def remove(self, channel: Channel) -> None:
+        """Forget a channel. If it was the last one, close the connection and wait for that."""
         del self._channels[channel.producer_id]
         self._ready.pop(channel, None)
 
@@ -243,6 +252,7 @@ class SharedConnection:
         self._has_work.set()
 
     async def _run(self, address: ServiceAddress) -> None:
+        """Connect, then write and read until either fails. All channels end with that error."""
         connection = None
         try:
             hello = Hello(protocol=PROTOCOL_VERSION, client="python")
@@ -263,6 +273,7 @@ class SharedConnection:
             channel.on_closed(error)
 
     async def _write(self, connection: Connection) -> None:
+        """Send the requests to open and close producers, then the ready batches, and wait for more."""
         max_frame_bytes = connection.welcome.max_frame_bytes
         while True:
             if self._requests:
@@ -297,6 +308,7 @@ class SharedConnection:
         return batches
 
     async def _read(self, connection: Connection) -> None:
+        """Pass each frame from the node to its channel. One frame can have receipts for many channels."""
         while True:
             frame = await connection.receive()
             if isinstance(frame, Receipts):
@@ -368,6 +380,7 @@ def _encode_frames(batches: list[Publish], max_frame_bytes: int) -> Iterator[byt
 
 
 def _close_reason(frame: ProducerClosed) -> Exception:
+    """Return the node's error, or ConnectionLost if the error is unknown and its close code is not final."""
     error = error_from_json(frame.error or {})
     if isinstance(error, UnrecognisedError) and not is_final(frame.close_code):
         return ConnectionLost(frame.close_code, error.original_code)

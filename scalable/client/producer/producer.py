@@ -1,4 +1,9 @@
-"""The asyncio producer."""
+"""The asyncio producer.
+
+A message is validated and becomes an *entry*. It waits in the `SendBuffer`, which limits memory and delivers
+the result to the call's *handle* (a future or `BatchResults`). The `MessageAccumulator` batches the entries
+by segment, and the `Sender` sends the batches. See docs/design/producers.md.
+"""
 
 from __future__ import annotations
 
@@ -248,6 +253,7 @@ class AsyncProducer(Generic[SentT]):
         self._flush_at_exit(self._loop)
 
     async def _register_schema(self) -> None:
+        """Register a typed serializer's schema, and make the serializer state the resulting version."""
         serializer = self._serializer
         if isinstance(serializer, TypedSerializer):
             version = await asyncio.to_thread(self._request_version, serializer.schema)
@@ -273,6 +279,8 @@ class AsyncProducer(Generic[SentT]):
         was_closed = self._closing
         self._inherited.append(dict(vars(self)))  # The parent's tasks must not be finalized here.
 
+        # The child needs its own name, or the server would drop its messages as duplicates of the parent's.
+        # Nobody reuses a generated name, so its deduplication state can be deleted on close.
         self._expiry = "close"
         self._reset(None)
         self._needs_start = was_started and not was_closed
@@ -324,6 +332,7 @@ class AsyncProducer(Generic[SentT]):
             await self._stop()
 
     async def _stop(self) -> None:
+        """Cancel the background task without flushing, and fail the messages that remain."""
         self._closing = self._stopping = True
         try:
             if self._task is not None:
@@ -450,7 +459,7 @@ class AsyncProducer(Generic[SentT]):
                 await self._add(entries, handle, None, is_wrapped=True)
             return
 
-        if self._inherited:
+        if self._inherited:  # This process is a forked child.
             require_no_inherited_sequence(self._configured_name, entries)
         if not self._buffer.try_add(entries, handle, self._loop.call_soon):
             await self._add_when_ready(entries, handle, monotonic())
@@ -467,7 +476,10 @@ class AsyncProducer(Generic[SentT]):
 
     @contextmanager
     def _enlist(self, entries: Submitted, handle: Any, transaction: BaseTransaction | None) -> Iterator[None]:
-        """Make a transaction depend on the entries that the block adds. Any thread may call this."""
+        """Make a transaction depend on the entries that the block adds. Any thread may call this.
+
+        The transaction's commit waits for their results. If the block fails, the transaction cannot commit.
+        """
         if transaction is None:
             yield
             return
@@ -478,6 +490,7 @@ class AsyncProducer(Generic[SentT]):
 
         try:
             work.on_flush(self._send_soon)
+            # A joined transaction began elsewhere, so a stored id may be from this very transaction.
             if not work.is_joined:
                 require_unused_sequence(entries[0], self._sender.last_sequence)
             for entry in entries:
@@ -490,6 +503,7 @@ class AsyncProducer(Generic[SentT]):
             raise
 
     async def _add_when_ready(self, entries: Submitted, handle: object, started_at: float) -> None:
+        """Wait for space in the buffer and add the entries, within the send timeout since `started_at`."""
         remaining_seconds = None
         if self._send_timeout_seconds is not None:
             remaining_seconds = started_at + self._send_timeout_seconds - monotonic()
@@ -540,6 +554,7 @@ class AsyncProducer(Generic[SentT]):
         return SendTimeout(f"{problem}. {describe_unconfirmed(self._label, count)}. {cause}", count)
 
     async def _expire_futures(self) -> None:
+        """Periodically fail the futures that have exceeded the send timeout. Their messages stay queued."""
         timeout_seconds = self._send_timeout_seconds or inf
         while True:
             await asyncio.sleep(min(EXPIRY_INTERVAL_SECONDS, timeout_seconds / 4))
@@ -551,6 +566,7 @@ class AsyncProducer(Generic[SentT]):
     # Connection
 
     async def _run(self) -> None:
+        """Run the background task. If something other than `_stop` cancels the task, flush first."""
         try:
             await race(self._serve(), self._expire_futures())
         except asyncio.CancelledError:
@@ -569,6 +585,7 @@ class AsyncProducer(Generic[SentT]):
             self._fail(self._closed_error)
 
     async def _serve(self) -> None:
+        """Send and reconnect until an error is permanent, and then stop the producer with that error."""
         try:
             await run_with_retries(self._session, backoff=self._backoff, label=f"producer {self.name}")
         except TopicNotFound as error:

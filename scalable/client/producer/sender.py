@@ -2,6 +2,14 @@
 
 A producer always has a session on its *home* node, which is at one of the URLs that it was given. That
 session supplies the layout, and takes every segment whose own node is not connected.
+
+* A *connector* is a task that keeps a session open on one of the other nodes.
+* *Permits* limit the number and the bytes of a session's batches *in flight*, which await a response.
+* A *timeline* is one uninterrupted run of the database. The *history* has the highest offsets and other
+  counters that the producer has seen, from which the server can tell that the database was rolled back.
+* `ConnectionLost` carries a WebSocket close code: 1000 is a normal closure, and 1006 an abnormal one.
+
+See docs/design/producers.md.
 """
 
 from __future__ import annotations
@@ -85,7 +93,9 @@ class Sender:
         self._tasks: set[asyncio.Task[None]] = set()
         """All unfinished connectors, including those that were cancelled."""
         self._backoffs: dict[str, Backoff] = {}
+        """The delay before the next attempt to connect, by node URL."""
         self._left_batches_in_flight = False
+        """Whether a connection has ever ended with unanswered batches, which a node may still store."""
 
     async def run(self, is_closing: Callable[[], bool]) -> None:
         """Send until the home session fails, and raise its error. Call it again to reconnect."""
@@ -153,7 +163,9 @@ class Sender:
             raise ConnectionLost(1000, "the node has lower size limits")
 
     def _on_home_opened(self, welcome: Welcome, opened: ProducerOpened) -> None:
+        """Take over the home node's limits, and check the sequence ids stored under the producer's name."""
         self._home = welcome
+        # The node has checked the history before it opened the session, so the history counts as verified.
         self.history.adopt(welcome.timeline, self.history.snapshot())
         self.history.record(opened)
         self.buffer.limits = MessageLimits(welcome.max_message_bytes, welcome.max_frame_bytes)
@@ -161,6 +173,7 @@ class Sender:
 
         is_first_session = self._request.incarnation is None
         if is_first_session:
+            # Later sessions name the topic's incarnation, so that they cannot open a recreated topic.
             self._request = msgspec.structs.replace(self._request, incarnation=opened.incarnation)
             self.last_sequence = opened.last_sequence
             self.accumulator.resume_after(opened.last_sequence)
@@ -168,6 +181,7 @@ class Sender:
         self.accumulator.check_name_conflict(opened.last_sequence)
 
     def on_layout(self, frame: Snapshot | Delta) -> None:
+        """Route by a complete layout, or by a change to the last one. A missed change forces a reconnect."""
         self.history.record(frame)
         if isinstance(frame, Snapshot):
             self._watched = from_snapshot(frame)
@@ -181,9 +195,11 @@ class Sender:
             self._reroute(self._watched)
 
     def on_send_error(self, frame: SendError) -> None:
+        """Have a rejected batch retried or failed, and report the final results to the application."""
         self.history.record(frame)
 
         body = {"code": frame.code, "reason": frame.reason, "fields": frame.fields, "hint": frame.hint}
+        # Collect first, so that the accumulator has every message that must fail with the rejected batch.
         self.buffer.collect()
         outcomes = self.accumulator.on_send_error(
             frame.segment_id, frame.request_id, frame.code, body, monotonic()
@@ -207,7 +223,7 @@ class Sender:
     # Routing
 
     def _reroute(self, topology: Topology) -> None:
-        """Apply a layout, unless a send error has already supplied a newer one."""
+        """Route by a layout, unless a send error has supplied a newer one, and connect to its nodes."""
         if self.routes is None or topology.epoch >= self.routes.epoch:
             self.routes = topology
             self.accumulator.set_topology(topology)
@@ -222,6 +238,7 @@ class Sender:
             self._connectors[url] = task
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
+        # A node that has lost its segments gets time to answer the batches that it still has.
         for url in self._connectors.keys() - self._remote_urls:
             asyncio.get_running_loop().call_later(DRAIN_SECONDS, self._disconnect_if_unused, url)
 
@@ -262,6 +279,7 @@ class Sender:
 
             session = NodeSession(self, url, address)
             try:
+                # Only the primary session, which is the home session, receives the layout.
                 await session.open(msgspec.structs.replace(self._request, primary=False), self._tls_files)
                 self._sessions[url] = session
                 backoff.last_error = None
@@ -302,6 +320,7 @@ class NodeSession(Channel):
         self._unanswered_checks = 0
 
         self._permits = self._free_bytes = 0
+        """The most batches that may be in flight, and how many more bytes may be."""
         self._in_flight_bytes: dict[int, int] = {}
         """The size of each batch without a response, by request id."""
         self._has_more = False
@@ -326,6 +345,11 @@ class NodeSession(Channel):
         raise ConnectionLost(1006, "the node does not respond")
 
     def take_batches(self) -> list[Publish]:
+        """Encode and return this node's ready batches, as far as the permits and the frame size allow.
+
+        Return none while the pacer waits for larger batches. A timer, a response or a new message wakes the
+        session for the next call.
+        """
         sender = self._sender
         accumulator = sender.accumulator
         is_continued = self._has_more
@@ -379,6 +403,7 @@ class NodeSession(Channel):
             self._timer = asyncio.get_running_loop().call_later(due_at - monotonic(), self.wake)
 
     def on_receipts(self, receipts: Iterable[Receipt]) -> None:
+        """Take back the permits of stored batches, and give the application their message ids."""
         sender = self._sender
         self.has_stored = True
 

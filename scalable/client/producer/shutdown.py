@@ -51,9 +51,11 @@ class ExitFlusher:
     def __init__(self) -> None:
         self.producers: dict[object, OpenProducer] = {}
         self.exiting = False
+        """Whether the flush has begun."""
         self._hooked = self._terminating = self._flushed = self._warned = False
 
     def add(self, key: object, producer: OpenProducer) -> None:
+        """Register a started producer. The first producer of a process also installs the exit hooks."""
         self.producers[key] = producer
 
         if not self._hooked:
@@ -64,7 +66,7 @@ class ExitFlusher:
             if celery_signals := sys.modules.get("celery.signals"):
                 celery_signals.worker_process_shutdown.connect(_flush_at_exit)
 
-        # A blocking producer does this in its caller's thread.
+        # A blocking producer starts on the SDK's loop thread, and makes this call in its caller's thread.
         if threading.current_thread().name != LOOP_THREAD_NAME:
             self.handle_sigterm_or_warn()
 
@@ -129,6 +131,7 @@ class ExitFlusher:
             self._flush_and_exit()
 
     def _flush_and_exit(self) -> None:
+        """Flush, then send SIGTERM again. If the process survives the signal, end it directly."""
         try:
             self.flush()
         finally:
@@ -160,9 +163,11 @@ def install_sigterm_handler() -> None:
 
 
 def _wait_for_receipts(producer: OpenProducer, started_at: float) -> None:
+    """Wait until the messages added before `started_at` have results, for up to FLUSH_SECONDS from then."""
     loop = producer.loop
     deadline = started_at + FLUSH_SECONDS
     while producer.count_pending(started_at) and not loop.is_closed() and time.monotonic() < deadline:
+        # Nobody runs the loop any more, so it must be run here to send anything.
         if _in_main_thread() and not loop.is_running():
             loop.run_until_complete(asyncio.sleep(POLL_INTERVAL_SECONDS))
         else:

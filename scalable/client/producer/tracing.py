@@ -37,6 +37,7 @@ def trace_send(
     is_batch = isinstance(handle, BatchResults)
     if is_batch:
         attributes["messaging.batch.message_count"] = handle.remaining
+    # OpenTelemetry uses PRODUCER for a span whose context travels in the messages, and CLIENT otherwise.
     span = tracer.start_span(
         f"send {topic.path}",
         kind=trace.SpanKind.PRODUCER if untraced_entries else trace.SpanKind.CLIENT,
@@ -81,6 +82,7 @@ def _add_properties(entry: Entry, properties: Mapping[str, str], limits: Message
 
 
 def _end(span: Span, future: asyncio.Future[Any] | Future[Any]) -> None:
+    """End a span with the call's error, or with the position of its message if it had only one."""
     if not future.cancelled():
         if (error := future.exception()) is not None:
             tracing.record_error(span, error)

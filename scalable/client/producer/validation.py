@@ -1,4 +1,8 @@
-"""Validate messages before the producer queues them."""
+"""Validate messages before the producer queues them.
+
+A valid message becomes an `Entry`. Many plain (key, value) pairs of one call become a single `Run`, which is
+cheaper. An *explicit* sequence id is one that the application has set. See `batches.py`.
+"""
 
 from __future__ import annotations
 
@@ -82,7 +86,7 @@ class SequenceValidator:
 
     def __init__(self) -> None:
         self.state: tuple[bool | None, int] = None, NO_SEQUENCE
-        """Whether the ids are explicit, and the last one."""
+        """Whether the ids are explicit (None before the first message), and the last id."""
 
     def check(self, entries: Submitted) -> tuple[bool | None, int]:
         """Return the `state` after all entries, or raise BatchInvalid."""
@@ -130,6 +134,7 @@ def make_submitted(
     limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
 ) -> Submitted:
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
+    # A list of pairs whose values are already bytes needs no encoding.
     if type(messages) is list and serializer is None:
         run = _make_run(limits, messages)
         if run is not None:
@@ -188,6 +193,7 @@ def _make_run(limits: MessageLimits, messages: list[Any]) -> Run | None:
         return None
 
     sizes = [ENTRY_OVERHEAD_BYTES + len(key) + len(value) for key, value in zip(keys, values, strict=True)]
+    # This check is stricter than the limits. `make_entry` checks each message exactly if it fails.
     largest_bytes = max(sizes) - ENTRY_OVERHEAD_BYTES
     if largest_bytes > min(MAX_TEXT_BYTES, limits.message_bytes, limits.record_bytes):
         return None
@@ -237,6 +243,7 @@ def make_entry(
         raise MessageTooLarge(size_bytes=record_bytes, limit_bytes=limits.record_bytes)
     entry.size = ENTRY_OVERHEAD_BYTES + record_bytes
 
+    # Only the integer 0 means "not set". Another false value, such as None, must be rejected.
     if type(event_time_ms) is not int or event_time_ms:
         entry.event_time_ms = _to_time(event_time_ms)
     if sequence is not None:
@@ -249,6 +256,7 @@ def make_entry(
 
 
 def _choose_version(serializer: Serializer | None, stated_version: int | None) -> int | None:
+    """Return a typed serializer's schema version, or else the version that the application has stated."""
     if not isinstance(serializer, TypedSerializer):
         return stated_version
     if stated_version is not None:
@@ -336,6 +344,7 @@ def parse_codec(compression: str) -> Codec:
 
 
 def _deliver_at_ms(at: object, after: object) -> int:
+    """Return the delivery time as Unix milliseconds, given either `deliver_at` or `deliver_after`."""
     if at is not None and after is not None:
         raise BatchInvalid(problem="deliver_at and deliver_after cannot be combined")
     if not isinstance(at, datetime | None):

@@ -1,4 +1,14 @@
-"""Append batches, and keep the deduplication state of their producers."""
+"""Append batches, and keep the deduplication state of their producers.
+
+* A *log* is the stored batches of one segment. An *incarnation* is the id of a topic.
+* A *request* is batches that are stored together or not at all. A *group* is independent requests that share
+  one call of the SQL function `segment_append`. See docs/design/group-commit.md.
+* The call may wait for the locks of *awaited* logs and transactions, which are those of the first request.
+* *Deduplication state* is the last sequence id of a producer name and role, for each hash range.
+* A batch with a *location* was uploaded to Pulsar. An *inline* batch has its payload in PostgreSQL.
+* A batch with a *target* is for that subscription only.
+* A *lease* gives one producer exclusive access to a topic, and *fences* off the others.
+"""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from uuid import UUID
@@ -43,7 +53,9 @@ from scalable.wire.records.validation import validate_batch
 MAX_BATCHES_PER_APPEND = 1_000
 
 _LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
+"""The batch's location is in a part of Pulsar that may be deleted, or in the wrong Pulsar topic."""
 _LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
+"""The errors that concern the log, even if the batch has a transaction."""
 
 # Payloads are sent in binary format. As text they would double in size and need parsing.
 APPEND = """
@@ -186,6 +198,7 @@ class AppendGroup:
     """The arguments of one call of `segment_append`, and the meaning of its results."""
 
     def __init__(self, requests: Sequence[AppendRequest]) -> None:
+        # Sorting makes all nodes lock the producers in the same order, which prevents deadlocks.
         ordered = sorted(enumerate(requests), key=lambda numbered: _lock_order(numbered[1]))
         self.parameters = group_parameters([request for _, request in ordered], awaited=requests[0])
 
@@ -211,6 +224,7 @@ class AppendGroup:
         outcomes: dict[int, AppendOutcome] = {}
         for index, request, span in self.spans:
             outcomes[index] = results[span]
+            # One faulty batch fails its whole request, whose other results then have no meaning.
             for batch, error in zip(request.batches, errors[span], strict=True):
                 if error:
                     outcomes[index] = _read_error(error, request, batch)
@@ -221,7 +235,9 @@ class Appends(PostgresBase):
     """Append batches, and drop the duplicates."""
 
     def append_group(self, requests: Sequence[AppendRequest], *, wait: LockWait) -> list[AppendOutcome]:
-        """Store independent requests with one statement, each atomically. Errors are returned, not raised.
+        """Store independent requests with one statement, each atomically, and return an outcome for each.
+
+        An outcome is the results of the request's batches, or an error. Errors are returned, not raised.
 
         A batch is deduplicated only if it has sequence numbers and its request has a producer.
 
@@ -281,6 +297,7 @@ class Appends(PostgresBase):
         ]
 
     def _resolve(self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait) -> AppendOutcome:
+        """Return the outcome of a `Refusal`: that of a second attempt, or an error with its details."""
         try:
             if error in _LOCATION_ERRORS:
                 return self._append_inline(error, request, batch, wait)
@@ -291,7 +308,7 @@ class Appends(PostgresBase):
     def _append_inline(
         self, error: str, request: AppendRequest, batch: NewBatch, wait: LockWait
     ) -> AppendOutcome:
-        """Store the payloads themselves, because a sweep may delete the uploaded entries."""
+        """Append a request again with its payloads, because a clean-up may delete the uploaded copies."""
         if error == "wrong_topic":  # The database was restored.
             get_transfers().uploader.discard(SegmentKey(request.incarnation, batch.segment_id))
         cluster.INLINE_BATCHES.labels("stale").inc(len(request.batches))
@@ -299,6 +316,7 @@ class Appends(PostgresBase):
         return self.append_group([replace(request, batches=batches)], wait=wait)[0]
 
     def _batch_error(self, error: str, request: AppendRequest, batch: NewBatch) -> ScalableError:
+        """Turn an error code of `segment_append` into an exception, reading the details that it needs."""
         if error == "sequence_used":
             return TransactionSequenceUsed(
                 producer=request.producer or "", sequence=batch.header.first_sequence
@@ -314,10 +332,12 @@ class Appends(PostgresBase):
 
         if error == "outside_range":
             return _outside_range_error(batch.header, hash_range)
+        # The only remaining code is "partly_duplicate".
         sequences = self._read_sequences(log_id, request.producer, request.role)
         return _partly_duplicate_error(key, batch.header, sequences)
 
     def _find_log(self, key: SegmentKey) -> tuple[int, HashRange, bool]:
+        """Return a log's id, its hash range and whether it is terminated. Raises SegmentStoreMissing."""
         row = prepared.run(_LOG, key_parameters(key), prepare=True).fetchone()
         if row is None:
             raise SegmentStoreMissing(segment_id=key.segment_id)
@@ -341,6 +361,7 @@ class ProducerStore(PostgresBase):
     def find_sequence(
         self, *, incarnation: int, producer: str, role: str, sequence: int, transaction_id: UUID | None
     ) -> SequenceUse:
+        """Return the producer's batch that has a sequence id, as the transaction sees it."""
         parameters = {"incarnation": incarnation, "producer": producer, "role": role}
         sequence_parameters = {"sequence": sequence, "transaction_id": transaction_id}
         (row,) = prepared.run(_SEQUENCE_USE, parameters | sequence_parameters, prepare=False).fetchall()
@@ -383,7 +404,7 @@ def validate_batches(
 
 
 def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendRequest) -> dict[str, object]:
-    """Build the arguments of `segment_append` from requests that are sorted by producer.
+    """Build the arguments of `segment_append` from requests that are sorted by topic and producer.
 
     The statement may wait for the logs of `awaited`. The rows are sent as JSON, which takes far less time to
     encode than an array for each column.
@@ -435,6 +456,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                 )
             )
 
+            # An uploaded batch is stored as its location, so its payload is not sent.
             if batch.location is None:
                 payloads.append(batch.payload)
                 start += len(batch.payload)
@@ -452,6 +474,7 @@ def _transaction_rows(
     log_indexes: Mapping[tuple[int, int], int],
     awaited: Collection[TransactionRef | None],
 ) -> dict[TransactionRef, TransactionRow]:
+    """Return a row for each distinct transaction, numbered from 1, with the logs to which it writes."""
     rows: dict[TransactionRef, TransactionRow] = {}
     for request in requests:
         for batch in request.batches:
@@ -466,6 +489,7 @@ def _transaction_rows(
 
 
 def _read_error(error: str, request: AppendRequest, batch: NewBatch) -> Exception:
+    """Turn an error code into an exception, or into a `Refusal` if that takes further statements."""
     try:
         raise_for_error(error, SegmentKey(request.incarnation, batch.segment_id))
     except ScalableError as log_error:

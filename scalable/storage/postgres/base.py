@@ -1,4 +1,9 @@
-"""What the parts of the storage share. The SQL functions that they call are defined in `sql/`."""
+"""What the parts of the storage share. The SQL functions that they call are defined in `sql/`.
+
+* A *store* is one segment's *log* (its batches) and cursors. A `SegmentKey`, usually named `key`, identifies
+  it by segment id and *incarnation*, which is the id of the topic.
+* A *cursor* is a subscription's position in a store, for the keys within its `hashes`.
+"""
 
 from collections.abc import Collection
 
@@ -37,7 +42,11 @@ class PostgresBase:
         max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
         for_owner: bool = False,
     ) -> tuple[list[CursorState], int, int]:
-        """Return the matching cursors and the start and end offsets of the log."""
+        """Return the cursors within `hashes`, and the start and end offsets of the log.
+
+        A `subscription` of None matches all. `CursorStore.cursors` describes the other arguments. Raises
+        SegmentStoreMissing.
+        """
         parameters = {
             **key_parameters(key),
             "subscription": subscription,
@@ -58,6 +67,7 @@ class PostgresBase:
     def _require_cursor(
         self, key: SegmentKey, subscription: str, hashes: Hashes = ALL_HASHES
     ) -> tuple[CursorState, int, int]:
+        """Return the cursor with exactly these hashes, and the log's start and end offsets, or raise."""
         cursors, start_offset, end_offset = self._read_cursors(key, subscription, hashes, max_ranges=0)
         if not cursors or cursors[0].hashes != hashes:
             raise SubscriptionNotFound(subscription=subscription)
@@ -101,6 +111,7 @@ def multirange(ranges: Ranges) -> str:
 
 
 def raise_for_error(error: str | None, key: SegmentKey) -> None:
+    """Raise the error for a missing or terminated store. The caller handles any other error code."""
     if error == "missing":
         raise SegmentStoreMissing(segment_id=key.segment_id)
     if error == "terminated":
@@ -108,6 +119,7 @@ def raise_for_error(error: str | None, key: SegmentKey) -> None:
 
 
 def to_cursor_state(row: Row) -> CursorState:
+    """Build a cursor from a row of `segment_cursors`."""
     name, position, incarnation, generation, acknowledged, hashes = row[:6]
     ranges = tuple((bounds.lower, bounds.upper) for bounds in acknowledged)
     return CursorState(name, position, incarnation, generation, ranges, tuple(hashes))

@@ -1,5 +1,11 @@
 """Read a topic's batches in commit order. See docs/design/commit-timestamps.md.
 
+* A *log* is the batches of one segment, and an *incarnation* is the id of a topic.
+* An *entry* is a batch. Its `EntryId` has its commit timestamp, segment id and offset, and sorts by those.
+* A `LogWindow` is a reader's position in all logs. Its `waiting` logs are sealed ones that lie further ahead,
+  which a read does not examine yet.
+* The *stable offset* is a log's end, or else the first offset of its oldest open transaction.
+
 A `segment_id` of None means all segments of the topic, which must have commit timestamps.
 """
 
@@ -71,10 +77,11 @@ class CommitOrderLogs(PostgresBase):
         max_bytes: int,
         max_batches: int,
     ) -> CommitOrderPage:
-        """Read the next batches from one snapshot. Only the first may exceed the limits.
+        """Return the window's logs and next batches from one snapshot. Only the first may exceed the limits.
 
         A batch in Pulsar has a location instead of its payload.
         """
+        # Stop where the first log outside the window has its next batch, or the read would overtake it.
         until = window.waiting[0] if window.waiting else None
         parameters = {
             "incarnation": incarnation,
@@ -99,6 +106,7 @@ class CommitOrderLogs(PostgresBase):
                 logs[row_segment_id] = CommitOrderLog(log_id, offset, timestamp_us, end, cursor_incarnation)
                 continue
 
+            # `unread` has the batch's offsets to deliver. If there are none, the row has no payload.
             unread, payload, location, version = row[7:]
             location = EntryLocation(*location) if location else None
             batch = StoredBatch(
@@ -122,7 +130,10 @@ class CommitOrderLogs(PostgresBase):
     def find_unacknowledged(
         self, targets: Sequence[tuple[int, str, LogWindow, EntryId]]
     ) -> list[dict[int, int]]:
-        """Like `locate` for each (incarnation, subscription, window, id), but only above the cursors."""
+        """Like `locate` for each (incarnation, subscription, window, id), but only above the cursors.
+
+        A segment is left out if the subscription has acknowledged everything before the id there.
+        """
         if not targets:
             return []
         rows = self._locate(targets, segment_id=None, by_timestamp=True)
@@ -161,6 +172,11 @@ class CommitOrderLogs(PostgresBase):
         segment_id: int | None,
         by_timestamp: bool,
     ) -> Sequence[tuple[int, ...]]:
+        """Return a row for each target and log: the target's index, the segment id and two offsets.
+
+        The first offset is where the target's id falls in the log. The second is the lowest possible result:
+        the log's start, or the subscription's position if that is higher.
+        """
         wanted = [
             {
                 "incarnation": incarnation,
@@ -176,7 +192,7 @@ class CommitOrderLogs(PostgresBase):
 
 
 def _select_logs(segment_id: int | None, window: LogWindow) -> dict[str, object]:
-    """Return the arguments of `segment_window_logs`."""
+    """Return the arguments of `segment_window_logs`: one segment, or the window's logs and all newer ones."""
     if segment_id is not None:
         return {"segment_ids": [segment_id], "after_log_id": None}
     known_ids = list(window.offsets) if window.newest_log_id else []

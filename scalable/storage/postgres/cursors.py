@@ -1,4 +1,16 @@
-"""Track which messages each subscription has acknowledged."""
+"""Track which messages each subscription has acknowledged.
+
+* A *store* is one segment's log and cursors. `key` identifies a store, and is never a message key.
+* A *cursor* is a subscription's progress in one *key range* of a store: the keys within its `hashes`. All
+  messages below its *position* are acknowledged, and none from its *frontier* on.
+* A cursor's *generation* changes with its owner, and its *incarnation* with each seek. Checking them *fences*
+  off outdated acknowledgements. A method without a `key` takes the topic's id as `incarnation` instead.
+* A message is *set aside* if its key range has moved on without it, for example while it awaits a retry.
+* A *reservation* is an acknowledgement in an open transaction. A *claim* is a consumer's lease on messages.
+
+An SQL function reports only that it has `rejected` a request. The method then reads the cursor to find out
+why. See docs/design/ordered-delivery.md and docs/design/storage.md.
+"""
 
 from collections.abc import Iterable, Mapping, Sequence
 from sys import maxsize
@@ -176,9 +188,10 @@ class CursorStore(PostgresBase):
         max_ranges: int = MAX_ACKNOWLEDGED_RANGES,
         for_owner: bool = False,
     ) -> Sequence[CursorState]:
-        """Return cursors by subscription and hash. Each lists up to `max_ranges` ranges from offset `low`.
+        """Return the cursors `within` these hashes, sorted by subscription and hash.
 
-        With `for_owner`, the messages that are set aside count as acknowledged.
+        Each lists up to `max_ranges` acknowledged offset ranges from offset `low`. With `for_owner`, the
+        messages that are set aside count as acknowledged, so that the range's owner does not read them again.
         """
         cursors, _, _ = self._read_cursors(
             key, subscription, within, low=low, max_ranges=max_ranges, for_owner=for_owner
@@ -195,7 +208,7 @@ class CursorStore(PostgresBase):
     def list_unacknowledged(
         self, key: SegmentKey, *, subscription: str, max_ranges: int
     ) -> Mapping[Hashes, Ranges]:
-        """Return each cursor's unacknowledged offsets, up to `maxsize`.
+        """Return each cursor's unacknowledged offsets, by its hashes. An endless range ends at `maxsize`.
 
         If a cursor has more than `max_ranges` unacknowledged ranges, its offsets end with the last of those.
         """
@@ -221,6 +234,7 @@ class CursorStore(PostgresBase):
 
         `unacknowledged` has the form of `CursorState.unacknowledged`, without what is set aside.
         """
+        # The last range is endless, and starts at the frontier.
         *below_frontier, (frontier, _) = unacknowledged
         (is_joined,) = self._call(
             _JOIN,
@@ -236,7 +250,11 @@ class CursorStore(PostgresBase):
     def offset_states(
         self, key: SegmentKey, *, cursors: Iterable[str], offsets: Iterable[int], bucket_hash: int = 0
     ) -> Mapping[tuple[str, int], OffsetState]:
-        """Return the states by cursor name and offset. Missing stores and cursors are left out."""
+        """Return what the named cursors know about these offsets, by cursor name and offset.
+
+        `bucket_hash` is the hash of the messages' key, which selects the key range in a divided segment.
+        Missing stores and cursors are left out.
+        """
         parameters = {
             **key_parameters(key),
             "cursors": list(cursors),
@@ -260,7 +278,8 @@ class CursorStore(PostgresBase):
     ) -> None:
         """Fence off the previous owners of cursors, given (key range, subscription, generation) triples.
 
-        A generation never decreases. Missing cursors are ignored.
+        A generation never decreases. Missing cursors are ignored. In a transaction, the statement is sent
+        with the next one or with the commit.
         """
         parameters = {
             "segment_ids": [key.segment_id for key, _, _ in generations],
@@ -280,7 +299,9 @@ class CursorStore(PostgresBase):
         hashes: Hashes = ALL_HASHES,
         incarnation: int | None = None,
     ) -> CursorState:
-        """Acknowledge all messages below `position`. The cursor never moves back.
+        """Acknowledge all messages below `position`, and return the cursor. The cursor never moves back.
+
+        `incarnation` is that of the cursor, not of the topic.
 
         Raises GenerationSuperseded if the cursor has another generation, CursorReset if `incarnation` is
         set and differs from the cursor's, and PositionInvalid if the position is negative or past the end.
@@ -322,7 +343,7 @@ class CursorStore(PostgresBase):
         incarnation: int | None = None,
         max_ahead: int | None = MAX_BATCHES_AHEAD,
     ) -> CursorState:
-        """Atomically acknowledge ranges [first, end), regardless of which session claimed them.
+        """Atomically acknowledge ranges [first, end), whichever session claimed them, and return the cursor.
 
         `generation` and `incarnation` are checked as in `acknowledge` unless they are None. Raises
         PositionInvalid if a range is empty, ends past the log, or starts more than `max_ahead` batches after
@@ -362,8 +383,8 @@ class CursorStore(PostgresBase):
     ) -> CursorState:
         """Move a cursor in either direction and increment its incarnation.
 
-        Only a queue may move below the start offset, to the kept batches. Raises PositionInvalid if the
-        position is outside the retained offsets.
+        Only a queue may move below the start offset, to the batches that a trim has kept for unfinished jobs.
+        Raises PositionInvalid if the position is outside the retained offsets.
         """
         rejected, cursor_incarnation, cursor_generation = self._call(
             _SEEK, key, subscription=subscription, hashes=list(hashes), position=position
@@ -411,6 +432,7 @@ class CursorStore(PostgresBase):
         return dict(zip(ends, _run_for_each(_COUNT_MANY, ends), strict=True))
 
     def _move_many(self, statement: str, positions: Mapping[Cursor, int]) -> None:
+        """Run a statement that moves each cursor to its position, and raise if it rejects any."""
         rejected_numbers = _run_for_each(statement, positions)
         if not rejected_numbers:
             return
@@ -458,6 +480,7 @@ def _find_range_error(
 ) -> PositionInvalid | None:
     """Return the error for the first range that is empty or outside the log, if any."""
     for first, end in ranges:
+        # A range that is not empty ends at least one offset after its start.
         if error := _find_position_error(key, position=end, low=max(0, first) + 1, high=end_offset):
             return error
         if first < 0:

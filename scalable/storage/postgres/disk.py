@@ -1,4 +1,8 @@
-"""Measure and free space on the volume in SCALABLE_DATABASE_VOLUME, and notice when any disk is full."""
+"""Measure and free space on the volume in SCALABLE_DATABASE_VOLUME, and notice when any disk is full.
+
+The volume is *monitored* if that setting is not empty. *Reusable* space is free space inside a table's files,
+which new rows can fill but the file system counts as used. See `DiskSpace` for the reserves.
+"""
 
 import math
 import shutil
@@ -57,6 +61,7 @@ def install_extension() -> None:
 
 
 def measure() -> DiskSpace:
+    """Return the volume's free space, and the reusable space of the tables that take new batches."""
     with connection.cursor() as cursor:
         cursor.execute(_TARGETS)
         relations = list(cursor.fetchone())
@@ -140,6 +145,7 @@ def vacuum(payload_table: int | None = None) -> None:
 
 
 def _measure_reusable(relations: list[int]) -> list[int]:
+    """Estimate the reusable bytes of each table, given their OIDs, from a sample of their pages."""
     with connection.cursor() as cursor:
         cursor.execute(_EXTENSION_SCHEMA)
         (schema,) = cursor.fetchone()

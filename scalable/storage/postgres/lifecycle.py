@@ -1,4 +1,12 @@
-"""Create, terminate, trim and delete stores."""
+"""Create, terminate, trim and delete stores.
+
+* A *store* is one segment's log and cursors. An *incarnation* is the id of a topic.
+* A *trim* deletes a log's oldest batches and raises its *start offset*. It *spares* the batches that `Spare`
+  describes, such as a queue's unfinished jobs. Those that end up below the start offset are *kept* batches.
+* An offset is *stable* if no open transaction has written at or before it.
+
+See docs/design/storage.md.
+"""
 
 from collections.abc import Mapping, Sequence
 from sys import maxsize
@@ -103,6 +111,7 @@ class SegmentLifecycle(StorageStats):
         [first, end) that `ranges` lists for its segment, and is stable. Only the first `max_batches` of a
         range are examined, and none after a first one that is spared. `TrimSearch` finds suitable ranges.
         """
+        # The statement takes parallel arrays with one item per range, so a segment id can repeat.
         parameters = {
             "incarnation": incarnation,
             "segment_ids": [segment_id for segment_id, parts in ranges.items() for _ in parts],
@@ -144,6 +153,7 @@ class SegmentLifecycle(StorageStats):
     def trim(self, key: SegmentKey, *, before_offset: int, max_batches: int) -> int:
         """Find and delete up to `max_batches` batches below an offset. Return the new start offset."""
         self._trim(key.incarnation, [key.segment_id], before_offset, max_batches)
+        # No subscription has the empty name, so this reads only the log's offsets.
         _, start_offset, _ = self._read_cursors(key, subscription="")
         return start_offset
 
@@ -167,6 +177,7 @@ class SegmentLifecycle(StorageStats):
     def _trim(
         self, incarnation: int, segment_ids: Sequence[int], before_offset: int, max_batches: int
     ) -> bool:
+        """Delete up to `max_batches` of the oldest batches below an offset. Return whether there were any."""
         ranges = dict.fromkeys(segment_ids, ((0, before_offset),))
         batches = self.find_deletable(incarnation=incarnation, ranges=ranges, max_batches=max_batches)
         return bool(self.delete_batches(incarnation=incarnation, batches=batches))

@@ -1,4 +1,15 @@
-"""Read and inspect the batches of a segment."""
+"""Read and inspect the batches of a segment.
+
+* A *store* is one segment's *log* and cursors. `key` identifies a store, and `incarnation` a topic.
+* A *page* is the batches that one read returns from one log.
+* A log has no gaps from its *start offset* on. Below that are only *kept* batches, which a trim has left for
+  a queue's unfinished jobs.
+* An open transaction *pins* a log at its first offset, the *stable offset*, where readers stop.
+* A *hidden* batch is one that an operator has skipped. It counts as aborted.
+* A batch with a *location* has its payload in Pulsar.
+
+See docs/design/storage.md.
+"""
 
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
@@ -120,7 +131,7 @@ class SegmentLog(PostgresBase):
     ) -> ReadResult:
         """Read batches, starting with the one that contains `offset`. The first may exceed the limits.
 
-        `kept` includes the batches below the start offset, one per page.
+        With `kept`, an offset below the start offset gives a page with the next kept batch, if there is one.
         """
         requests = [ReadRequest(key.segment_id, offset)]
         (page,) = self.read_many(
@@ -151,6 +162,7 @@ class SegmentLog(PostgresBase):
             incarnation=incarnation, requests=requests, max_bytes=max_bytes, max_batches=max_batches
         )
         entries = payloads.download(payloads.find_locations(pages))
+        # There are fewer pages than requests if the limits were reached.
         return [
             None if page is None else payloads.fill_page(request.segment_id, page, entries)
             for request, page in zip(requests, pages, strict=False)
@@ -170,7 +182,8 @@ class SegmentLog(PostgresBase):
         }
         rows = prepared.run(READ, parameters, prepare=True).fetchall()
 
-        # A page has a row for each batch, and then a row without a payload that describes the log.
+        # A page has a row for each batch, and then a row without a payload that describes the log. In that
+        # last row, `offset` is where the next page starts, and `end_offset` is the end of the log.
         pages: list[ReadResult | None] = []
         batches = []
         for row in rows:
@@ -250,7 +263,9 @@ class SegmentLog(PostgresBase):
     def count_visible_many(
         self, *, incarnation: int, spans: Mapping[int, range], subscription: str | None = None
     ) -> Mapping[int, int]:
-        """Count the stored offsets that are not aborted, by segment id. Spans must be stable.
+        """Count the stored messages in each span that are not aborted, by segment id.
+
+        A span must end at or before the stable offset.
 
         With a `subscription`, also leave out the batches that are for another one.
         """
@@ -346,13 +361,16 @@ class SegmentLog(PostgresBase):
         return dict(run_on_logs(_OFFSETS_AT, incarnation, segment_ids, time_ms=time_ms, kept=kept))
 
     def backdate(self, key: SegmentKey, times_us: Mapping[int, int]) -> None:
-        """Give the last batches of a log that nobody reads yet earlier, ascending times, by base offset."""
+        """Set the append times of a log's last batches back to `times_us`, which is by base offset.
+
+        The times must ascend, and nobody may be reading the log yet.
+        """
         if times_us:
             parameters = {**key_parameters(key), "first": min(times_us), "times": to_json(times_us)}
             prepared.run(_BACKDATE, parameters, prepare=False)
 
     def find_topics_stored_before(self, times_ms: Mapping[int, int]) -> frozenset[int]:
-        """Return the incarnations that have a batch which was appended before their time."""
+        """Return the topics with a batch stored before their time in `times_ms`, by incarnation."""
         columns = [list(times_ms), list(times_ms.values())]
         return frozenset(
             incarnation for (incarnation,) in prepared.run(_STORED_BEFORE, columns, prepare=False)

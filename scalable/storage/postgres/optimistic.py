@@ -2,6 +2,12 @@
 
 After an append, a node knows the log's next offset and its producers' sequences. The next batches then need
 only a check that the log still ends there. See docs/design/storage.md for why that is enough.
+
+* A *group* is the requests that one SQL call stores. An *incarnation* is the id of a topic.
+* A `Tail` is what the node remembers about the end of one segment's log.
+* A `Plan` is a group's rows, with the offsets that the node expects from its tails.
+* The database *refuses* a plan if a tail is out of date. The group then goes to `segment_append`.
+* A *timeline* is one uninterrupted run of the database.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -40,6 +46,7 @@ class Stored(msgspec.Struct):
     producer_id: int | None
     sequence: int
     checks_leases: int
+    """Nonzero if appends to the log must check the leases of exclusive producers."""
 
 
 @dataclass(slots=True, eq=False)
@@ -50,11 +57,15 @@ class Tail:
     hash_start: int
     hash_end: int
     is_contended: bool
-    """Set until this node has appended twice in a row, because a refusal costs a commit."""
+    """Whether another writer was noticed. The log then gets no plans, because a refusal costs a commit.
+
+    It is cleared once this node has appended twice in a row.
+    """
     has_commit_timestamps: bool = False
     schema_version: int | None = None
     next_offset: int = 0
     end_bytes: int = 0
+    """The running total of the log's payload bytes."""
     end_entry_bytes: int | None = None
     appended_at_us: int = 0
     sequences: dict[int, int] = field(default_factory=dict)
@@ -112,7 +123,11 @@ class OptimisticAppends:
         self._remembered = 0
 
     async def append_group(self, requests: Sequence[AppendRequest]) -> Sequence[AppendOutcome]:
-        """Like `Appends.append_group` with `wait="never"`, but an error that needs a lookup is a Refusal."""
+        """Store a group, at the remembered offsets if possible, and return an outcome for each request.
+
+        This is like `Appends.append_group` with `wait="never"`, but an error that needs a lookup is returned
+        as a `Refusal`.
+        """
         plan = self._plan(requests)
         if plan is not None:
             stored_at_us = await self._insert(requests, plan)
@@ -126,7 +141,10 @@ class OptimisticAppends:
         return outcomes
 
     def _plan(self, requests: Sequence[AppendRequest]) -> Plan | None:
-        """Return None unless all batches are ordinary and new."""
+        """Return the rows that continue the remembered tails, or None if the group needs `segment_append`.
+
+        That happens if a tail is unknown or contended, or if a batch is not ordinary or may be a duplicate.
+        """
         rows: list[Row] = []
         last_rows: dict[Tail, Row] = {}
         last_steps: dict[int, int] = {}
@@ -154,6 +172,7 @@ class OptimisticAppends:
                     row.expiry = request.expiry
 
                 if tail.has_commit_timestamps:
+                    # A topic's commit timestamps are unique, so each of its batches is a microsecond later.
                     row.step_us = last_steps.get(request.incarnation, -1) + 1
                     last_steps[request.incarnation] = row.step_us
 
@@ -163,12 +182,13 @@ class OptimisticAppends:
         return Plan(rows, last_rows, last_steps)
 
     async def _insert(self, requests: Sequence[AppendRequest], plan: Plan) -> int:
-        """Return the group's time in microseconds, or 0 if it was refused."""
+        """Store a plan and advance its tails. Return the group's time in microseconds, or 0 if refused."""
         rows, last_rows, last_steps = plan
         appended_at_us: int = await self._call(
             "segment_append_optimistic",
             msgspec.json.encode(rows).decode(),
             b"".join([batch.payload for request in requests for batch in request.batches]),
+            # The latest time of an earlier batch. The plan is refused if the clock was set back before it.
             str(max([tail.appended_at_us for tail in last_rows])),
             msgspec.json.encode(last_steps).decode() if last_steps else None,
         )
@@ -185,12 +205,13 @@ class OptimisticAppends:
         return appended_at_us
 
     def _learn(self, group: AppendGroup, outcomes: Sequence[AppendOutcome], reports: Sequence[Any]) -> None:
-        """Follow the batches in the order in which they were stored."""
+        """Update the tails from the results of `segment_append`, in the order of the stored batches."""
         if self._remembered > MAX_REMEMBERED:
             self._tails = {}
             self._producer_ids = {}
             self._remembered = 0
 
+        # The tails from before this group. A tail that this group creates proves nothing about other writers.
         earlier_tails = {
             self._tails.get((request.incarnation, batch.segment_id))
             for _, request, _ in group.spans
@@ -215,14 +236,17 @@ class OptimisticAppends:
         stored: Stored,
         earlier_tails: set[Tail | None],
     ) -> None:
+        """Move a log's tail past a batch that `segment_append` has stored, and note its sequence."""
         key = (request.incarnation, batch.segment_id)
         offset = result.base_offset
+        # Only `segment_append` checks leases, so such a log must have no tail.
         if stored.checks_leases:
             self._tails.pop(key, None)
             return
 
         tail = self._tails.get(key)
         if tail is None or (tail.log_id, tail.next_offset) != (stored.log_id, offset):
+            # A known tail that does not end at this batch shows that someone else has appended.
             is_contended = tail is not None
             tail = self._tails[key] = Tail(stored.log_id, stored.hash_start, stored.hash_end, is_contended)
             self._remembered += 1
@@ -261,6 +285,10 @@ def _list_results(
 
 
 def _is_ordinary(batch: NewBatch, tail: Tail) -> bool:
+    """Return whether a batch needs none of the special handling of `segment_append`.
+
+    It must not be in a transaction, replicated, uploaded to Pulsar, large or outside the log's hash range.
+    """
     header = batch.header
     return (
         batch.transaction is None
@@ -272,6 +300,7 @@ def _is_ordinary(batch: NewBatch, tail: Tail) -> bool:
 
 
 def _build_row(batch: NewBatch, tail: Tail, previous: Row | None, start: int) -> Row:
+    """Return the row that follows `previous`, the plan's last row for this log, or else follows the tail."""
     header = batch.header
     size = len(batch.payload)
     return Row(

@@ -1,4 +1,9 @@
-"""Inspect and change the payload tables. Each function is safe to repeat, and to run in several workers."""
+"""Inspect and change the payload tables. Each function is safe to repeat, and to run in several workers.
+
+The *payload tables* hold the large payloads of all topics, and each has a `number`. A table is *open* while
+it takes payloads, then *closed*, then *retired* once no batch refers to it, and *free* after its truncation.
+See docs/design/storage.md.
+"""
 
 from typing import Any
 
@@ -74,6 +79,7 @@ def release(number: int) -> None:
 
     This cannot run inside a transaction.
     """
+    # Each call takes one step, and only if every snapshot sees the previous step. A frozen row proves that.
     for _ in ("retire", "truncate"):
         _execute(_FREEZE)
         if not _execute("SELECT segment_release_table(%s)", number):

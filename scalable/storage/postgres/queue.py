@@ -1,4 +1,13 @@
-"""Distribute messages among consumers that share a cursor."""
+"""Distribute messages among consumers that share a cursor.
+
+* A *cursor* is a subscription's progress in one segment. `key` identifies the segment, and `incarnation` the
+  topic. A cursor is *busy* while another statement has locked it, and *reset* after a seek.
+* A *claim* leases offset ranges to one consumer's session. A *claimant* is a consumer that asks for messages,
+  and its *permits* are how many it can take.
+* A *job* is a message of a queue. It is *dispatched* once a claim has reached it.
+
+See docs/design/queues.md.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -85,7 +94,7 @@ class QueueDispatch(PostgresBase):
         return results[key.segment_id]
 
     def list_drained(self, *, incarnation: int, subscription: str) -> tuple[Ranges, Ranges]:
-        """Return the ids of the sealed segments that are fully acknowledged, and those of all segments."""
+        """Return the ids of the fully acknowledged sealed segments, and of all segments, as id ranges."""
         ((drained, retained),) = prepared.execute(_LIST_DRAINED, [incarnation, subscription])
         drained_ids = [(run.lower, run.upper) for run in drained]
         retained_ids = [(run.lower, run.upper) for run in retained]
@@ -101,7 +110,7 @@ class QueueDispatch(PostgresBase):
         """Update the `known` acknowledged offsets in a bounded step. Return them and the next `page_start`.
 
         The result is exact for the `wanted` offsets, and among the oldest and the newest unfinished jobs.
-        Successive calls cover those in between.
+        Successive calls cover those in between, one page each, if they pass on the returned `page_start`.
         """
         parameters = {
             **key_parameters(key),
@@ -125,6 +134,7 @@ class QueueDispatch(PostgresBase):
         left out once the limits are reached, or if its cursor is busy or missing.
         """
         rows = prepared.execute(CLAIM, _claim_parameters([request], wait=True))
+        # The first column is the index of the request.
         return _claim_results([row[1:] for row in rows])
 
     async def try_claim_segments(
@@ -163,6 +173,7 @@ class QueueDispatch(PostgresBase):
         Busy and missing cursors are handled as in `claim_segments`.
         """
         segment_ids = list(dict.fromkeys(update.segment_id for update in updates))
+        # The SQL function takes an update's ranges as the two arrays `firsts` and `ends`.
         records = [
             update._replace(ranges=None)._asdict() | range_parameters(update.ranges) for update in updates
         ]
@@ -209,6 +220,7 @@ class QueueDispatch(PostgresBase):
         return self._update_segment(key, subscription, update)
 
     def _update_segment(self, key: SegmentKey, subscription: str, update: ClaimUpdate) -> int:
+        """Apply one update and return its number of messages, or raise if the cursor is missing."""
         counts = self.update_claims([update], incarnation=key.incarnation, subscription=subscription)
         if not counts:
             self._raise_missing(key, subscription)
@@ -225,6 +237,7 @@ def _claim_parameters(requests: Sequence[ClaimRequest], *, wait: bool) -> dict[s
 
 
 def _ack_parameters(requests: Sequence[ClaimAcks], *, wait: bool) -> dict[str, str | int]:
+    """Return the parameters of `_ACKNOWLEDGE_CLAIMS`. Each request has arrays with an item per segment."""
     records = [
         {
             "incarnation": incarnation,

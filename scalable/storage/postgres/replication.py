@@ -1,4 +1,13 @@
-"""The storage operations of replication links and replicated subscriptions."""
+"""The storage operations of replication links and replicated subscriptions.
+
+* A *peer* is another installation of the server. An *incarnation* is the id of a topic.
+* A replicated batch has an *origin*: the segment and installation where it was produced.
+* A *span* is a segment id and a range of *stable* offsets, which lie before any open transaction.
+* A *hidden* batch is one that an operator has skipped.
+* To *follow* is to acknowledge here what a subscription has acknowledged on a peer.
+
+See docs/design/replication.md and docs/design/replicated-subscriptions.md.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -97,7 +106,11 @@ class ProgressStore(PostgresBase):
         return [BatchOrigin(*row) for row in prepared.run(_LIST, parameters, prepare=True).fetchall()]
 
     def summarize_origins(self, *, incarnation: int, spans: Sequence[Span]) -> list[OriginRun]:
-        """Summarize the batches that lie completely within a span. Local offsets omit only hidden ones."""
+        """Return the offset ranges of the batches that lie completely within a span and are not hidden.
+
+        The runs without an origin have the local offsets of all those batches. The runs with an origin have
+        the offsets at that origin, and leave out aborted batches.
+        """
         rows = prepared.run(_SUMMARIZE, _span_parameters(incarnation, spans), prepare=True).fetchall()
         return [OriginRun(*row) for row in rows]
 
@@ -135,12 +148,17 @@ class ProgressStore(PostgresBase):
     def follow_ranges(
         self, *, incarnation: int, subscription: str, ranges: Mapping[int, Ranges]
     ) -> dict[int, int]:
-        """Like `follow`, but acknowledge stable offsets of a queue. Claimed and held ones are left out."""
+        """Acknowledge stable offset ranges of a queue, and return the cursors' positions by segment id.
+
+        Offsets that a consumer has claimed or a transaction has reserved stay unacknowledged. A missing or
+        locked cursor is left out.
+        """
         parameters = {
             "incarnation": incarnation,
             "subscription": subscription,
             "segment_ids": list(ranges),
             "ranges": [multirange(runs) for runs in ranges.values()],
+            # Each gap becomes an unacknowledged range. This leaves half of the limit for local consumers.
             "max_ranges": MAX_UNACKNOWLEDGED_RANGES // 2,
         }
         rows = prepared.run(_FOLLOW_RANGES, parameters, prepare=True).fetchall()

@@ -1,4 +1,13 @@
-"""Report sizes and backlogs, with one query per call."""
+"""Report sizes and backlogs, with one query per call.
+
+* A *store* is one segment's log and cursors. An *incarnation* is the id of a topic.
+* A *cursor* is a subscription's position in a segment. A *divided* segment has one for each key range.
+* A *backlog* is the messages that a cursor has not acknowledged. The *lag* adds their age.
+* Readers stop at the *stable offset*, the first offset of the oldest open transaction. That transaction is a
+  *block*, and the confirmed messages behind it are *held*.
+
+`scalable/storage/types.py` describes the results.
+"""
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
@@ -192,6 +201,7 @@ class StorageStats(PostgresBase):
         return {segment_id: SegmentStats(*values) for segment_id, *values in rows}
 
     def read_group_positions(self, *, incarnation: int, subscription: str) -> GroupPositions:
+        """Return the positions of a checkpoint group, whose cursors are never divided."""
         (row,) = prepared.execute(_GROUP_POSITIONS, [incarnation, subscription])
         segment_ids, offsets, unfinished_ids, trimmed_ids = (array or [] for array in row)
         return GroupPositions(dict(zip(segment_ids, offsets, strict=True)), unfinished_ids, trimmed_ids)
@@ -220,8 +230,9 @@ class StorageStats(PostgresBase):
     ) -> Sequence[CursorBacklog]:
         """Return the backlog of each of a topic's cursors, sorted by segment, subscription and hash.
 
-        Without `segment_ids`, the cost grows with the number of retained segments. With them, a caller
-        that needs no `exact` backlog saves counting the aborted messages that are far ahead of a cursor.
+        Without `segment_ids`, the cost grows with the number of retained segments. `exact` applies only with
+        `segment_ids`. If it is false, only the next 100 aborted ranges of each cursor are subtracted, which
+        is faster but can overstate the backlog.
         """
         values: dict[str, object] = {"incarnation": incarnation, "subscription": subscription}
         if segment_ids is None:
@@ -262,10 +273,11 @@ class StorageStats(PostgresBase):
     def backlogs_by_subscription(
         self, keys: Mapping[tuple[int, str], Collection[int]]
     ) -> Mapping[tuple[int, str], Sequence[CursorBacklog]]:
-        """Return inexact `backlogs`, given the segment ids by incarnation and subscription."""
+        """Return `backlogs` with `exact=False`, given the segment ids by (incarnation, subscription)."""
         columns = [
             [incarnation for incarnation, _ in keys],
             [name for _, name in keys],
+            # The lists differ in length, which a two-dimensional array does not allow, so each is text.
             list(map(prepared.to_array_literal, keys.values())),
         ]
 
@@ -282,6 +294,7 @@ class StorageStats(PostgresBase):
     def _read_topics(
         self, statement: str, build: Callable[..., _Row], incarnations: Sequence[int]
     ) -> dict[int, list[_Row]]:
+        """Run a statement whose first column is the incarnation, and build an item from the other columns."""
         rows_by_topic: dict[int, list[_Row]] = {incarnation: [] for incarnation in incarnations}
         parameters = {"incarnations": list(rows_by_topic)}
         for incarnation, *values in prepared.run(statement, parameters, prepare=False):

@@ -1,4 +1,13 @@
-"""Transactions, and the messages that they reserve. See docs/design/transactions.md."""
+"""Transactions, and the messages that they reserve. See docs/design/transactions.md.
+
+* A *header* is the row that has a transaction's state. Its *owner* is the role that began the transaction.
+* A *reservation*, in SQL a *hold*, is an acknowledgement that takes effect if its transaction commits.
+* A *label* is the application's name for a job, and an *epoch* numbers a unit of that job. An *attempt* is
+  one transaction with the label. Each epoch commits at most once.
+* An open transaction *pins* each log that it has written to. Readers stop at the *stable offset*, its first.
+* A *tally* is an upper bound on an owner's open transactions, which saves counting them at each begin.
+* An *incarnation* is the id of a topic. A cursor's *generation* changes with the consumer that owns it.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from uuid import UUID
@@ -164,7 +173,8 @@ class TransactionStore(PostgresBase):
     ) -> TransactionRecord | None:
         """Return a new transaction, or None if the subject's role has `max_open` of them.
 
-        Without an epoch, the caller's database transaction commits without waiting for the disk.
+        Without an epoch, the caller's database transaction commits without waiting for the disk. The first
+        write flushes the header too, so a crash can lose only an empty transaction.
         """
         parameters = {
             "id": transaction_id,
@@ -192,7 +202,7 @@ class TransactionStore(PostgresBase):
         return TransactionRecord(*row)
 
     def transaction_states(self, ids: Sequence[UUID]) -> dict[UUID, TransactionState]:
-        """Unknown ids are left out."""
+        """Return the state of each transaction. Unknown ids are left out."""
         rows = prepared.run(_STATES, {"ids": list(ids)}, prepare=False)
         return dict(rows.fetchall())
 
@@ -202,7 +212,10 @@ class TransactionStore(PostgresBase):
         return [subscription_id for (subscription_id,) in rows]
 
     def commit_transaction(self, transaction_id: UUID, *, owner: str | None) -> TransactionEnd:
-        """Commit and apply a transaction. Abort it if it stays open. Raises TransactionUnknown."""
+        """Commit a transaction, apply its reservations and return the outcome. Raises TransactionUnknown.
+
+        If the returned record is still open, the transaction can never commit, and the caller must abort it.
+        """
         (row,) = prepared.run(_COMMIT, {"id": transaction_id, "owner": owner}, prepare=True)
         if row[0] is None:
             raise TransactionUnknown(transaction_id=str(transaction_id))
@@ -287,9 +300,10 @@ class ReservationStore(PostgresBase):
         starts: Sequence[tuple[KeyRange, int]],
         max_ranges: int,
     ) -> tuple[list[list[CursorState] | None], set[KeyRange]]:
-        """Read the `cursors` of each (key range, low offset) and `inherited_reservations` in one snapshot.
+        """Return the cursors for each item of `starts`, and the `inherited_reservations`, from one snapshot.
 
-        A missing store has None instead of its cursors. `starts` must not be empty.
+        An item is a key range, and the offset from which its cursors list up to `max_ranges` acknowledged
+        ranges. A segment whose store is missing has None instead of its cursors. `starts` must not be empty.
         """
         wanted = [(key.segment_id, *key.hashes, low) for key, low in starts]
         columns = [list(column) for column in zip(*wanted, strict=True)]
@@ -319,6 +333,7 @@ def _to_row(reservation: NewReservation) -> dict[str, object]:
 
 
 def _read_rejection(transaction_id: UUID, cause: str | None, segment_id: int | None) -> ScalableError | None:
+    """Return why a reservation failed, or None. Without a segment id, the transaction itself is unusable."""
     if cause is None:
         return None
     if segment_id is None:
@@ -352,7 +367,9 @@ class TransactionCatalog(PostgresBase):
         limit: int = 1,
         offset: int = 0,
     ) -> list[TransactionRecord]:
-        """Return the owner's transactions and those that use only the `administered` incarnations.
+        """Return a page of the owner's transactions, and of those that use only `administered` topics.
+
+        `administered` has the incarnations of the topics that the caller administers.
 
         Open transactions are sorted oldest first, and others by their end, newest first.
         """
@@ -424,6 +441,7 @@ class TransactionCatalog(PostgresBase):
 
 
 def _parse_end(row: Row) -> TransactionEnd:
+    """Parse the row of a commit or abort. `written` is None if the call did not change the transaction."""
     *header, written, reservations = row
 
     segments: dict[int, list[int]] = {}

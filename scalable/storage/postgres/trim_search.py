@@ -1,4 +1,9 @@
-"""Find deletable batches among any number of waiting jobs, in bounded steps. See docs/design/storage.md."""
+"""Find deletable batches among any number of waiting jobs, in bounded steps. See docs/design/storage.md.
+
+A *job* is a message of a queue. A *trim* deletes old batches, and a *sweep* is one run of the periodic task
+that trims a topic. `spare` says which batches a trim must keep, and `ends` has the offset up to which it may
+delete in each segment. `TrimSearch` defines the other terms.
+"""
 
 import time
 from collections import defaultdict
@@ -81,11 +86,15 @@ class TrimSearch:
         self._first_ends: dict[int, int] = {}
         """For a storage quota, each segment's end when this sweep first searched it."""
         self._has_full_pass = False
+        """Whether a pass has revisited all skipped batches without finding a worthwhile page."""
 
         # The outcome of the last step.
         self._found: defaultdict[int, list[Range]] = defaultdict(list)
+        """The offset ranges that have deletable batches, by segment id."""
         self._is_skipping = False
+        """Whether the step stopped before it had seen all new batches."""
         self._should_revisit = True
+        """Whether the last page was worthwhile, so that the next step revisits it."""
 
     @property
     def has_work(self) -> bool:
@@ -114,14 +123,20 @@ class TrimSearch:
         }
 
     def advance(self, ends: Mapping[int, int], spare: Spare) -> None:
-        """Search below these offsets. The progress in other segments is forgotten."""
+        """Continue the stored search below `ends`, and save its progress. `list_found` has the result.
+
+        The progress in segments that are not in `ends` is forgotten.
+        """
         rows = prepared.execute(_READ, [self._incarnation, self._purpose]) if ends else []
         stored = msgspec.json.decode(rows[0][0], type=_Progress) if rows else _Progress()
+        # Work on a copy, so that the comparison below shows whether there is anything to save.
         self._progress = msgspec.structs.replace(stored)
         if time.time() < stored.resume_until:
             self._has_full_pass = True
 
-        if self._purpose == "size":  # Otherwise, new jobs that keep finishing would never let it end.
+        # For a storage quota, ignore batches appended during this sweep. Otherwise, new jobs that keep
+        # finishing would never let the pass end.
+        if self._purpose == "size":
             ends = {
                 segment_id: min(end, self._first_ends.setdefault(segment_id, end))
                 for segment_id, end in ends.items()
@@ -157,6 +172,7 @@ class TrimSearch:
         return self._purpose in ("size", "disk") and not self._has_full_pass
 
     def _step(self, ends: Mapping[int, int], spare: Spare) -> None:
+        """Skip new spared batches, revisit a page of earlier ones, and put what is deletable in `_found`."""
         self._found.clear()
         spared, skipped_count = self._skip(ends, spare)
 
@@ -178,7 +194,11 @@ class TrimSearch:
             self._found.clear()
 
     def _skip(self, ends: Mapping[int, int], spare: Spare) -> tuple[dict[int, Range], int]:
-        """Skip new spared batches. Return the offsets that earlier steps skipped, and this step's count."""
+        """Move past the spared batches that no step has seen, up to the first deletable batch of each log.
+
+        Return the offset range that earlier steps have skipped in each segment, and the number of batches
+        that this step has skipped.
+        """
         unseen = {
             segment_id: (self._progress.skipped.get(segment_id, 0), end) for segment_id, end in ends.items()
         }
@@ -187,6 +207,7 @@ class TrimSearch:
 
         spared = {}
         skipped_count = 0
+        # `first_offset` is the log's first stored offset, and `next_offset` is where the skipping stopped.
         for segment_id, first_offset, next_offset, batch_count, is_deletable in rows:
             skipped_count += batch_count
             if is_deletable:
@@ -194,6 +215,7 @@ class TrimSearch:
             if next_offset > first_offset:
                 self._progress.skipped[segment_id] = next_offset
 
+            # This step began where the earlier steps had stopped, unless `ends` is now lower than that.
             earlier_skips_end = min(unseen[segment_id])
             if earlier_skips_end > first_offset:
                 spared[segment_id] = (first_offset, earlier_skips_end)
@@ -202,7 +224,11 @@ class TrimSearch:
         return spared, skipped_count
 
     def _advance_queue(self) -> bool:
-        """Move a queue closer to the found batches, if a trim would have to move it too far at once."""
+        """Move a queue closer to the found batches if it is far behind them, and return whether one was.
+
+        A trim must record every batch that it passes for a queue that has not delivered it yet. Doing that
+        here, in portions, keeps the trim short.
+        """
         if not self._found:
             return False
 
@@ -247,6 +273,7 @@ class TrimSearch:
             progress.revisit_from = reached
 
     def _run(self, statement: str, ranges: Mapping[int, Range], spare: Spare, limit: int) -> list[Row]:
+        """Run a search statement on one offset range per segment, in the order of the segment ids."""
         if not ranges:
             return []
         segment_ids = sorted(ranges)
