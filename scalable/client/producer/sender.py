@@ -359,11 +359,11 @@ class NodeSession(Channel):
 
         now = monotonic()
         if not is_continued:
-            held_until = self.pacer.hold_until(
+            wait_until = self.pacer.hold_until(
                 now, submitted_messages=sender.buffer.added_messages, segments=len(sender.routes.active)
             )
-            if held_until is not None:
-                self._wake_at(held_until)
+            if wait_until is not None:
+                self._wake_at(wait_until)
                 return []
 
         batches = []

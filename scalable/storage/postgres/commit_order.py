@@ -139,8 +139,8 @@ class CommitOrderLogs(PostgresBase):
         rows = self._locate(targets, segment_id=None, by_timestamp=True)
 
         offsets_by_target: list[dict[int, int]] = [{} for _ in targets]
-        for index, segment_id, offset, position in rows:
-            if offset > position:
+        for index, segment_id, offset, lowest_offset in rows:
+            if offset > lowest_offset:
                 offsets_by_target[index][segment_id] = offset
         return offsets_by_target
 

@@ -282,8 +282,8 @@ class CursorStore(PostgresBase):
         with the next one or with the commit.
         """
         parameters = {
-            "segment_ids": [key.segment_id for key, _, _ in generations],
-            "hash_starts": [key.hashes[0] for key, _, _ in generations],
+            "segment_ids": [key_range.segment_id for key_range, _, _ in generations],
+            "hash_starts": [key_range.hashes[0] for key_range, _, _ in generations],
             "names": [name for _, name, _ in generations],
             "generations": [generation for _, _, generation in generations],
         }
@@ -391,8 +391,8 @@ class CursorStore(PostgresBase):
         )
 
         if rejected:
-            _, low, high = self._require_cursor(key, subscription, hashes)
-            error = _find_position_error(key, position=position, low=low, high=high)
+            _, start_offset, end_offset = self._require_cursor(key, subscription, hashes)
+            error = _find_position_error(key, position=position, low=start_offset, high=end_offset)
             raise error or _concurrent_change_error(key, subscription)
         return CursorState(subscription, position, cursor_incarnation, cursor_generation, hashes=hashes)
 
@@ -439,8 +439,10 @@ class CursorStore(PostgresBase):
 
         # The statement numbers the cursors from 1. Explain the first rejection.
         cursor = list(positions)[rejected_numbers[0] - 1]
-        _, low, high = self._require_cursor(cursor.key, cursor.name, cursor.hashes)
-        error = _find_position_error(cursor.key, position=positions[cursor], low=low, high=high)
+        _, start_offset, end_offset = self._require_cursor(cursor.key, cursor.name, cursor.hashes)
+        error = _find_position_error(
+            cursor.key, position=positions[cursor], low=start_offset, high=end_offset
+        )
         raise error or _concurrent_change_error(cursor.key, cursor.name)
 
 

@@ -305,7 +305,7 @@ class ReservationStore(PostgresBase):
         An item is a key range, and the offset from which its cursors list up to `max_ranges` acknowledged
         ranges. A segment whose store is missing has None instead of its cursors. `starts` must not be empty.
         """
-        wanted = [(key.segment_id, *key.hashes, low) for key, low in starts]
+        wanted = [(key_range.segment_id, *key_range.hashes, low) for key_range, low in starts]
         columns = [list(column) for column in zip(*wanted, strict=True)]
         cursor_rows, reservation_rows = lookups.look_up_together(
             (_CURSORS_WITHIN, [*columns, incarnation, subscription, max_ranges]),

@@ -174,17 +174,17 @@ class TrimSearch:
     def _step(self, ends: Mapping[int, int], spare: Spare) -> None:
         """Skip new spared batches, revisit a page of earlier ones, and put what is deletable in `_found`."""
         self._found.clear()
-        spared, skipped_count = self._skip(ends, spare)
+        skipped_earlier, skipped_count = self._skip(ends, spare)
 
         if self._purpose == "ttl":  # An expired job would be delivered while it waits for its revisit.
-            for segment_id, first, end in self._run(_OVERDUE, spared, spare, REVISITED_BATCHES):
+            for segment_id, first, end in self._run(_OVERDUE, skipped_earlier, spare, REVISITED_BATCHES):
                 self._found[segment_id].append((first, end))
 
         progress_before = msgspec.structs.replace(self._progress)
         had_full_pass = self._has_full_pass
         # A pass ends only if it is faster than the skipping, which adds to it.
         if skipped_count or self._should_revisit or self._needs_space:
-            self._revisit(spared, spare, REVISITED_BATCHES + skipped_count)
+            self._revisit(skipped_earlier, spare, REVISITED_BATCHES + skipped_count)
 
         if self._advance_queue():  # Undo the revisit, so that the next step finds the same batches again.
             self._progress = progress_before
@@ -205,7 +205,7 @@ class TrimSearch:
         self._progress.skipped = {}
         rows = self._run(_SKIP, unseen, spare, MAX_SKIPPED_BATCHES)
 
-        spared = {}
+        skipped_earlier = {}
         skipped_count = 0
         # `first_offset` is the log's first stored offset, and `next_offset` is where the skipping stopped.
         for segment_id, first_offset, next_offset, batch_count, is_deletable in rows:
@@ -218,10 +218,10 @@ class TrimSearch:
             # This step began where the earlier steps had stopped, unless `ends` is now lower than that.
             earlier_skips_end = min(unseen[segment_id])
             if earlier_skips_end > first_offset:
-                spared[segment_id] = (first_offset, earlier_skips_end)
+                skipped_earlier[segment_id] = (first_offset, earlier_skips_end)
 
         self._is_skipping = skipped_count >= MAX_SKIPPED_BATCHES
-        return spared, skipped_count
+        return skipped_earlier, skipped_count
 
     def _advance_queue(self) -> bool:
         """Move a queue closer to the found batches if it is far behind them, and return whether one was.
@@ -237,13 +237,13 @@ class TrimSearch:
         ((has_advanced,),) = prepared.execute(_PREPARE, parameters)
         return bool(has_advanced)
 
-    def _revisit(self, spared: Mapping[int, Range], spare: Spare, limit: int) -> None:
-        """Examine the next `limit` of the `spared` batches again, from where the current pass has stopped."""
+    def _revisit(self, skipped_earlier: Mapping[int, Range], spare: Spare, limit: int) -> None:
+        """Examine the next `limit` of the skipped batches again, from where the current pass has stopped."""
         progress = self._progress
         from_id, from_offset = progress.revisit_from
         ranges_ahead = {
             segment_id: (from_offset if segment_id == from_id else first, end)
-            for segment_id, (first, end) in spared.items()
+            for segment_id, (first, end) in skipped_earlier.items()
             if segment_id >= from_id
         }
         rows = self._run(_REVISIT, ranges_ahead, spare, limit)
