@@ -163,6 +163,7 @@ class QueueDispatch(PostgresBase):
     ) -> list[Sequence[int]]:
         """Like `acknowledge_claims`, for many requests in one commit. One that would wait writes nothing."""
         rows = await execute(_ACKNOWLEDGE_CLAIMS, _ack_parameters(requests, wait=False))
+        # The statement has no effect and no rows if a pooler has switched to another run of the database.
         return [written for (written,) in rows] if rows else [() for _ in requests]
 
     def update_claims(
