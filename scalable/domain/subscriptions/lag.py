@@ -213,6 +213,10 @@ class Lag:
     ) -> Explanation | None:
         """Return the cause of the lag if it lies in the pending messages, or None to leave it to `explain`.
 
+        The causes are tried in this order: a bound that is reached, many failing keys, a disconnected holder
+        of the oldest pending message, and a problem with that message's key. If none applies and only pending
+        messages lag, the rates decide.
+
         `previous` is the last diagnosis's watch. `disconnected` has the consumers in their grace period.
         """
         counts = blockage.counts
@@ -240,6 +244,9 @@ class Lag:
         watch = _continue_watch(previous, holder, oldest.offset, now_ms)
         if explanation := self._explain_key(oldest, blockage, watch):
             return replace(explanation, watch=watch)
+
+        # Nothing is wrong with the key so far. If a range lags too, `explain` may find the cause there.
+        # Otherwise, keep the watch on this message, so that a later diagnosis can tell whether it is stuck.
         if oldest_range and self._is_lagging(oldest_range):
             return None
         return replace(self._explain_by_rates(), watch=watch)

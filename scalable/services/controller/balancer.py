@@ -737,13 +737,16 @@ class _Subscription:
     def _find_resets(
         self, active_by_consumer: Sequence[set[KeyRange]], quiet_ranges: set[KeyRange]
     ) -> dict[KeyRange, list[KeyRange]]:
-        """Return the runs of quiet neighbours, of any owners, with a costly range that its owner can spare.
+        """Return the runs of neighbours that are worth joining even if keys move, by the joined range.
 
-        `active_by_consumer` has each consumer's ranges in active segments. A quiet range has caught up.
+        All parts of such a run are among the `quiet_ranges`, which have caught up. At least one part is both
+        costly (see `_list_costly`) and spare. `active_by_consumer` has each consumer's ranges in active
+        segments.
         """
         active_ranges = {key_range for ranges in active_by_consumer for key_range in ranges}
 
-        # An owner can spare a range if it has others, here or in another topic.
+        # The joined range has only one owner, so the others lose their parts. A range is *spare* if its owner
+        # would still have work without it: another range here, or presumably one in another topic.
         spare_ranges: set[KeyRange] = set()
         for ranges in active_by_consumer:
             if len(ranges) > 1 or self._record.multi_topic:

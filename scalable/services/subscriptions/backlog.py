@@ -391,18 +391,22 @@ def _segment_backlog(
 ) -> SegmentBacklog:
     """Count the backlog of one subscription's cursors in a segment. Raises SegmentStoreMissing.
 
-    A cursor knows its number of pending messages, so those are first left out and then added to its range.
+    Each range's backlog is the sum of two numbers: the unacknowledged messages that the range has not passed,
+    and its pending messages (`set_aside`). A cursor always knows the second. It knows the first only if the
+    segment is undivided. Otherwise, that number is counted or estimated within the budget of `scan`.
     """
     if len(cursors) == 1:
         (cursor,) = cursors
-        # Both `ordered_` values ignore the pending messages: the count of the others, and the first of them.
+        # `ordered_backlog` counts the messages that the range has not passed. `ordered_offset` is the first.
         whole = RangeBacklog.of(cursor, cursor.ordered_backlog, cursor.ordered_offset)
         return SegmentBacklog(segment, cursors, cursor.backlog, (whole.add_set_aside(cursor.set_aside),))
 
     # Each cursor also counts the offsets of the other ranges, so the messages' keys must be read.
+    # `for_owner` leaves out the pending messages.
     unacknowledged = Unacknowledged(incarnation, cursors, for_owner=True)
     count = DividedCount(unacknowledged, scan)
     ranges_without_pending = count.list_ranges()
+    # The ranges' counts can be estimates. The true total exceeds their sum by at most this much.
     uncertain = count.at_most - sum(part.messages for part in ranges_without_pending)
 
     ranges = tuple(

@@ -282,22 +282,28 @@ class _Sync:
         return PendingKey(record.key_id, key_hash, due_at_ms=max(self._now_ms, record.deliver_at_ms))
 
     def _apply_holding(self, key: PendingKey, holding: Holding) -> None:
-        """Update a key from the consumer's report: what it holds, any pause, and its last attempt."""
+        """Update a key from the consumer's report: what it holds, any pause, and its last attempt.
+
+        `holding.until` is the last message that the consumer holds, or None if it holds none. A worker
+        *pauses* a slow key, so that it claims no more of its messages. A pause ends with the holding.
+        """
         key.held_until = holding.until
         if holding.until is None:
             key.is_paused = False
         else:
             key.is_paused = holding.is_paused
-            # The claim has told this holder that the key's previous holder vanished.
+            # A key is *suspect* if its previous holder vanished, perhaps crashed by one of its messages. The
+            # claim has carried that warning, and this report confirms that the claim has arrived.
             key.is_suspect = False
         if holding.attempt:
             key.attempt = holding.attempt
 
-        # A new delay replaces the stored time, which may be from before the clock was set back. Otherwise the
-        # time only rises. That puts the key behind those that have waited longer, so keys take turns.
+        # Nobody can claim the key before `due_at_ms`, and the keys that have been due longest come first.
         if holding.attempt and holding.delay_ms:
+            # A retry's delay replaces the stored time, which is too late if the clock has been set back.
             key.due_at_ms = self._now_ms + holding.delay_ms
         else:
+            # Keep a delay that is still running. Otherwise, go behind the due keys, so that keys take turns.
             key.due_at_ms = max(key.due_at_ms, self._now_ms + holding.delay_ms)
 
     def _change_cursors(self, finished_messages: Collection[tuple[int, Location]]) -> Mapping[int, int]:

@@ -278,16 +278,22 @@ def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range])
 
 
 def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> None:
-    """Carry out a seek: move the cursors, and start the delivery again from there."""
+    """Carry out a seek: move the cursors, and start the delivery again from there.
+
+    A stream's pending messages return to their ranges in all segments, even if `moves` is empty. Any such
+    message restarts the delivery of the whole subscription, and not only that of the moved segments.
+    """
     move_cursors(moves)
     if moves:
+        # Consumers that read in commit order keep a position of their own. This makes them discard it.
         subscriptions.record_seek(locked)
 
     if locked.type is SubscriptionType.STREAM:
         moved_segment_ids = {cursor.key.segment_id for cursor in moves}
-        # Forget which messages may have crashed a consumer, and return the pending ones to their ranges.
+        # Suspects are the messages that may have crashed a consumer.
         delete_suspects(locked.subscription_id, moved_segment_ids)
         locked = pending.restore_order(locked)
+        # The moved segments count as undrained again, and their owners must drop what they have received.
         reconcile_after_seek(locked, segment_ids=moved_segment_ids)
     else:
         _wake_queue(locked)

@@ -323,17 +323,20 @@ class PendingEntries:
 
     def _start_request(self) -> SyncRequest:
         """Build a request with the owned ranges, their postponed progress, and the size of the next claim."""
-        ranges = self._consumer.report_ranges()  # Its acknowledgements come back through `postpone_progress`.
+        # This must come first, because it can add to `_postponed`: the consumer acknowledges the offsets that
+        # it has set aside, and passes each such `Ack` to `postpone_progress`.
+        ranges = self._consumer.report_ranges()
+        # The items so far only name the owned ranges. These further items for the same ranges have positions.
         ranges += [
             RangeProgress(ack.segment_id, ack.hashes, ack.generation, ack.position, ack.ranges)
             for ack in self._postponed
         ]
         self._postponed = []
 
-        max_messages = self._measure_room()
+        max_messages = self._measure_room()  # The *room* is how many messages the consumer can take now.
         if max_messages and self._has_new_messages:
-            # The ranges are busy too, and deliver `NEW_PER_CLAIMED` messages for each claimed one. The claim
-            # shrinks by that factor, so that their turn fits into the room.
+            # The ranges are busy too. In their next turn, they may deliver `NEW_PER_CLAIMED` messages for
+            # each claimed one. The claim shrinks by that factor, so that their turn fits into the room.
             max_messages = max(1, max_messages // NEW_PER_CLAIMED)
             self._has_new_messages = False
 

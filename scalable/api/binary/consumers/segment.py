@@ -185,19 +185,26 @@ class SegmentConsumer(StreamConsumer):
         self.spawn(self._end_reopening())
 
     async def finish(self) -> None:
-        """Store the last acknowledgements, and prepare for the client's next consumer of the segment."""
+        """Store the last acknowledgements, and prepare for the client's next consumer of the segment.
+
+        Only a client that uses transactions needs preparation: a new generation for each range with reserved
+        messages, and a reset if an error has closed this consumer while the client still has messages.
+        """
         await super().finish()
 
+        # Each watched transaction has selections of the entries that it has reserved. An entry's `key` is its
+        # range, and its `fence` is the generation in which it was read.
         reserved_generations: dict[KeyRange, int] = {}
         for chosen in self.outcomes.reserved.values():
             for entry, _ in chosen:
                 reserved_generations[entry.key] = entry.fence
-        # In a new generation, the next consumer waits for the transactions instead of repeating messages.
+        # In the same generation, the next consumer would send the reserved messages again. In a new one, it
+        # does not start reading until the transactions have ended.
         if reserved_generations:
             await self._start_new_generation(reserved_generations)
 
         # After an error, the client subscribes again, and the messages that it still has become outdated. The
-        # application gets time to work them off before the reset.
+        # application gets time to work them off before the reset: twice its latency for one message.
         if self.error and self._is_transactional:
             has_messages = any(cursor.is_awaited for cursor in self.cursors.values())
             if has_messages:

@@ -283,7 +283,11 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                     self.settle([(entry, bits)])
 
     def _follow_division(self, cursor: Cursor) -> None:
-        """Replace a cursor by one for each part, if its range was divided and its entries allow that now."""
+        """Replace a cursor by one for each part, if its range was divided and its entries allow that now.
+
+        Even the parts that go to other consumers get a cursor. The caller then applies `_follow_owner` to
+        each cursor, which starts the handovers, and also deals with a cursor that could not be divided.
+        """
         part_ranges = sorted(filter(cursor.key.contains, self.owned))
         # The parts must cover all hashes of the old range.
         is_divided = sum(key_range.size for key_range in part_ranges) == cursor.key.size
@@ -291,14 +295,17 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         if not is_divided or not is_ready or cursor.state is State.RELEASED:
             return
 
+        # `divide` moves all entries to the parts, so `_detach` finds none to forget. But the parts start with
+        # nothing parked, so the parked entries must return to the outbox, or they would never be sent.
         parts = cursor.divide(part_ranges)
         self._unpark(cursor)
         self._detach(cursor)
 
         for part in parts:
             self._attach(part)
-            # Each new part acknowledges the offsets of the other parts, unless it already has a newer
-            # generation.
+            # Each part has its own stored position among all offsets of the segment. It must pass the offsets
+            # that went to the other parts, because the client will never acknowledge those for this part. If
+            # the part already has a newer generation, that acknowledgement would be rejected.
             if self.owned[part.key].generation == part.generation:
                 self.store(part, passed=part.end)
 

@@ -7,7 +7,8 @@ cursors.
 
 A *key range* is the part of a segment's keys that one consumer reads. Its *generation* rises when its owner
 changes. A *permit* lets the range's reader deliver one more message. An operator can *skip* messages, which
-acknowledges them without a delivery. See docs/reference/glossary.md.
+acknowledges them without a delivery. An *incarnation* is a topic's id, which tells it from a deleted topic
+of the same name. See docs/reference/glossary.md.
 
 The leader does not tell this node when a range moves. The session therefore rereads the owners whenever the
 subscription changes. If its consumer has lost a range, it sends an error for that range and then `detached`.
@@ -67,8 +68,14 @@ class StreamSession(SubscriptionSession):
     _is_open = False
 
     async def open(self, hello: Hello) -> None:
-        """Find the subscription that the consumer has joined, and start the tasks that deliver and store."""
+        """Find the subscription that the consumer has joined, and start the tasks that deliver and store.
+
+        The lookup fails if the topic or subscription is no longer the one that `hello` names by id, or if
+        another session has taken the consumer's name. Nothing is delivered until the consumer sends `Attach`.
+        """
         consumer = validate_part(hello.consumer or "", "consumer")
+        # This calls `find_assigned` with the keyword arguments, and shares its queries with other waiting
+        # calls. The first argument only tells the grouping which topic the call is for.
         self.subscription = await node.coalesced.grouped.call(
             hello.incarnation,
             subscriptions.find_assigned,
@@ -91,9 +98,9 @@ class StreamSession(SubscriptionSession):
             source=self.load_source,
         )
         self.dispatcher.window.set_limit(hello.window_bytes)
-        self._is_open = True
+        self._is_open = True  # From here on, `closed` has something to clean up.
 
-        self.follow(self.subscription.incarnation)
+        self.follow(self.subscription.incarnation)  # Watch for the topic's deletion.
         self.spawn(self.run_unless_deleted(self._watch_assignment()))
         self.spawn(self._acks.write())
         self.spawn(self.dispatcher.start_readers())

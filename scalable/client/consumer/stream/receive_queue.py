@@ -473,9 +473,11 @@ class StreamReceiveQueue:
         owned.is_releasing = is_releasing
         if is_releasing:
             self._clear_buffer(owned)
-            # Claimed messages can have keys of this range too. Those that the application has not received go
-            # back to the server now, and a worker gives back those that it has not started.
+            # `held.buffer` has the claimed messages that the application has not received. Some may have keys
+            # of this range. All go back, and the consumer later claims again those whose keys it keeps.
             self.held.give_back(self.held.buffer)
+            # A worker may have received held messages of this range's keys without starting them. `recall`
+            # only marks them. The worker then finds them with `is_recalled`, and gives them back itself.
             for held in self.held:
                 held.recall(owned)
         self.on_ranges_changed()
