@@ -230,19 +230,19 @@ class Lag:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)
 
         # The oldest pending message is the cause only if no range has an older message.
-        oldest = blockage.oldest
+        oldest_pending = blockage.oldest
         oldest_range = find_oldest(ranges)
-        if oldest is None:
+        if oldest_pending is None:
             return None
-        if oldest_range and (oldest_range.lag_ms or 0) > oldest.lag_ms:
+        if oldest_range and (oldest_range.lag_ms or 0) > oldest_pending.lag_ms:
             return None
 
-        holder = oldest.key.stored.holder
+        holder = oldest_pending.key.stored.holder
         if holder in disconnected:
             return Explanation("disconnected_consumer", consumer=holder, watch=watch)
 
-        watch = _continue_watch(previous, holder, oldest.offset, now_ms)
-        if explanation := self._explain_key(oldest, blockage, watch):
+        watch = _continue_watch(previous, holder, oldest_pending.offset, now_ms)
+        if explanation := self._explain_key(oldest_pending, blockage, watch):
             return replace(explanation, watch=watch)
 
         # Nothing is wrong with the key so far. If a range lags too, `explain` may find the cause there.

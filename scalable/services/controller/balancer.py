@@ -751,10 +751,10 @@ class _Subscription:
         for ranges in active_by_consumer:
             if len(ranges) > 1 or self._record.multi_topic:
                 spare_ranges |= ranges
-        costly_ranges = spare_ranges.intersection(self._list_costly(active_ranges))
+        costly_spare_ranges = spare_ranges.intersection(self._list_costly(active_ranges))
 
         runs = find_runs(active_ranges & quiet_ranges)
-        return {joined: parts for joined, parts in runs.items() if costly_ranges.intersection(parts)}
+        return {joined: parts for joined, parts in runs.items() if costly_spare_ranges.intersection(parts)}
 
     def _list_costly(self, active: Collection[KeyRange]) -> Collection[KeyRange]:
         """Return the `active` ranges that are worth joining even if their keys move.

@@ -192,11 +192,11 @@ class SegmentConsumer(StreamConsumer):
         """
         await super().finish()
 
-        # Each watched transaction has selections of the entries that it has reserved. An entry's `key` is its
-        # range, and its `fence` is the generation in which it was read.
+        # Each watched transaction has a selection of the entries that it has reserved. An entry's `key` is
+        # its range, and its `fence` is the generation in which it was read.
         reserved_generations: dict[KeyRange, int] = {}
-        for chosen in self.outcomes.reserved.values():
-            for entry, _ in chosen:
+        for selection in self.outcomes.reserved.values():
+            for entry, _ in selection:
                 reserved_generations[entry.key] = entry.fence
         # In the same generation, the next consumer would send the reserved messages again. In a new one, it
         # does not start reading until the transactions have ended.
