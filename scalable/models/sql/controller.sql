@@ -1,7 +1,8 @@
 -- Topic leadership. See docs/design/controller.md.
 
 -- Give a topic's lease to a live node, unless another live node holds it. Return the lease afterwards.
--- `leader_url` is null if no live node holds it. `new_revision` is the topic's, and null unless the leader changed.
+-- `leader_url` is null if no live node holds the lease. `new_revision` is the topic's revision, or null unless the
+-- leader changed.
 CREATE FUNCTION scalable_acquire_lease(
     p_topic_id bigint, p_node_id uuid, timeout interval,
     OUT leader_term bigint, OUT leader_id uuid, OUT leader_url text, OUT new_revision bigint
@@ -18,13 +19,14 @@ BEGIN
             RETURN;
         END IF;
         EXIT WHEN is_locked;
-        -- Another node may take over while this one waits for the lock, so look again.
+        -- Another node may take over while this call waits for the lock, so look at the lease again afterwards.
         PERFORM FROM scalable_topic WHERE id = p_topic_id FOR NO KEY UPDATE;
         IF NOT FOUND THEN
             RETURN;
         END IF;
         is_locked := true;
     END LOOP;
+
     SELECT id, url INTO leader_id, leader_url FROM scalable_node
     WHERE id = p_node_id AND heartbeat_at >= clock_timestamp() - timeout;
     IF FOUND THEN

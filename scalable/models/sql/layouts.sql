@@ -1,7 +1,7 @@
 -- Parts of a layout, at a cost that does not depend on the number of retained segments. See docs/design/segment-dag.md.
 
--- Return the segments with these ids, and optionally all active ones. The condition for those matches only the index
--- segment_active_coverage, as in scalable_check_coverage.
+-- Return the segments with these ids, and optionally all active segments. The condition for the active segments is
+-- written so that it matches only the index segment_active_coverage, as in scalable_check_coverage.
 CREATE FUNCTION scalable_find_segments(p_topic_id bigint, p_segment_ids bigint[], with_active boolean)
 RETURNS SETOF scalable_segment LANGUAGE plpgsql STABLE ROWS 10
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -17,8 +17,9 @@ BEGIN
 END
 $$;
 
--- Return the segments whose ids are not in `finished`. With only_readable, leave out those that overlap an earlier one,
--- which is their ancestor. The partitions of a migrated topic overlap each other, but have no parents.
+-- Return the segments whose ids are not in `finished`. With only_readable, leave out a segment that overlaps an earlier
+-- unfinished segment, which is its ancestor. The partitions of a migrated topic overlap each other, but have no
+-- parents, so all are readable.
 CREATE FUNCTION scalable_find_unfinished(p_topic_id bigint, finished int8multirange, only_readable boolean)
 RETURNS SETOF scalable_segment LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -70,7 +71,7 @@ BEGIN
 END
 $$;
 
--- Return a segment's id for each key range that it has beyond the first.
+-- Return the ids of a subscription's divided segments. A segment with n key ranges is listed n - 1 times.
 CREATE FUNCTION scalable_divisions(p_subscription_id bigint) RETURNS bigint[] LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
@@ -92,7 +93,7 @@ BEGIN
 END
 $$;
 
--- Return the sorted ids of the segments for which a subscription has no rows yet.
+-- Return the sorted ids of the segments for which a subscription has no assignment rows yet.
 -- Only the index by epoch has `topic_id + 0`, so no plan can read all segments of the topic instead.
 CREATE FUNCTION scalable_new_segments(subscription scalable_subscription) RETURNS bigint[] LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -108,9 +109,9 @@ $$;
 
 -- Return a subscription's window: the undrained segments that are not behind a wall.
 --
--- A wall is a segment in which no key range is drained or can drain now. A later segment that shares a hash with it
--- is its descendant and must wait, so it counts as a wall too. The segments in named_ids are never walls, and are
--- returned even if they are drained.
+-- A wall is a segment in which no key range is drained or can drain now. A later segment that shares a hash with a wall
+-- is the wall's descendant and must wait, so the later segment counts as a wall too. The segments in named_ids are
+-- never walls, and are returned even if they are drained.
 CREATE FUNCTION scalable_window(subscription scalable_subscription, named_ids bigint[])
 RETURNS TABLE (id bigint, is_wall boolean) LANGUAGE plpgsql STABLE ROWS 10
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -122,7 +123,8 @@ DECLARE
     last_id    bigint := -1;
     segment    record;
 BEGIN
-    -- Skip the drained segments and those within the walls in turn, until both searches find the same segment.
+    -- Alternate between two searches until both find the same segment. The first search skips the drained segments,
+    -- and the second skips the segments whose hashes are all behind walls.
     -- The partitions of a migrated topic each cover all hashes, but have no parents and do not wait for each other.
     LOOP
         id := least(new_ids[width_bucket(last_id, new_ids) + 1], (
@@ -134,10 +136,12 @@ BEGIN
           AND (walls = all_hashes OR NOT walls @> int4range(s.hash_start, s.hash_end + 1))
         ORDER BY 1 LIMIT 1;
         EXIT WHEN NOT FOUND OR (walls = all_hashes AND segment.parent_ids <> '{}');
+
         IF segment.segment_id > id THEN
             last_id := segment.segment_id - 1;
             CONTINUE;
         END IF;
+
         last_id := id;
         is_wall := true;
         IF segment.parent_ids = '{}' OR NOT walls && segment.hashes THEN
@@ -149,10 +153,12 @@ BEGIN
             END IF;
             RETURN NEXT;
         END IF;
+
         IF is_wall THEN
             walls := walls + multirange(segment.hashes);
         END IF;
     END LOOP;
+
     RETURN QUERY
     SELECT segment_id, false FROM scalable_find_assignments(subscription.id, named_ids) GROUP BY 1 HAVING every(drained);
 END

@@ -1,7 +1,8 @@
--- The floor of a subscription's pending keys: none of them has an earlier due time. See docs/design/ordered-delivery.md.
+-- The floor of a subscription's pending keys: no key has an earlier due time. See docs/design/ordered-delivery.md.
+-- A pending key is a row of the model PendingKey: a key that has set-aside messages in segment_pending.
 --
--- While an old snapshot is open, the indexes keep an entry for every key that has finished since. Those keys were due
--- earlier than the unfinished ones, so a scan that starts at the floor does not visit them.
+-- While an old snapshot is open, the indexes keep an entry for every key that has finished since. The finished keys were
+-- due earlier than the unfinished keys, so a scan that starts at the floor does not visit those entries.
 
 -- Return a subscription's floor. The current row is the last in the index, so the lookup passes no dead rows.
 CREATE FUNCTION scalable_pending_floor(p_subscription_id bigint) RETURNS bigint LANGUAGE plpgsql STABLE
@@ -33,14 +34,16 @@ BEGIN
 END
 $$;
 
--- Raise the floor to the earliest due time, but not beyond now_ms. Call this last in a transaction, because writers wait for it.
+-- Raise the floor to the earliest due time, but not beyond now_ms. Call this last in a transaction, because writers of
+-- the subscription's keys then wait for the commit.
 CREATE FUNCTION scalable_raise_pending_floor(p_subscription_id bigint, now_ms bigint) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     old_ms bigint;
     new_ms bigint;
 BEGIN
-    -- After a step of the clock, due times move without the subscription lock. An uncommitted one would be missed.
+    -- After a step of the clock, due times move without the subscription lock. The new floor would miss such a change
+    -- until it commits, so give up if a writer holds this lock.
     IF NOT pg_try_advisory_xact_lock('scalable_pendingfloor'::regclass::integer, hashint8(p_subscription_id)) THEN
         RETURN;
     END IF;
@@ -73,5 +76,5 @@ REFERENCING NEW TABLE AS written FOR EACH STATEMENT EXECUTE FUNCTION scalable_ch
 CREATE TRIGGER pending_floor_after_update AFTER UPDATE ON scalable_pendingkey
 REFERENCING NEW TABLE AS written FOR EACH STATEMENT EXECUTE FUNCTION scalable_check_pending_floors();
 
--- Going back to version 0.4 removes the triggers, so a floor from before this installation may be wrong.
+-- Going back to version 0.4 removes the triggers, so a floor may be wrong by the time that this file is installed again.
 DELETE FROM scalable_pendingfloor;

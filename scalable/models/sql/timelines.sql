@@ -37,11 +37,13 @@ BEGIN
     IF latest.fingerprint = actual THEN
         RETURN latest.id;
     END IF;
+
     -- A transaction that began on a standby stays read-only after the promotion.
     -- pg_restore creates the indexes after it has loaded the rows.
     IF current_setting('transaction_read_only')::boolean OR to_regclass('scalable_timeline_pkey') IS NULL THEN
         RAISE cannot_connect_now USING MESSAGE = 'The database is read-only or is being restored.';
     END IF;
+
     LOCK TABLE scalable_timeline IN EXCLUSIVE MODE;
     SELECT * INTO latest FROM scalable_timeline ORDER BY id DESC LIMIT 1;
     IF latest.fingerprint = actual THEN
@@ -50,10 +52,12 @@ BEGIN
         INSERT INTO scalable_timelineend SELECT t.id, latest.id, scalable_topic_counters(t.id) FROM scalable_topic t;
         UPDATE scalable_timeline SET has_ends = true WHERE id = latest.id;
     END IF;
+
     UPDATE scalable_timeline SET has_ends = false
     WHERE id IN (SELECT id FROM scalable_timeline WHERE has_ends ORDER BY id DESC OFFSET kept_ends);
     DELETE FROM scalable_timelineend WHERE timeline_id < (SELECT min(id) FROM scalable_timeline WHERE has_ends);
     DELETE FROM scalable_timeline WHERE id IN (SELECT id FROM scalable_timeline ORDER BY id DESC OFFSET kept_timelines);
+
     -- A restored change log has the transaction ids of another server. The nodes reload their topic lists.
     DELETE FROM scalable_topicchange;
     INSERT INTO scalable_timeline (id, fingerprint)

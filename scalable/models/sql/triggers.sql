@@ -1,7 +1,7 @@
 -- Triggers on the metadata tables. `manage.py migrate` installs this file (see scalable/metadata/schema.py).
 
--- Check that active segments cover a hash range and the hash on either side of it. The exclusion constraint
--- keeps them disjoint, so it is enough to add up their sizes.
+-- Check that active segments cover a hash range and the hash on either side of that range. The exclusion constraint
+-- keeps the active segments disjoint, so it is enough to add up their sizes.
 --
 -- The unusual WHERE clause matches only the index segment_active_coverage. With stale statistics the planner
 -- could otherwise pick an index that reads all of a topic's segments for every changed row.
@@ -29,6 +29,7 @@ BEGIN
     IF TG_OP = 'DELETE' AND NOT EXISTS (SELECT FROM scalable_topic WHERE id = OLD.topic_id) THEN
         RETURN NULL;
     END IF;
+
     IF TG_OP <> 'INSERT' THEN
         PERFORM scalable_check_coverage(OLD.topic_id, OLD.hash_start, OLD.hash_end);
     END IF;
@@ -100,7 +101,7 @@ $$;
 CREATE CONSTRAINT TRIGGER segment_id_not_reused AFTER INSERT OR UPDATE OF topic_id, segment_id ON scalable_segment
 DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION scalable_check_segment_id();
 
--- Clients order layouts by these counters.
+-- A topic's counters must never decrease, because clients use the counters to tell which layout is newer.
 CREATE FUNCTION scalable_check_topic_counters() RETURNS trigger
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -115,7 +116,7 @@ $$;
 CREATE TRIGGER topic_counters_monotonic BEFORE UPDATE OF epoch, revision, next_segment_id ON scalable_topic
 FOR EACH ROW EXECUTE FUNCTION scalable_check_topic_counters();
 
--- FOR SHARE makes a concurrent namespace deletion wait for the new topic.
+-- Refuse a new topic in a namespace that is being deleted. FOR SHARE makes a concurrent deletion wait for the new topic.
 CREATE FUNCTION scalable_check_namespace_not_deleting() RETURNS trigger
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -207,7 +208,7 @@ CREATE TRIGGER quota_changed AFTER UPDATE OF quota, storage_backend ON scalable_
 FOR EACH ROW WHEN ((OLD.quota, OLD.storage_backend) IS DISTINCT FROM (NEW.quota, NEW.storage_backend))
 EXECUTE FUNCTION scalable_update_quota_stamp();
 
--- Revocation is permanent.
+-- A token cannot change, except that it can be revoked. The revocation is permanent.
 CREATE FUNCTION scalable_check_token_immutable() RETURNS trigger
 LANGUAGE plpgsql AS $$
 BEGIN

@@ -1,6 +1,6 @@
 -- Append a group of requests to any number of logs. See docs/design/group-commit.md.
 
--- Wait for the locks of the transactions and logs that are marked as awaited, and for the timestamps of those logs.
+-- Wait for the locks of the transactions and logs that are marked as awaited, and for their topic's commit-order lock.
 CREATE FUNCTION segment_await_logs(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -13,7 +13,7 @@ BEGIN
 END
 $$;
 
--- The same, but release the locks and return if one of them is not available soon.
+-- Like segment_await_logs, but release the locks and return if one of the locks is not available soon.
 CREATE FUNCTION segment_await_logs_briefly(logs jsonb, transactions jsonb) RETURNS void
 LANGUAGE plpgsql
 SET lock_timeout = '50ms' AS $$
@@ -24,7 +24,7 @@ EXCEPTION WHEN lock_not_available OR query_canceled THEN  -- A timeout between t
 END
 $$;
 
--- Keep a transaction open for an append, without waiting. Return NULL, or why it cannot write to these logs.
+-- Keep a transaction open for an append, without waiting. Return NULL, or why the transaction cannot write to these logs.
 CREATE FUNCTION segment_admit_transaction(p_id uuid, p_owner text, log_ids bigint[]) RETURNS text
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -34,13 +34,14 @@ BEGIN
     IF cause IS NOT NULL THEN
         RETURN cause;
     END IF;
+
     SELECT count(*) INTO new_logs FROM unnest(log_ids) AS id
     WHERE NOT transaction_has_written(p_id, id);
     RETURN CASE WHEN new_logs = 0 THEN NULL WHEN new_logs > transaction_capacity(p_id) THEN 'too_large' END;
 END
 $$;
 
--- Wait for a topic's running appends, and make all later ones check the leases of exclusive producers.
+-- Wait for a topic's running appends, and make all later appends check the leases of exclusive producers.
 CREATE FUNCTION segment_check_leases(p_incarnation bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -49,7 +50,8 @@ BEGIN
 END
 $$;
 
--- Return whether a locked log refuses the holder of a lease, or for NULL a shared producer.
+-- Return whether a locked log refuses a producer, because the producer's lease is not the one that covers the log.
+-- p_lease_id is NULL for a shared producer, which the log accepts only while no lease covers the log.
 CREATE FUNCTION segment_is_fenced(log segment_log, p_lease_id bigint) RETURNS boolean
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -66,14 +68,17 @@ LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint 
 -- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
 -- its last batch.
 --
--- `logs` is in lock order. `batches` is sorted by topic and producer, to lock those in order too, and then by request.
+-- `logs` is in lock order. `batches` is sorted by topic and producer, so that the producers are locked in order too,
+-- and then by request.
 -- scalable/storage/postgres/appends.py describes their fields. `transactions` is NULL if no request has one.
 --
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
--- locked, fenced, schema_pruned, outside_range, partly_duplicate, sequence_used, or a result of segment_admit_transaction or segment_check_location.
--- The other results of that request have no meaning. For each new batch, `reports` has what a node must remember
--- to call segment_append_optimistic (`Stored` in scalable/storage/postgres/optimistic.py). `timestamps` are in
--- microseconds, and 0 on a topic without commit timestamps. `schema_versions` has the topic's current one.
+-- locked, fenced, schema_pruned, outside_range, partly_duplicate, sequence_used, or a result of
+-- segment_admit_transaction or segment_check_location. The other results of that request have no meaning.
+--
+-- For each new batch, `reports` has what a node must remember to call segment_append_optimistic (`Stored` in
+-- scalable/storage/postgres/optimistic.py). `stamps` are in microseconds, and 0 on a topic without commit timestamps.
+-- `schema_versions` has the topic's current schema version.
 CREATE FUNCTION segment_append(
     logs jsonb, transactions jsonb, batches jsonb, payloads bytea, p_wait text,
     OUT errors text[], OUT base_offsets bigint[], OUT duplicates boolean[], OUT stamps bigint[], OUT schema_versions integer[],
@@ -97,7 +102,7 @@ DECLARE
     added_bytes     bigint[] := added_messages;
     added_in_pulsar bigint[] := added_messages;
     added_sequences bigint[] := '{}';
-    -- The same values before the current request, to undo it.
+    -- The same values before the current request. They undo the request if one of its batches is refused.
     kept_messages   bigint[];
     kept_bytes      bigint[];
     kept_in_pulsar  bigint[];
@@ -109,10 +114,11 @@ DECLARE
     payload_starts  integer[] := '{}';
     is_in_table     boolean;
     stored_at       timestamptz;
-    -- The last topic that had timestamps, and its next one. That is NULL if someone else holds its commit-order lock.
+    -- The latest topic in the loop that has commit timestamps, and the topic's next timestamp. next_stamp is NULL if
+    -- another transaction holds the topic's commit-order lock.
     stamped_topic   bigint;
     next_stamp      timestamptz;
-    -- The topics that have used timestamps, and the newest of each.
+    -- The topics to which this call has given timestamps, and the newest timestamp of each topic.
     stamped_topics  bigint[] := '{}';
     newest_stamps   timestamptz[] := '{}';
 BEGIN
@@ -121,10 +127,13 @@ BEGIN
     ELSIF p_wait = 'briefly' THEN
         PERFORM segment_await_logs_briefly(logs, transactions);
     END IF;
+
+    -- Lock the logs. `locked` has NULL for a log that is missing, or that another transaction has locked.
     locked := ARRAY(
         SELECT (SELECT l.log_id FROM segment_log l WHERE l.incarnation = k.incarnation AND l.segment_id = k.segment_id
                 FOR NO KEY UPDATE SKIP LOCKED)
         FROM jsonb_to_recordset(logs) AS k (incarnation bigint, segment_id bigint));
+
     IF transactions IS NOT NULL THEN
         SELECT array_agg(t.transaction_id), array_agg(segment_admit_transaction(
             t.transaction_id, t.owner, ARRAY(SELECT locked[i] FROM unnest(t.log_indexes) AS i)))
@@ -182,6 +191,8 @@ BEGIN
             stamped_topic := batch.incarnation;
             next_stamp := segment_next_stamp(stamped_topic);
         END IF;
+
+        -- Decide whether the batch is new, a duplicate, or refused.
         state := batch.state;
         IF rejections[batch.transaction_index] IS NOT NULL THEN
             verdict := rejections[batch.transaction_index];
@@ -232,6 +243,7 @@ BEGIN
             verdict := coalesce(segment_use_schema(batch.incarnation, batch.stated_version, p_wait = 'fully'), verdict);
         END IF;
 
+        -- Collect a new batch, find the original of a duplicate, or undo the request of a refused batch.
         IF verdict = 'new' THEN
             base_offsets[batch.ordinality] := batch.next_offset + added_messages[batch.log_index];
             added_messages[batch.log_index] := added_messages[batch.log_index] + batch.count;
@@ -240,11 +252,13 @@ BEGIN
             IF batch.location IS NOT NULL THEN
                 added_in_pulsar[batch.log_index] := added_in_pulsar[batch.log_index] + batch.size;
             END IF;
+
             is_in_table := batch.is_large AND batch.location IS NULL;
             IF is_in_table THEN
                 payload_table := coalesce(payload_table, segment_writable_table(0));
                 is_in_table := payload_table IS NOT NULL;
             END IF;
+
             stored_at := batch.appended_at;
             IF batch.stamped THEN
                 stored_at := greatest(stored_at, next_stamp);
@@ -255,6 +269,7 @@ BEGIN
                 END IF;
                 newest_stamps[cardinality(stamped_topics)] := stored_at;
             END IF;
+
             row_count := row_count + 1;
             payload_starts[row_count] := batch.start;
             new_rows[row_count] := ROW(
@@ -291,14 +306,18 @@ BEGIN
             row_count := kept_rows;
         END IF;
     END LOOP;
+
+    -- Store what the loop has collected.
     FOR i IN 1 .. cardinality(stamped_topics) LOOP
         PERFORM segment_save_stamp(stamped_topics[i], newest_stamps[i]);
     END LOOP;
+
     IF payload_table IS NOT NULL THEN
         PERFORM segment_store_payloads(payload_table, new_rows[:row_count], payload_starts, payloads);
     END IF;
     -- Use subscripts, because unnest would copy every payload.
     INSERT INTO segment_batch SELECT (new_rows[i]).* FROM generate_series(1, row_count) AS i;
+
     IF transactions IS NOT NULL THEN
         INSERT INTO transaction_participant (transaction_id, log_id, first_offset)
         SELECT new_rows[i].transaction_id, new_rows[i].log_id, min(new_rows[i].base_offset)

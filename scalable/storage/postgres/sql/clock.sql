@@ -4,8 +4,9 @@
 
 -- Return the pending ranges of a cursor whose due times must move, with their new times.
 --
--- A range that was written before the step moves by the step. Any range was written at `due_floor` or later, so it can
--- also move by as much as that is ahead. A message that was never delivered still waits for its delivery time.
+-- A range that was written before the step moves back by the step. Every range was written at `due_floor` or later, so
+-- if `due_floor` is ahead of the clock, any range can move back by that difference. The larger of the two moves applies.
+-- A message that was never delivered still waits for its delivery time.
 CREATE FUNCTION segment_list_restarted(state segment_position, now_at timestamptz, step interval, last_xid xid)
 RETURNS TABLE (first_offset bigint, due_at timestamptz) LANGUAGE sql STABLE AS $$
     SELECT p.first_offset, restarted.due_at
@@ -22,7 +23,7 @@ RETURNS TABLE (first_offset bigint, due_at timestamptz) LANGUAGE sql STABLE AS $
       AND restarted.due_at < p.due_at
 $$;
 
--- Move those ranges, and bring `due_floor` back to the clock. A second call changes nothing.
+-- Store the due times of segment_list_restarted, and bring `due_floor` back to the clock. A second call changes nothing.
 CREATE FUNCTION segment_restart_waits(p_cursor_id bigint, step interval, last_xid xid) RETURNS void
 LANGUAGE plpgsql SET jit = off AS $$
 DECLARE

@@ -1,9 +1,9 @@
--- Read the logs of a topic as one, in the order of their entry ids. See docs/design/commit-timestamps.md.
+-- Read the logs of a topic as one sequence, in the order of their entry ids. See docs/design/commit-timestamps.md.
 --
 -- A topic must have commit timestamps, unless only one of its segments is read.
 
--- Return the logs of a LogWindow: those in segment_ids, and those created after after_log_id unless that is NULL.
--- Logs are created under the topic lock, so their ids ascend in commit order. Segment ids do not.
+-- Return the logs of a LogWindow: the logs in segment_ids, and the logs created after after_log_id unless that is NULL.
+-- Logs are created under the topic lock, so log ids ascend in commit order. Segment ids do not.
 CREATE FUNCTION segment_window_logs(p_incarnation bigint, segment_ids bigint[], after_log_id bigint)
 RETURNS SETOF segment_log LANGUAGE plpgsql STABLE ROWS 20
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET enable_incremental_sort = off SET jit = off
@@ -12,6 +12,7 @@ BEGIN
     RETURN QUERY
     SELECT l.* FROM unnest(segment_ids) AS listed (id), LATERAL (
         SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = listed.id LIMIT 1) AS l;
+
     -- With an equality on the incarnation, the planner could scan the newer logs of all topics by the primary key.
     RETURN QUERY
     SELECT * FROM segment_log l
@@ -23,12 +24,15 @@ $$;
 
 -- Merge the logs of a window from `offsets`, which maps segment ids to offsets. Stop at the first batch of an open
 -- transaction, or at (until_stamp, until_segment), where a log outside the window has its next batch.
--- With a subscription, start no earlier than its cursors. If they are divided, the lowest counts.
+-- With a subscription, start each log no earlier than the subscription's cursor. Of several key ranges, the lowest
+-- position counts.
 --
--- The first rows describe the logs, and only they have a log id. They give the offset at which reading starts, the timestamp
--- of its batch and the final offset if there are any, the cursor's incarnation and the id of the subscription's last seek.
--- Each further row is a batch. `unread` has the offsets to deliver. If it is empty, because they are aborted,
--- excluded or acknowledged, there is no payload.
+-- The first rows describe the logs, and only these rows have a described_log_id. Each has the offset at which reading
+-- starts, the timestamp of the batch at that offset, the log's final offset, the cursor's incarnation, and the id of
+-- the subscription's last seek. The timestamp is NULL without such a batch, and the final offset for an open log.
+--
+-- Each further row is a batch, and `unread` has the batch's offsets to deliver. If all offsets are aborted, excluded
+-- or acknowledged, `unread` is empty and the row has no payload.
 CREATE FUNCTION segment_merge_logs(
     p_incarnation bigint, p_segment_ids bigint[], after_log_id bigint, p_subscription text, offsets jsonb,
     until_stamp bigint, until_segment bigint, max_messages bigint, max_bytes bigint, max_batches integer
@@ -43,7 +47,7 @@ DECLARE
     target      record;
     head        record;
     batch       record;
-    -- These have an element for each log with unread batches. `times` and `bases` describe its next batch.
+    -- These arrays have an element for each log with unread batches. `times` and `bases` describe the log's next batch.
     log_ids     bigint[] := '{}';
     segment_ids bigint[] := '{}';
     starts      bigint[] := '{}';
@@ -60,6 +64,8 @@ BEGIN
     IF p_subscription IS NOT NULL THEN
         SELECT s.seek_id INTO last_seek_id FROM scalable_subscription s WHERE s.topic_id = p_incarnation AND s.name = p_subscription;
     END IF;
+
+    -- Describe each log, and find its first unread batch.
     FOR target IN
         SELECT l.log_id, l.segment_id, l.start_offset, l.end_offset, (
             SELECT newest.state FROM segment_cursor c, LATERAL (
@@ -84,6 +90,7 @@ BEGIN
         END IF;
         RETURN NEXT;
         CONTINUE WHEN stamp IS NULL;
+
         i := i + 1;
         log_ids[i] := target.log_id;
         segment_ids[i] := segment;
@@ -94,6 +101,7 @@ BEGIN
         has_targets[i] := head.has_targets;
     END LOOP;
 
+    -- Return the oldest of the logs' next batches, and advance that log, until a limit is reached.
     described_log_id := NULL;
     FOR scanned IN 1 .. max_batches LOOP
         -- Among equal times, this finds the lowest segment id.
@@ -101,6 +109,7 @@ BEGIN
         segment := segment_ids[i];
         stamp := segment_microseconds(times[i]);
         EXIT WHEN stamp IS NULL OR (stamp, segment) > (until_stamp, until_segment);
+
         SELECT b.count, b.payload, b.payload_table, b.payload_id, segment_batch_bytes(b) AS size_bytes,
                segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
                segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome,
@@ -109,6 +118,7 @@ BEGIN
                 WHERE n.log_id = b.log_id AND n.base_offset = b.base_offset + b.count) AS next_time
         INTO batch FROM segment_batch b WHERE b.log_id = log_ids[i] AND b.base_offset = bases[i];
         EXIT WHEN batch.outcome = 'open';
+
         at_offset := bases[i];
         until_offset := at_offset + batch.count;
         unread := CASE WHEN batch.outcome = 'aborted' OR batch.is_excluded THEN '{}'
@@ -119,6 +129,7 @@ BEGIN
             INTO unread FROM segment_pending p
             WHERE p.cursor_id = (states[i]).cursor_id AND p.first_offset >= at_offset AND p.first_offset < until_offset;
         END IF;
+
         batch_payload := NULL;
         location := NULL;
         IF NOT isempty(unread) THEN
@@ -131,6 +142,7 @@ BEGIN
                 SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, times[i]);
             END IF;
         END IF;
+
         RETURN NEXT;
         EXIT WHEN messages >= max_messages;
         times[i] := batch.next_time;
@@ -139,8 +151,8 @@ BEGIN
 END
 $$;
 
--- Return the offset of a log's first batch whose id is at least (p_stamp, p_segment_id, p_offset), between `low` and the
--- stable offset. A p_stamp of NULL compares only the other two.
+-- Return the offset of a log's first batch whose entry id is at least (p_stamp, p_segment_id, p_offset). The result is
+-- between `low` and the stable offset. If p_stamp is NULL, compare only the segment id and the offset.
 CREATE FUNCTION segment_offset_of(log segment_log, p_stamp timestamptz, p_segment_id bigint, p_offset bigint, low bigint)
 RETURNS bigint LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -152,9 +164,11 @@ BEGIN
     ELSIF p_stamp IS NOT NULL THEN
         low := segment_offset_at(log, p_stamp, low);
     END IF;
+
     IF log.segment_id > p_segment_id THEN
         RETURN low;
     END IF;
+
     -- The batches in [low, high) have exactly this timestamp. Usually there is at most one.
     high := CASE WHEN p_stamp IS NULL THEN segment_stable_offset(log)
                  WHEN (SELECT b.appended_at FROM segment_batch b
@@ -179,24 +193,28 @@ DECLARE
     high    bigint;
     last    record;
 BEGIN
-    -- A log of any age can have an open transaction. Only open ones have participants, so start from those.
+    -- Find the oldest batch of an open transaction, where readers stop. A log of any age can have such a batch.
+    -- Only open transactions have participants, so start from the participants instead of the logs.
     SELECT b.appended_at, l.segment_id, p.first_offset INTO blocker FROM (
         SELECT log_id, min(first_offset) AS first_offset FROM transaction_participant GROUP BY log_id) AS p,
     LATERAL (SELECT * FROM segment_log WHERE log_id = p.log_id LIMIT 1) AS l,
     LATERAL (SELECT a.appended_at FROM segment_batch a WHERE a.log_id = l.log_id AND a.base_offset = p.first_offset LIMIT 1) AS b
     WHERE l.incarnation = p_incarnation AND l.segment_id = coalesce(p_segment_id, l.segment_id)
     ORDER BY 1, 2 LIMIT 1;
+
     IF p_segment_id IS NULL THEN
         OPEN logs FOR SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.stamped
         ORDER BY l.terminated_at DESC NULLS FIRST;
     ELSE
         OPEN logs FOR SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id;
     END IF;
+
     LOOP
         FETCH logs INTO log;
         -- No batch is newer than the termination of its log.
         EXIT WHEN NOT FOUND OR segment_microseconds(log.terminated_at) < stamp;
         CONTINUE WHEN log.start_offset = log.end_offset;
+
         high := CASE WHEN blocker.appended_at IS NULL THEN segment_end_offset(log) ELSE segment_offset_of(
             log, blocker.appended_at, blocker.segment_id, blocker.first_offset, log.start_offset) END;
         SELECT segment_microseconds(b.appended_at) AS stamp, b.base_offset INTO last FROM segment_batch b
@@ -210,6 +228,7 @@ BEGIN
         END IF;
     END LOOP;
     CLOSE logs;
+
     IF stamp IS NOT NULL THEN
         RETURN NEXT;
     END IF;

@@ -1,14 +1,17 @@
 -- Cursors: create, acknowledge, seek and skip.
 --
--- A subscription has one cursor per key range of a segment. p_hashes is the first and last hash of that range.
+-- A subscription has one cursor per key range of a segment. p_hashes is the first and last hash of that key range.
 --
--- A writer locks the segment_cursor row, loads the current segment_position into a variable, passes it
--- through the helper functions and stores it with segment_save_position.
+-- A writer locks the segment_cursor row and loads the current segment_position into a variable. The writer passes
+-- that state through the helper functions, and stores the result with segment_save_position.
 --
--- The stored names use "pending" more widely than the Python code: segment_pending has all unacknowledged offsets below a
--- cursor's frontier. Only its rows with a key_id are the pending messages of ordered delivery, here called *set aside*.
+-- Two terms differ from the Python code. See docs/reference/storage-schema.md.
+--
+-- * A *pending range* is a row of segment_pending: any unacknowledged offsets below a cursor's frontier, such as a
+--   queue's claim. In this directory, "pending" always has this meaning.
+-- * A *set-aside message* is a pending range with a key_id. The Python code calls only these "pending messages".
 
--- Store the first state of a cursor's incarnation. Kept batches from p_position on become pending.
+-- Store the first state of a cursor's incarnation. Kept batches from p_position on become pending ranges.
 CREATE FUNCTION segment_start_cursor(log segment_log, p_cursor_id bigint, p_incarnation bigint, p_position bigint)
 RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
@@ -38,7 +41,7 @@ END
 $$;
 
 -- Delete a subscription's cursors, or all cursors of the log if p_subscription is NULL. The first DELETE waits for
--- concurrent writers, so the later ones see their rows.
+-- concurrent writers, so the later statements see the rows that those writers have added.
 CREATE FUNCTION segment_delete_cursors(p_log_id bigint, p_subscription text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET enable_seqscan = off AS $$
 DECLARE
@@ -67,7 +70,8 @@ BEGIN
 END
 $$;
 
--- Return the position of a key range's owner, which passes the messages that are set aside (see pending.sql).
+-- Return the *ordered position*, from which the owner of a key range reads. Unlike the cursor's position, the ordered
+-- position moves past set-aside messages (see pending.sql).
 CREATE FUNCTION segment_ordered_position(state segment_position) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT greatest(state.position, state.passed)
 $$;
@@ -96,7 +100,7 @@ BEGIN
 END
 $$;
 
--- Return those that are due first.
+-- Return a cursor's pending ranges, starting with the earliest due time.
 CREATE FUNCTION segment_list_due(state segment_position, max_ranges integer, only_set_aside boolean DEFAULT false)
 RETURNS SETOF segment_pending LANGUAGE plpgsql STABLE ROWS 100
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -118,6 +122,7 @@ BEGIN
         SELECT p.first_offset INTO after.position FROM segment_pending p
         WHERE p.cursor_id = before.cursor_id AND p.first_offset >= before.position ORDER BY p.first_offset LIMIT 1;
     END IF;
+
     IF after.set_aside > 0 THEN
         after.passed := coalesce((
             SELECT p.first_offset FROM segment_pending p
@@ -130,9 +135,11 @@ BEGIN
     ELSIF before.set_aside > 0 THEN
         DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = before.cursor_id;
     END IF;
+
     IF after IS NOT DISTINCT FROM before THEN
         RETURN;
     END IF;
+
     after.revision := CASE WHEN (after.incarnation, after.position) > (before.incarnation, before.position)
                            THEN 0 ELSE before.revision + 1 END;
     INSERT INTO segment_position SELECT after.*;
@@ -152,6 +159,7 @@ BEGIN
     IF state.ranges = 0 OR at_offset <= state.position OR at_offset >= state.frontier THEN
         RETURN;
     END IF;
+
     SELECT * INTO original FROM segment_pending p
     WHERE p.cursor_id = state.cursor_id AND p.first_offset >= segment_batch_at(p_log_id, at_offset - 1)
       AND p.first_offset < at_offset AND p.end_offset > at_offset;
@@ -165,8 +173,8 @@ BEGIN
 END
 $$;
 
--- Remove [low, high) from the pending ranges, whether or not a session has claimed it.
--- The owner of a key range does not remove the messages that are set aside.
+-- Remove [low, high) from the pending ranges, whether or not a session has claimed those offsets.
+-- With by_owner, the owner of a key range is acknowledging, and the set-aside messages stay.
 CREATE FUNCTION segment_remove_pending(
     INOUT state segment_position, p_log_id bigint, low bigint, high bigint, by_owner boolean DEFAULT false
 ) LANGUAGE plpgsql
@@ -182,8 +190,10 @@ BEGIN
     IF state.ranges = 0 OR low >= least(high, state.frontier) THEN
         RETURN;
     END IF;
+
     state := segment_split_pending(state, p_log_id, low);
     state := segment_split_pending(state, p_log_id, high);
+
     WITH deleted AS (
         DELETE FROM segment_pending p
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= low AND p.first_offset < high
@@ -191,13 +201,15 @@ BEGIN
         RETURNING p.end_offset - p.first_offset AS messages, p.key_id
     )
     SELECT coalesce(sum(deleted.messages), 0), count(*), count(deleted.key_id) INTO messages, range_count, aside_count FROM deleted;
+
     state.pending := state.pending - messages;
     state.ranges := state.ranges - range_count;
     state.set_aside := state.set_aside - aside_count;
 END
 $$;
 
--- Move the frontier forward to an offset. The messages in between become pending and unclaimed, unless aborted or excluded.
+-- Move the frontier forward to an offset. The messages in between become pending ranges without a claim, unless they
+-- are aborted or excluded.
 CREATE FUNCTION segment_advance_frontier(INOUT state segment_position, p_log_id bigint, p_offset bigint)
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -208,6 +220,7 @@ BEGIN
     IF p_offset <= state.frontier THEN
         RETURN;
     END IF;
+
     WITH inserted AS (
         INSERT INTO segment_pending
         SELECT state.cursor_id, greatest(b.base_offset, state.frontier), least(b.base_offset + b.count, p_offset),
@@ -223,6 +236,7 @@ BEGIN
         RETURNING first_offset, end_offset
     )
     SELECT coalesce(sum(end_offset - first_offset), 0), count(*) INTO messages, range_count FROM inserted;
+
     state.ranges := state.ranges + range_count;
     state.pending := state.pending + messages;
     state.frontier := p_offset;
@@ -240,8 +254,8 @@ BEGIN
 END
 $$;
 
--- Raise the generations of cursors. Lock them by id, as a transaction with reservations does.
--- A join would take quadratic time whenever the statistics predate the cursors.
+-- Raise the generations of cursors. Lock the cursors by id, as a transaction with reservations does.
+-- This is a loop, because a join would take quadratic time whenever the statistics predate the cursors.
 CREATE FUNCTION segment_advance_generations(
     p_incarnation bigint, segment_ids bigint[], names text[], hash_starts integer[], generations bigint[]
 ) RETURNS void LANGUAGE plpgsql
@@ -280,6 +294,7 @@ BEGIN
     IF NOT FOUND THEN
         RETURN 0;
     END IF;
+
     state := segment_current_position(cursor.cursor_id);
     RETURN greatest(0, high - state.frontier)
          - segment_count_offsets(segment_invisible_offsets(cursor.log_id, p_subscription, state.frontier, high))
@@ -289,8 +304,8 @@ END
 $$;
 
 -- Make readers pass a committed batch as if it had been aborted.
--- `missed` has the number of its messages that each subscription had not acknowledged. It is NULL if there is no
--- such batch. The fencing tokens stay, so connected consumers continue undisturbed.
+-- `missed` has the number of the batch's messages that each subscription had not acknowledged, or is NULL if there
+-- is no such batch. The fencing tokens stay, so connected consumers continue undisturbed.
 CREATE FUNCTION segment_hide_batch(p_incarnation bigint, p_segment_id bigint, low bigint, OUT missed jsonb)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -308,7 +323,10 @@ BEGIN
     IF NOT FOUND THEN
         RETURN;
     END IF;
+
     INSERT INTO segment_aborted (log_id, first_offset, end_offset) VALUES (log.log_id, low, high);
+
+    -- Take the batch out of every cursor, and count what each subscription misses.
     missed := '{}';
     FOR target IN
         SELECT c.cursor_id, c.subscription AS name FROM segment_cursor c
@@ -337,6 +355,7 @@ BEGIN
     IF state.pending = state.frontier - state.position AND state.set_aside = 0 THEN
         RETURN '{}';
     END IF;
+
     RETURN coalesce((
         SELECT array_agg(int8range(gap.first_offset, gap.end_offset)) FROM (
             SELECT row.first_offset, row.end_offset FROM (
@@ -353,7 +372,7 @@ $$;
 
 -- Return the cursors of a log that lie within p_hashes, for one subscription or for all if it is NULL. If there is none,
 -- return one row with only the log's offsets. If the log is missing, return no row.
--- For the owner of a key range, the messages that are set aside count as acknowledged.
+-- With for_owner, the result is for the owner of a key range, and set-aside messages count as acknowledged.
 CREATE FUNCTION segment_cursors(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], low bigint, max_ranges integer,
     for_owner boolean
@@ -379,7 +398,8 @@ BEGIN
 END
 $$;
 
--- Return what each subscription knows about the offsets of messages with a bucket hash.
+-- Return the state of some offsets in each named subscription. p_hash is the bucket hash of the messages, which
+-- selects the key range.
 -- A claim whose lease has ended has no claimant.
 CREATE FUNCTION segment_offset_states(
     p_incarnation bigint, p_segment_id bigint, names text[], p_hash integer, offsets bigint[]
@@ -439,6 +459,7 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     before := segment_current_position(cursor.cursor_id);
     after := before;
     IF new_position > before.position THEN
@@ -446,13 +467,16 @@ BEGIN
         after.frontier := greatest(after.frontier, new_position);
         after := segment_save_position(before, after);
     END IF;
+
     cursor_position := segment_ordered_position(after);
     cursor_incarnation := cursor.incarnation;
 END
 $$;
 
--- Store a list of CursorAck objects. Return each new position, or NULL if the cursor is locked, the request is invalid,
--- or it could take the call beyond max_ranges changed pending ranges. The others of its unit are then left out too.
+-- Store a list of CursorAck objects, and return the new position for each acknowledgement.
+--
+-- The position is NULL, and nothing is stored, if the cursor is locked, the acknowledgement is invalid, or the call
+-- could change more than max_ranges pending ranges. The acknowledgements with the same `unit` are then left out too.
 -- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
 CREATE FUNCTION segment_try_acknowledge(acks jsonb, max_ranges integer) RETURNS bigint[] LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -474,6 +498,7 @@ BEGIN
                 FOR NO KEY UPDATE SKIP LOCKED)
         FROM jsonb_to_recordset(acks) AS ack (
             incarnation bigint, segment_id bigint, subscription text, hashes integer[], generation bigint, cursor_incarnation bigint));
+
     FOR accepted IN
         WITH checked AS MATERIALIZED (
             SELECT ack.i, ack.unit, ack.target, ack.offsets, log.log_id, state.*,
@@ -494,7 +519,8 @@ BEGIN
                        state.ranges - state.set_aside + greatest(0, max(ack.offsets[r][1])::numeric - greatest(state.frontier, ack.target)) AS ranges
                 FROM generate_subscripts(ack.offsets, 1) AS r) AS work
         ), valid AS (
-            -- Most cursors have no pending ranges and only move forward. This statement handles all of those.
+            -- Most cursors have no pending ranges and only move forward (is_moved). This statement stores their
+            -- positions, and leaves the other cursors to the body of the loop.
             SELECT *, ranges = 0 AND offsets = '{}' AND target > position AND i = array_position(locked, cursor_id) AS is_moved
             FROM checked WHERE is_valid AND (unit = ANY (ARRAY(SELECT unit FROM checked WHERE is_valid IS NOT TRUE))) IS NOT TRUE
         ), inserted AS (
@@ -507,6 +533,7 @@ BEGIN
     LOOP
         positions[accepted.i] := accepted.target;
         CONTINUE WHEN accepted.is_moved;
+
         before := segment_current_position(locked[accepted.i]);
         after := before;
         FOREACH bounds SLICE 1 IN ARRAY ARRAY[[0, accepted.target]] || accepted.offsets LOOP
@@ -520,7 +547,8 @@ BEGIN
 END
 $$;
 
--- Acknowledge ranges, regardless of which session claimed them. With a generation, this is the request of an owner.
+-- Acknowledge ranges, regardless of which session claimed them. If p_generation is set, the owner of a key range is
+-- acknowledging, and the set-aside messages stay.
 --
 -- `rejected` reports a missing cursor, a stale generation or incarnation, or an invalid range.
 -- `too_far_offset` is set if a range starts more than max_ahead batches after the frontier. Nothing changes
@@ -556,6 +584,7 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     before := segment_current_position(cursor.cursor_id);
     after := before;
     max_offset := (SELECT max(first_offset) FROM unnest(firsts) AS first_offset);
@@ -567,17 +596,20 @@ BEGIN
         too_far_offset := max_offset;
         RETURN;
     END IF;
+
     FOR i IN 1 .. coalesce(cardinality(firsts), 0) LOOP
         after := segment_acknowledge_range(after, log.log_id, firsts[i], ends[i], p_generation IS NOT NULL);
     END LOOP;
     after := segment_save_position(before, after);
+
     cursor_position := CASE WHEN p_generation IS NULL THEN after.position ELSE segment_ordered_position(after) END;
     cursor_incarnation := cursor.incarnation;
     cursor_generation := cursor.generation;
 END
 $$;
 
--- Tell the readers of a locked subscription to examine its finished logs again. A transaction writes the row only once.
+-- Record a seek in a locked subscription, so that its readers examine the logs that they had finished again.
+-- A transaction that moves many cursors writes the subscription's row only once.
 CREATE FUNCTION segment_record_seek(p_incarnation bigint, p_subscription text) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     UPDATE scalable_subscription SET seek_id = txid_current()
@@ -585,7 +617,7 @@ BEGIN
 END
 $$;
 
--- Move a cursor to any retained offset, discard its pending ranges and increment its incarnation.
+-- Move a cursor to any retained offset, discard the cursor's pending ranges and increment the cursor's incarnation.
 CREATE FUNCTION segment_seek(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
     new_position bigint,
@@ -601,6 +633,7 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     UPDATE segment_cursor c SET incarnation = c.incarnation + 1
     WHERE c.log_id = log.log_id AND c.subscription = p_subscription
       AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
@@ -609,10 +642,12 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
     DELETE FROM segment_position p WHERE p.cursor_id = target_id;
     DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = target_id;
     PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
+
     IF new_position < log.end_offset THEN  -- This can reopen a finished log, and a node of 0.3 does not record that.
         PERFORM segment_record_seek(p_incarnation, p_subscription);
     END IF;
@@ -620,7 +655,7 @@ END
 $$;
 
 -- Skip to an offset, revoke the remaining claims and increment the cursor's incarnation. Unlike a seek, this never
--- undoes acknowledgements. An unexpired claim does not count as a delivery, because its consumer did not fail.
+-- undoes acknowledgements. An unexpired claim does not count as a delivery, because the consumer did not fail.
 CREATE FUNCTION segment_skip_to(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
     new_position bigint,
@@ -643,22 +678,26 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     before := segment_current_position(before.cursor_id);
     target := greatest(least(new_position, segment_stable_offset(log)), before.position);
     state := segment_remove_pending(before, log.log_id, before.position, target);
     state.frontier := greatest(state.frontier, target);
     state.incarnation := cursor_incarnation;
+
     revoked_at := clock_timestamp();
     UPDATE segment_pending p
     SET session = NULL, consumer = NULL, deliveries = p.deliveries - (p.due_at > revoked_at)::integer,
         reported = p.reported OR p.due_at > revoked_at,
         due_at = greatest(clock_timestamp(), state.due_floor)
     WHERE p.cursor_id + 0 = state.cursor_id AND p.session IS NOT NULL AND p.first_offset + 0 >= target;
+
     cursor_position := (segment_save_position(before, state)).position;
 END
 $$;
 
--- Return a log's cursors, or only those of one subscription. With OR, a generic plan would always examine all.
+-- Return a log's cursors, or only the cursors of one subscription.
+-- With OR instead of UNION ALL, a generic plan would always examine all cursors of the log.
 CREATE FUNCTION segment_log_cursors(p_log_id bigint, p_subscription text) RETURNS SETOF segment_cursor
 LANGUAGE sql STABLE AS $$
     SELECT * FROM segment_cursor WHERE log_id = p_log_id AND p_subscription IS NULL
@@ -666,8 +705,8 @@ LANGUAGE sql STABLE AS $$
     SELECT * FROM segment_cursor WHERE log_id = p_log_id AND subscription = p_subscription
 $$;
 
--- Return the backlogs of a topic's cursors. A subscription or a list of segments selects among them.
--- `aborted` includes the excluded offsets. Unless is_exact, it ends with the next 100 aborted ranges of each cursor.
+-- Return the backlogs of a topic's cursors. Unless NULL, p_subscription and p_segment_ids limit the cursors.
+-- `aborted` also counts the excluded offsets. Unless is_exact, the count stops after each cursor's next 100 aborted ranges.
 CREATE FUNCTION segment_cursor_backlogs(
     p_incarnation bigint, p_subscription text, p_segment_ids bigint[] DEFAULT NULL, is_exact boolean DEFAULT true
 ) RETURNS TABLE (

@@ -1,6 +1,6 @@
 -- Producer sequences, which segment_append uses to detect duplicates. See docs/design/producers.md.
 
--- How far segment_producer.used_at may lag behind. Updating it on every append would pile up dead rows.
+-- How far segment_producer.used_at may lag behind. An update of that column on every append would pile up dead rows.
 CREATE FUNCTION segment_used_at_lag() RETURNS interval
 LANGUAGE sql IMMUTABLE AS $$ SELECT interval '10 seconds' $$;
 
@@ -46,13 +46,15 @@ LANGUAGE sql STABLE AS $$
            AND (SELECT l.end_offset IS NULL FROM segment_log l WHERE l.log_id = s.log_id) IS NOT TRUE)
 $$;
 
--- Return whether a batch's transaction has not committed. A skipped batch was committed, so it can have duplicates.
+-- Return whether a batch's transaction is open or aborted. A batch that an operator has skipped counts as committed,
+-- so a producer's retry of that batch is a duplicate.
 CREATE FUNCTION segment_is_uncommitted(p_log_id bigint, p_base_offset bigint, p_transaction_id uuid) RETURNS boolean
 LANGUAGE sql STABLE AS $$
     SELECT segment_batch_outcome(p_log_id, p_base_offset, nullif(p_transaction_id, segment_hidden_id())) <> 'committed'
 $$;
 
--- Return the id of a role's producer, or else of the state without a role that its first append will inherit.
+-- Return the id of a role's producer. If the role has none, return the id of the producer with the same name and no
+-- role, whose state the role's first append will copy.
 CREATE FUNCTION segment_find_producer(p_incarnation bigint, p_name text, p_role text) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -64,7 +66,7 @@ BEGIN
 END
 $$;
 
--- Lock what an update or a creation of a producer needs. Return false if it is locked and p_wait is false.
+-- Take the locks that are needed to update or create a producer. Return false if a lock is taken and p_wait is false.
 CREATE FUNCTION segment_lock_producer(p_incarnation bigint, p_name text, p_role text, p_wait boolean) RETURNS boolean
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -77,12 +79,14 @@ BEGIN
     IF FOUND THEN
         RETURN true;
     END IF;
-    -- An insert would wait for a concurrent one with the same key, whose row is not visible yet.
+
+    -- Lock the name. Otherwise an insert would wait for a concurrent insert of the same key, whose row is not visible yet.
     IF p_wait THEN
         PERFORM pg_advisory_xact_lock(hashtext('producer'), name_key);
     ELSIF NOT pg_try_advisory_xact_lock(hashtext('producer'), name_key) THEN
         RETURN false;
     END IF;
+
     source_id := segment_find_producer(p_incarnation, p_name, p_role);
     IF p_wait THEN
         PERFORM FROM segment_producer WHERE producer_id = source_id FOR NO KEY UPDATE;
@@ -93,8 +97,8 @@ BEGIN
 END
 $$;
 
--- Give a role a copy of locked state that has no role. The batches keep referring to the original, so the copy
--- treats them as deleted.
+-- Give a role its own copy of a locked producer that has no role. The batches keep referring to the original producer,
+-- so the copy stores their sequences as if the batches had been deleted.
 CREATE FUNCTION segment_inherit_producer(source_id bigint, p_role text) RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -118,8 +122,8 @@ BEGIN
 END
 $$;
 
--- Return a producer's state in a locked log, and create it on the producer's first append. Return NULL if the
--- producer is locked and p_wait is false.
+-- Return a producer's state in a locked log, and create that state on the producer's first append. Return NULL if
+-- another transaction has locked the producer and p_wait is false.
 CREATE FUNCTION segment_use_producer(
     log segment_log, p_name text, p_role text, p_expiry text, p_wait boolean
 ) RETURNS segment_sequence
@@ -136,26 +140,32 @@ BEGIN
             RETURN state;
         END IF;
     END IF;
+
     -- The lock also keeps the producer from expiring before the commit.
     IF NOT segment_lock_producer(log.incarnation, p_name, p_role, p_wait) THEN
         RETURN NULL;
     END IF;
+
     PERFORM segment_inherit_producer(producer_id, p_role) FROM segment_producer
     WHERE producer_id = (SELECT segment_find_producer(log.incarnation, p_name, p_role)) AND role <> p_role;
     INSERT INTO segment_producer AS p (incarnation, name, role, expiry) VALUES (log.incarnation, p_name, p_role, p_expiry)
     ON CONFLICT ON CONSTRAINT segment_producer_key DO UPDATE
     SET used_at = excluded.used_at, expiry = CASE p.expiry WHEN 'never' THEN p.expiry ELSE p_expiry END
     RETURNING * INTO producer;
+
     SELECT * INTO state FROM segment_sequence WHERE producer_id = producer.producer_id AND log_id = log.log_id;
     IF FOUND THEN
         RETURN state;
     END IF;
+
     INSERT INTO segment_sequence
     SELECT producer.producer_id, log.log_id, log.hash_start, log.hash_end, -1, coalesce(max(s.last_sequence), -1),
            coalesce(max((s.state).aborted_sequence), -1)
     FROM segment_producer_sequences(log.log_id, producer.producer_id, log.hash_start, log.hash_end) s
     RETURNING * INTO state;
-    -- A long-lived producer gains a row per segment. Drop those of pruned logs that later rows have overtaken.
+
+    -- A long-lived producer gains a row per segment. Delete the row of a pruned log once later rows cover the same
+    -- hashes with sequences that are at least as high.
     DELETE FROM segment_sequence pruned
     WHERE pruned.producer_id = producer.producer_id
       AND pruned.hash_start <= log.hash_end AND pruned.hash_end >= log.hash_start
@@ -182,6 +192,7 @@ BEGIN
     ELSIF p_last <= last_stored THEN
         RETURN 'duplicate';
     END IF;
+
     RETURN (
         SELECT CASE
             WHEN range_agg(s.hashes) FILTER (WHERE s.last_sequence >= p_last) @> int4range(hash_low, hash_high, '[]')
@@ -193,7 +204,7 @@ END
 $$;
 
 -- Return whether a batch counts as a duplicate of messages that were aborted, or that another transaction can
--- still abort. A receipt for it would lose its messages.
+-- still abort. Confirming such a batch as a duplicate would lose its messages.
 CREATE FUNCTION segment_repeats_hidden(
     own segment_sequence, p_transaction_id uuid, hash_low integer, hash_high integer, p_first bigint, p_last bigint
 ) RETURNS boolean
@@ -211,7 +222,9 @@ BEGIN
         IF source.aborted_sequence >= p_first THEN
             RETURN true;
         END IF;
-        -- Check the batches with these sequences. If there is none, the next batch made them look used.
+
+        -- Check the batches that have these sequences. If no batch has them, check the producer's next batch, because
+        -- that batch made the sequences look used.
         matched := source.deleted_sequence >= p_first;
         FOR original IN
             SELECT b.base_offset, b.first_sequence, b.transaction_id FROM segment_batch b
@@ -231,7 +244,7 @@ BEGIN
 END
 $$;
 
--- Save the sequences of a locked log's batches in [from_offset, before_offset). Call this before deleting them.
+-- Save the sequences of a locked log's batches in [from_offset, before_offset). Call this before deleting the batches.
 CREATE FUNCTION segment_save_sequences(p_log_id bigint, before_offset bigint, from_offset bigint DEFAULT 0) RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off AS $$
@@ -245,9 +258,9 @@ BEGIN
         WHERE log_id = p_log_id AND base_offset >= from_offset AND base_offset < before_offset
         GROUP BY producer_id
     LOOP
-        -- In the query, this condition would let PostgreSQL read the whole log through the index of producers.
+        -- In the WHERE clause, this condition would let PostgreSQL read the whole log through segment_batch_producer.
         CONTINUE WHEN deleted.producer_id IS NULL;
-        -- Lock the producer first. The expiry sweep then skips it instead of deadlocking.
+        -- Lock the producer first. The expiry sweep then skips the producer instead of deadlocking.
         PERFORM FROM segment_producer WHERE producer_id = deleted.producer_id FOR KEY SHARE;
         UPDATE segment_sequence
         SET deleted_sequence = greatest(deleted_sequence, deleted.last_sequence),
@@ -257,7 +270,8 @@ BEGIN
 END
 $$;
 
--- Keep what the descendants need from locked logs that are about to be deleted.
+-- Prepare the deletion of locked logs. Save the sequences of the terminated logs, which their descendants need to detect
+-- duplicates. If the topic has no other logs, delete the topic's producers instead.
 CREATE FUNCTION segment_retire_sequences(p_incarnation bigint, logs bigint[]) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN

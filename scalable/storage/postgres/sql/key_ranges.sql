@@ -1,8 +1,8 @@
 -- Divide and join the cursors of key ranges. See docs/design/ordered-delivery.md.
 --
--- The caller has locked the subscription and its cursors.
+-- The caller has locked the subscription and the subscription's cursors.
 
--- Update a cursor's state after pending ranges have moved to it or away from it.
+-- Recompute the counts in a cursor's state, after pending ranges have moved from one cursor to another.
 CREATE FUNCTION segment_recount_pending(before segment_position, after segment_position) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN
@@ -12,8 +12,8 @@ BEGIN
 END
 $$;
 
--- Divide a cursor into parts with these bounds, which inherit its state and its reservations. A message that is set aside goes
--- only to the part with its hash.
+-- Divide a cursor into parts with these bounds. Each part inherits the cursor's state and reservations.
+-- A set-aside message goes only to the part that has the message's bucket hash.
 CREATE FUNCTION segment_divide_cursor(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, hash_starts integer[], hash_ends integer[]
 ) RETURNS void LANGUAGE plpgsql
@@ -25,15 +25,17 @@ DECLARE
     shared   segment_pending[];
     part_ids bigint[];
 BEGIN
-    -- The first part keeps the row, so a writer that waits for its lock finds other bounds and is rejected.
+    -- The first part keeps the cursor's row. A writer that waits for the row's lock then finds other bounds, and is rejected.
     UPDATE segment_cursor c SET hash_end = hash_ends[1]
     WHERE c.subscription = p_subscription AND c.hash_start = hash_starts[1] AND c.log_id = (
         SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id)
     RETURNING * INTO STRICT original;
+
     state := segment_current_position(original.cursor_id);
     shared := ARRAY(
         SELECT p FROM segment_pending p
         WHERE p.cursor_id = original.cursor_id AND p.first_offset >= segment_ordered_position(state) AND p.key_id IS NULL);
+
     part_ids := ARRAY[original.cursor_id];
     FOR part IN
         INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
@@ -50,6 +52,7 @@ BEGIN
                h.restarts
         FROM transaction_hold h WHERE h.cursor_id = original.cursor_id AND h.cursor_incarnation = original.incarnation;
     END LOOP;
+
     IF state.set_aside > 0 THEN
         UPDATE segment_pending p SET cursor_id = part_ids[width_bucket((p.key_id & 65535)::integer, hash_starts)]
         WHERE p.cursor_id = original.cursor_id AND p.key_id & 65535 > hash_ends[1];
@@ -58,9 +61,9 @@ BEGIN
 END
 $$;
 
--- Replace the cursors within p_hashes by one that has acknowledged everything below p_frontier except the ranges
--- [firsts, ends) and the messages that are set aside.
--- Return false and change nothing if a transaction has reserved messages on any of them.
+-- Replace the cursors within p_hashes by one cursor. The new cursor has acknowledged everything below p_frontier, except
+-- for the ranges [firsts, ends) and the set-aside messages.
+-- Return false and change nothing if a transaction has reserved messages on any of the old cursors.
 CREATE FUNCTION segment_join_cursors(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[], p_generation bigint,
     firsts bigint[], ends bigint[], p_frontier bigint
@@ -78,26 +81,31 @@ BEGIN
     IF EXISTS (SELECT FROM transaction_hold h WHERE h.cursor_id = ANY (part_ids)) THEN
         RETURN false;
     END IF;
+
     DELETE FROM segment_cursor WHERE cursor_id = ANY (part_ids);
     DELETE FROM segment_pending WHERE cursor_id = ANY (part_ids) AND key_id IS NULL;
     DELETE FROM segment_position WHERE cursor_id = ANY (part_ids);
+
     INSERT INTO segment_cursor (log_id, subscription, generation, hash_start, hash_end)
     VALUES (target_id, p_subscription, p_generation, p_hashes[1], p_hashes[2]) RETURNING * INTO joined;
     INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
     VALUES (joined.cursor_id, joined.incarnation, 0, 0) RETURNING * INTO before;
+
     after := before;
     FOR i IN 1 .. cardinality(firsts) LOOP
         after.frontier := firsts[i];
         after := segment_advance_frontier(after, target_id, ends[i]);
     END LOOP;
     after.frontier := p_frontier;
+
     UPDATE segment_pending SET cursor_id = joined.cursor_id WHERE cursor_id = ANY (part_ids);
     PERFORM segment_recount_pending(before, after);
     RETURN true;
 END
 $$;
 
--- A hash without a cursor would lose messages, and a hash with two would repeat them.
+-- A subscription's cursors must cover each hash once. A hash without a cursor would lose messages, and a hash with two
+-- cursors would repeat messages.
 CREATE FUNCTION segment_check_key_ranges() RETURNS trigger LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
 BEGIN

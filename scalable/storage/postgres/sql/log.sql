@@ -2,7 +2,10 @@
 --
 -- Conventions for the files in this directory:
 --
--- `manage.py migrate` installs them (see scalable/metadata/schema.py). The migrations define the tables.
+-- `manage.py migrate` installs the files (see scalable/metadata/schema.py). The migrations create the tables.
+-- docs/reference/storage-schema.sql explains every table, and docs/reference/storage-schema.md the terms.
+--
+-- p_incarnation is a topic's id. Ranges of offsets, such as [low, high), exclude their end.
 --
 -- Functions report expected failures through an `error` or `rejected` result. An exception would abort the
 -- caller's transaction.
@@ -10,8 +13,8 @@
 -- A function takes a lock in one statement and reads the protected rows in a later one. Under READ COMMITTED,
 -- only the later statement sees what the previous lock holder wrote.
 --
--- Hot functions force index scans. While an old snapshot blocks vacuum, the tables fill with dead rows that
--- the statistics ignore, and the planner would choose to scan them all.
+-- The SET clauses, OFFSET 0 and `+ 0` keep the planner from reading a whole table or log that it believes to be small.
+-- See "Write a query" in .github/CONTRIBUTING.md.
 
 -- Lock a log. This serializes appends, so offsets follow commit order.
 CREATE FUNCTION segment_lock(p_incarnation bigint, p_segment_id bigint) RETURNS SETOF segment_log
@@ -19,7 +22,7 @@ LANGUAGE sql VOLATILE AS $$
     SELECT * FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id FOR NO KEY UPDATE
 $$;
 
--- Return the offset after the last message. It can grow unless the caller has locked the log.
+-- Return the offset after the last message. Unless the caller has locked the log, an append can raise this offset.
 CREATE FUNCTION segment_end_offset(log segment_log) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -66,8 +69,10 @@ LANGUAGE sql STABLE SET enable_seqscan = off SET enable_bitmapscan = off AS $$
         ORDER BY b.base_offset DESC LIMIT 1), 0)
 $$;
 
--- Return that batch, or without an offset the log's last one. Statements use this function and the next instead of a
--- subquery with LIMIT. After a vacuum has found the table empty, PostgreSQL would sort the whole log for such a subquery.
+-- Return the last batch that starts at or before an offset, or without an offset the log's last batch.
+--
+-- Call this function or segment_first_batches instead of writing a subquery with LIMIT. After a vacuum has found the
+-- table empty, PostgreSQL would sort the whole log for such a subquery.
 CREATE FUNCTION segment_last_batch(p_log_id bigint, p_offset bigint DEFAULT 9223372036854775807)
 RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 1
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -116,7 +121,8 @@ END
 $$;
 
 -- Create any missing logs and cursors. New cursors start at the earliest retained offset.
--- On an existing topic, the caller holds the topic lock, so that its timestamps and leases cannot start meanwhile.
+-- On an existing topic, the caller holds the topic lock. The topic thus cannot start commit timestamps or get a
+-- producer lease meanwhile, which the new logs would miss.
 CREATE FUNCTION segment_create(
     p_incarnation bigint, segment_ids bigint[], hash_starts integer[], hash_ends integer[],
     cursor_segment_ids bigint[], subscriptions text[]
@@ -130,8 +136,10 @@ BEGIN
     FROM unnest(segment_ids, hash_starts, hash_ends) AS requested (segment_id, hash_start, hash_end)
     ORDER BY requested.segment_id  -- A consistent order prevents deadlocks.
     ON CONFLICT ON CONSTRAINT segment_log_key DO NOTHING;
+
     PERFORM FROM segment_log WHERE incarnation = p_incarnation AND segment_id = ANY (cursor_segment_ids)
     ORDER BY segment_id FOR KEY SHARE;
+
     WITH inserted AS (
         INSERT INTO segment_cursor (log_id, subscription)
         SELECT log.log_id, requested.subscription
@@ -147,9 +155,9 @@ $$;
 
 -- Return a page of visible batches per request, from one snapshot, until the shared limits are reached.
 --
--- A page is one row per batch, with its offsets and payload, and then a row without a payload. That row has the
--- offset of the next page and the bounds of the log, or only NULLs if the log is missing. Payloads beyond
--- max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
+-- A page is one row per batch, with the batch's offsets and payload, and then a closing row without a payload. The
+-- closing row has the offset of the next page and the bounds of the log, or only NULLs if the log is missing.
+-- Payloads beyond max_bytes are not fetched. A batch in Pulsar has an empty payload and a location.
 CREATE FUNCTION segment_read_pages(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
@@ -188,6 +196,7 @@ BEGIN
             RETURN QUERY SELECT NULL::bytea, NULL::bigint, NULL::bigint, NULL::boolean, NULL::bigint, NULL::bigint, NULL::text, NULL::jsonb, NULL::bigint, NULL::integer, NULL::text;
             CONTINUE;
         END IF;
+
         log := target.log;
         first_offset := greatest(offsets[i], log.start_offset);
         IF target.has_aborted THEN
@@ -196,6 +205,8 @@ BEGIN
         next_offset := first_offset;
         terminated := log.end_offset IS NOT NULL;
         end_unknown := true;
+
+        -- Return the batches up to the pin, which is the first offset of the oldest open transaction.
         FOR at_offset, end_offset, size_bytes, payload, payload_table, payload_id, origin, location, stamp, stored_at, outcome, batch_target IN
             SELECT b.base_offset, b.base_offset + b.count, segment_batch_bytes(b), b.payload, b.payload_table, b.payload_id, b.origin,
                    segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
@@ -227,7 +238,10 @@ BEGIN
             end_unknown := coalesce(next_offset - first_offset >= max_messages[i], false);
             EXIT WHEN end_unknown;
         END LOOP;
+
         EXIT WHEN is_full AND next_offset = first_offset;
+
+        -- Return the closing row.
         at_offset := next_offset;
         -- A scan that ran out of batches has already found the end.
         end_offset := CASE WHEN is_full OR end_unknown OR target.pin IS NOT NULL
@@ -241,7 +255,7 @@ BEGIN
 END
 $$;
 
--- The same without the targets. Only processes of version 0.4 call it.
+-- Like segment_read_pages, without the column batch_target. Only processes of version 0.4 call this function.
 CREATE FUNCTION segment_read(
     p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
     max_batches integer
@@ -254,7 +268,7 @@ LANGUAGE sql STABLE AS $$
     FROM segment_read_pages(p_incarnation, segment_ids, offsets, max_messages, max_bytes, max_batches)
 $$;
 
--- List the batches from an offset onward, or those before it, without their payloads.
+-- List the batches from an offset onward, or with p_backward the batches before the offset. Payloads are left out.
 CREATE FUNCTION segment_list_batches(p_log_id bigint, p_offset bigint, p_backward boolean, max_batches integer)
 RETURNS TABLE (
     base_offset bigint, end_offset bigint, hash_min integer, hash_max integer, appended_at timestamptz, outcome text,
@@ -337,17 +351,21 @@ BEGIN
         SELECT log_id FROM segment_log WHERE incarnation = p_incarnation AND segment_id = ANY (segment_ids)
         ORDER BY segment_id FOR UPDATE
     ) AS target;
+
     SELECT array_agg(target.cursor_id) INTO cursors FROM (
         SELECT cursor_id FROM segment_cursor WHERE log_id = ANY (logs) ORDER BY cursor_id FOR UPDATE
     ) AS target;
+
     DELETE FROM segment_pending WHERE cursor_id = ANY (cursors);
     DELETE FROM segment_position WHERE cursor_id = ANY (cursors);
     DELETE FROM segment_cursor WHERE cursor_id = ANY (cursors);
+
     PERFORM segment_retire_sequences(p_incarnation, logs);
     DELETE FROM segment_batch WHERE log_id = ANY (logs);
     DELETE FROM segment_aborted WHERE log_id = ANY (logs);
     DELETE FROM segment_target WHERE log_id = ANY (logs);
     DELETE FROM segment_log WHERE log_id = ANY (logs);
+
     DELETE FROM segment_trim_search
     WHERE incarnation = p_incarnation AND NOT EXISTS (SELECT FROM segment_log WHERE incarnation = p_incarnation);
     DELETE FROM segment_stamp
@@ -376,6 +394,7 @@ BEGIN
         CONTINUE WHEN NOT FOUND OR batch.transaction_id = segment_hidden_id();
         EXIT WHEN total_bytes > 0 AND total_bytes + batch.size_bytes > max_bytes;
         total_bytes := total_bytes + batch.size_bytes;
+
         messages := batch.count;
         payload := coalesce(batch.payload, segment_payload(batch.payload_table, batch.payload_id), '');
         location := batch.location;

@@ -2,9 +2,9 @@
 
 -- Store all batches and return their time in microseconds, or store none and return 0.
 --
--- The node has made the checks of segment_append against what it remembers. This function only verifies that the
--- memory is current. scalable/storage/postgres/optimistic.py describes the fields. It never waits for a lock, so the
--- order of the batches does not matter.
+-- The node has already made the checks of segment_append, against what the node remembers about each log. This function
+-- only verifies that the memory is current. The function never waits for a lock, so the order of the batches does not
+-- matter. scalable/storage/postgres/optimistic.py describes the fields.
 --
 -- `stamped_topics` maps the incarnation of each topic with commit timestamps to the highest `step_us` of its batches, or is NULL.
 CREATE FUNCTION segment_append_optimistic(batches jsonb, payloads bytea, not_before_us bigint, stamped_topics jsonb)
@@ -14,8 +14,8 @@ SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cach
 DECLARE
     stored_at timestamptz;
 BEGIN
-    -- The lock rechecks its conditions on the latest version of the row. The producer comes first, because a refusal
-    -- that has locked nothing needs no commit record.
+    -- Look for a batch whose producer or log has changed. FOR NO KEY UPDATE rechecks the log's conditions on the latest
+    -- version of the row. The producer comes first, because a refusal that has locked nothing needs no commit record.
     PERFORM FROM jsonb_to_recordset(batches) AS r (
         log_id bigint, base_offset bigint, starts_log boolean, producer_id bigint, role text, expiry text, step_us integer)
     WHERE CASE
@@ -32,6 +32,7 @@ BEGIN
     IF FOUND OR segment_microseconds(stored_at) < not_before_us THEN
         RETURN 0;
     END IF;
+
     IF stamped_topics IS NOT NULL THEN
         PERFORM FROM jsonb_object_keys(stamped_topics) AS topic
         WHERE (segment_next_stamp(topic::bigint) <= stored_at) IS NOT TRUE LIMIT 1;
@@ -39,6 +40,8 @@ BEGIN
             RETURN 0;
         END IF;
     END IF;
+
+    -- Insert nothing if another writer has appended at a remembered offset, or if a schema has changed.
     INSERT INTO segment_batch (
         log_id, base_offset, count, hash_min, hash_max, producer_id, first_sequence, last_sequence, end_bytes,
         end_entry_bytes, deliver_at_ms, payload, appended_at)

@@ -1,7 +1,7 @@
 -- Payload tables: store, read and move large payloads, and truncate the tables. See docs/design/storage.md.
 --
--- The tables have no common parent. A prepared statement on a partitioned table locks every partition, so readers
--- and a TRUNCATE would block each other.
+-- The tables are not partitions of a common parent. A prepared statement on a partitioned table locks every partition,
+-- so readers and a TRUNCATE would block each other.
 
 CREATE FUNCTION segment_payload_relation(number integer) RETURNS regclass
 LANGUAGE sql STABLE STRICT AS $$
@@ -14,8 +14,8 @@ LANGUAGE sql IMMUTABLE AS $$
     SELECT coalesce(b.payload_bytes, b.entry_bytes, octet_length(b.payload))
 $$;
 
--- The next two functions get a statement for each table, because dynamic SQL would be planned again in each call.
--- This one returns the branches of their CASE.
+-- Return the branches of a CASE that runs a statement on the payload table with a given number.
+-- The next two functions are generated with such a CASE, because dynamic SQL would be planned again in each call.
 CREATE FUNCTION segment_table_branches(statement text) RETURNS text
 LANGUAGE sql STABLE AS $$
     SELECT string_agg(format('WHEN %s THEN %s;', number, format(statement, segment_payload_relation(number))), E'\n' ORDER BY number)
@@ -35,7 +35,8 @@ $function$, segment_table_branches(
      FROM generate_subscripts(batches, 1) AS i WHERE batches[i].payload_id IS NOT NULL'));
 END $install$;
 
--- Return a payload. Call this with the snapshot that found the batch. The result is only a TOAST pointer until it is used.
+-- Return a payload. Call this with the snapshot that found the batch. PostgreSQL fetches the bytes from TOAST only
+-- when the caller uses the result.
 DO $install$ BEGIN EXECUTE format($function$
 CREATE FUNCTION segment_payload(p_table smallint, p_id bigint) RETURNS bytea
 LANGUAGE plpgsql STABLE STRICT
@@ -53,7 +54,7 @@ $$
 $function$, segment_table_branches('SELECT payload INTO result FROM %s WHERE payload_id = p_id'));
 END $install$;
 
--- Return the table that accepts the payloads of a generation. If there is none, they belong in their batches' rows.
+-- Return the table that accepts the payloads of a generation. NULL means that the payloads belong in their batches' rows.
 CREATE FUNCTION segment_writable_table(p_generation integer) RETURNS smallint
 LANGUAGE plpgsql STABLE AS $$
 DECLARE
@@ -84,12 +85,13 @@ BEGIN
 END
 $$;
 
--- Close a table, and open one unless the generation still has an open table. Either can be NULL.
--- The opened table may grow by limit_bytes and by some slack, because the sweep that closes it can be late.
+-- Close the table p_closed, and open p_opened unless the generation still has an open table. Either number can be NULL.
+-- The opened table may grow by limit_bytes and by some slack, because the sweep that closes the table can be late.
 CREATE FUNCTION segment_switch_tables(p_closed integer, p_opened integer, p_generation integer, limit_bytes bigint)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM segment_lock_tables();
+
     UPDATE segment_payload_table SET state = 'closed', closed_at = clock_timestamp() WHERE number = p_closed AND state = 'open';
     UPDATE segment_payload_table
     SET state = 'open', generation = p_generation, opened_at = clock_timestamp(), closed_at = NULL, measured_at = NULL,
@@ -100,10 +102,11 @@ BEGIN
 END
 $$;
 
--- Retire a closed table that no batch refers to, or truncate a retired one. Return whether this happened.
+-- Retire a closed table that no batch refers to, or truncate a retired table. Return whether this happened.
 --
--- Either step requires that every snapshot sees the previous one. VACUUM freezes a row only then, so the caller
--- first runs VACUUM (FREEZE) on segment_payload_table. The lock is never waited for, so nothing queues behind it.
+-- Either step requires that every snapshot sees the table's current state. VACUUM freezes the table's row only then,
+-- so the caller first runs VACUUM (FREEZE) on segment_payload_table. This function never waits for the payload
+-- table's lock, so no append or read queues behind the function.
 CREATE FUNCTION segment_release_table(p_table integer) RETURNS boolean
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -111,13 +114,16 @@ DECLARE
     old_state text;
 BEGIN
     PERFORM segment_lock_tables();
+
     SELECT t.state INTO old_state FROM segment_payload_table t JOIN pg_class c ON c.oid = t.tableoid
     WHERE t.number = p_table AND t.state IN ('closed', 'retired') AND age(t.xmin) > age(c.relfrozenxid);
     IF NOT FOUND THEN
         RETURN false;
     END IF;
+
     -- An uncommitted writer holds a lock that conflicts with both modes.
     EXECUTE format('LOCK TABLE %s IN %s MODE NOWAIT', relation, CASE old_state WHEN 'closed' THEN 'SHARE' ELSE 'ACCESS EXCLUSIVE' END);
+
     IF segment_table_is_referenced(p_table) THEN
         RETURN false;
     ELSIF old_state = 'closed' THEN
@@ -132,8 +138,9 @@ EXCEPTION WHEN lock_not_available THEN
 END
 $$;
 
--- Move about max_bytes of the payloads that batches still refer to out of a closed table. Return their size.
--- They go to the next generation's table. The last generation has none, so no payload is moved more than twice.
+-- Move about max_bytes of the payloads that batches still refer to out of a closed table. Return the moved bytes.
+-- The payloads go to the next generation's table, or to their batches' rows if there is no such table. No payload is
+-- therefore moved more than twice.
 CREATE FUNCTION segment_move_payloads(p_table integer, max_bytes bigint) RETURNS bigint
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
@@ -146,6 +153,7 @@ DECLARE
     total_bytes bigint := 0;
 BEGIN
     SELECT * INTO source FROM segment_payload_table WHERE number = p_table AND state = 'closed';
+
     FOR batch IN  -- A row that a trim has locked is about to be deleted.
         SELECT ctid, payload_bytes FROM segment_batch WHERE payload_table = source.number
         ORDER BY payload_id FOR NO KEY UPDATE SKIP LOCKED
@@ -154,6 +162,7 @@ BEGIN
         total_bytes := total_bytes + batch.payload_bytes;
         EXIT WHEN total_bytes >= max_bytes;
     END LOOP;
+
     target := segment_writable_table(source.generation + 1);
     IF target IS NULL THEN
         UPDATE segment_batch
@@ -173,7 +182,8 @@ BEGIN
 END
 $$;
 
--- Delete about max_bytes of the payloads after an id that no batch refers to. Return the last id, or NULL if there is none.
+-- Delete about max_bytes of the payloads that no batch refers to, starting after after_id.
+-- Return the last deleted id, or NULL if there was nothing to delete.
 CREATE FUNCTION segment_purge_payloads(p_table integer, after_id bigint, max_bytes bigint) RETURNS bigint
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
@@ -190,12 +200,13 @@ BEGIN
         max_bytes := max_bytes - unused.size_bytes;
         EXIT WHEN max_bytes <= 0;
     END LOOP;
+
     EXECUTE format('DELETE FROM %s WHERE payload_id = ANY ($1)', relation) USING ids;
     RETURN ids[cardinality(ids)];
 END
 $$;
 
--- Keep payloads out of a table that may be truncated, and keep those that batches refer to.
+-- Refuse an insert into a table that may be truncated, and the removal of a payload that a batch refers to.
 CREATE FUNCTION segment_guard_payloads() RETURNS trigger
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -209,6 +220,7 @@ BEGIN
     ELSE
         is_refused := segment_table_is_referenced(guarded);
     END IF;
+
     IF is_refused THEN
         RAISE integrity_constraint_violation
         USING MESSAGE = format('%s on %s could leave a batch without its payload', TG_OP, TG_TABLE_NAME);

@@ -1,12 +1,14 @@
--- The pending messages of stream subscriptions. See docs/design/ordered-delivery.md.
+-- The set-aside messages of stream subscriptions. The Python code and docs/design/ordered-delivery.md call them
+-- "pending messages". In SQL, "pending" covers every row of segment_pending (see cursors.sql).
 --
--- Such a message is *set aside*: its row in segment_pending has a key_id, and the owner of its key range passes it
+-- A set-aside message has a row with a key_id in segment_pending. The owner of the key range moves past the message
 -- without acknowledging it. The caller has locked the subscription.
 --
--- Only the index by key has `cursor_id + 0`. A plan that was made for a small table thus cannot scan a whole cursor.
+-- Queries by key compare `cursor_id + 0`, which the primary key does not have. A plan that was made for a small table
+-- thus cannot scan all rows of a cursor.
 
--- Apply a list of CursorChange objects. Return each cursor's ordered position, or NULL and stop if a change reaches
--- beyond the log or leaves more than max_unfinished messages behind.
+-- Apply a list of CursorChange objects, and return each cursor's ordered position. Return NULL and stop if a change
+-- reaches beyond the stable offset, or skips more than max_unfinished messages that the change does not list as passed.
 CREATE FUNCTION segment_set_aside(p_incarnation bigint, p_subscription text, changes jsonb, max_unfinished integer)
 RETURNS TABLE (segment bigint, ordered_position bigint) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -32,6 +34,7 @@ BEGIN
     LOOP
         PERFORM FROM segment_cursor c WHERE c.cursor_id = change.cursor_id FOR NO KEY UPDATE;
         CONTINUE WHEN NOT FOUND;
+
         segment := change.segment_id;
         before := segment_current_position(change.cursor_id);
         after := before;
@@ -42,13 +45,17 @@ BEGIN
             RETURN NEXT;
             RETURN;
         END IF;
+
         -- A message that was skipped, evicted or hidden meanwhile must not come back.
         unread := CASE WHEN change.offsets = '{}' THEN '{}' ELSE
             segment_ordered_offsets(before) - segment_aborted_offsets(
                 change.log_id, before.frontier, (SELECT max(at) + 1 FROM unnest(change.offsets) AS at)) END;
+
         FOR run IN SELECT unnest(change.passed) LOOP
             after := segment_acknowledge_range(after, change.log_id, lower(run), upper(run), true);
         END LOOP;
+
+        -- The loop above has acknowledged all passed offsets. Add the set-aside messages back, each with its key id.
         INSERT INTO segment_pending (cursor_id, first_offset, end_offset, batch_offset, due_at, deliveries, key_id)
         SELECT change.cursor_id, new.at, new.at + 1, b.base_offset,
                greatest(statement_timestamp(), before.due_floor, segment_due_at(b.deliver_at_ms)), 0, new.key_id
@@ -57,11 +64,14 @@ BEGIN
                  WHERE a.log_id = change.log_id AND a.base_offset <= new.at ORDER BY a.base_offset DESC LIMIT 1) AS b
         WHERE unread @> new.at;
         GET DIAGNOSTICS added = ROW_COUNT;
+
+        -- Remove the set-aside messages that are now acknowledged.
         DELETE FROM segment_pending d WHERE d.ctid = ANY (ARRAY(
             SELECT (SELECT p.ctid FROM segment_pending p
                     WHERE p.key_id = done.key_id AND p.cursor_id + 0 = change.cursor_id AND p.first_offset = done.at)
             FROM unnest(change.finished_offsets, change.finished_key_ids) AS done (at, key_id)));
         GET DIAGNOSTICS removed = ROW_COUNT;
+
         after.set_aside := after.set_aside + added - removed;
         after.pending := after.pending + added - removed;
         after.ranges := after.ranges + added - removed;
@@ -71,7 +81,8 @@ BEGIN
 END
 $$;
 
--- List the next messages of keys, given as a list of KeyScan objects. `is_held` means reserved by a transaction.
+-- List the next set-aside messages of some keys, given as a list of KeyScan objects.
+-- `is_held` means that a transaction has reserved the message.
 CREATE FUNCTION segment_list_set_aside(p_incarnation bigint, p_subscription text, scans jsonb)
 RETURNS TABLE (id bigint, segment bigint, at_offset bigint, base_offset bigint, is_held boolean) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -115,7 +126,7 @@ BEGIN
 END
 $$;
 
--- Count up to max_messages of a subscription's messages that are set aside with a key id below end_key_id.
+-- Count a subscription's set-aside messages whose key id is below end_key_id. Stop counting at max_messages.
 CREATE FUNCTION segment_count_set_aside_below(
     p_incarnation bigint, p_subscription text, p_subscription_id bigint, end_key_id bigint, max_messages integer
 ) RETURNS bigint LANGUAGE plpgsql STABLE
@@ -133,7 +144,7 @@ BEGIN
 END
 $$;
 
--- Count a subscription's messages that are set aside.
+-- Count a subscription's set-aside messages.
 CREATE FUNCTION segment_total_set_aside(p_incarnation bigint, p_subscription text) RETURNS bigint LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
@@ -143,7 +154,8 @@ BEGIN
 END
 $$;
 
--- Return the messages that are set aside to the order of their ranges. The caller has locked the cursors.
+-- Turn a subscription's set-aside messages into ordinary pending ranges, so that the owners of the key ranges deliver
+-- them in order again. The caller has locked the cursors.
 CREATE FUNCTION segment_restore_order(p_incarnation bigint, p_subscription text) RETURNS void LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE

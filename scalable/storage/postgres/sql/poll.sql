@@ -1,8 +1,8 @@
 -- The versions that a node polls to make up for lost notifications. See docs/design/websockets.md.
 --
--- Each function returns a row for each id, in order. It is NULL if the resource does not exist.
+-- Each function returns a row for each id, in order. The row is NULL if the resource does not exist.
 
--- Changes with an append, a trim, a seal, and the end of the oldest open transaction.
+-- A log's version changes with an append, a trim, a seal, and the end of the oldest open transaction.
 CREATE FUNCTION segment_poll_logs(incarnations bigint[], segment_ids bigint[])
 RETURNS TABLE (first_offset bigint, stable_offset bigint, terminated boolean) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -16,8 +16,8 @@ BEGIN
 END
 $$;
 
--- Changes with a seek, a claim, an acknowledgement and the next due time, and on every call while a message is due.
--- It leaves out the revision, which an empty claim raises too.
+-- A queue's version changes with a seek, a claim, an acknowledgement and the next due time, and on every call while a
+-- message is due. The version leaves out the cursor's revision, because a claim that finds nothing raises that too.
 CREATE FUNCTION segment_poll_queues(subscription_ids bigint[], segment_ids bigint[])
 RETURNS SETOF text LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -37,7 +37,8 @@ BEGIN
 END
 $$;
 
--- Changes with the assignment, a seek, the layout, and the end of a transaction that a new owner waits for.
+-- A subscription's version changes with the assignment, a seek, the layout, and the end of a transaction that a new
+-- owner waits for.
 CREATE FUNCTION segment_poll_subscriptions(subscription_ids bigint[])
 RETURNS SETOF text LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$

@@ -29,7 +29,8 @@ BEGIN
 END
 $$;
 
--- Move a subscription's cursors forward, but not past an unexpired claim or a reservation. The fencing tokens stay.
+-- Move a subscription's cursors forward to `positions`, but not past an unexpired claim or a reservation.
+-- The fencing tokens stay, so connected consumers continue undisturbed.
 -- The function never waits for a lock, so it cannot deadlock with a transaction that changes several cursors.
 CREATE FUNCTION segment_follow(p_incarnation bigint, p_subscription text, segment_ids bigint[], positions bigint[])
 RETURNS TABLE (segment bigint, cursor_position bigint) LANGUAGE plpgsql
@@ -68,7 +69,8 @@ END
 $$;
 
 -- Acknowledge ranges of a queue, except for unexpired claims and reservations. Return the cursor's position, or NULL if the
--- cursor is missing or locked. The messages that it passes become pending, up to about max_ranges ranges.
+-- cursor is missing or locked. Undelivered messages before an acknowledged range become pending ranges, so the function
+-- stops advancing the frontier at about max_ranges pending ranges.
 CREATE FUNCTION segment_follow_ranges(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, covered int8multirange, max_ranges integer
 ) RETURNS bigint LANGUAGE plpgsql
@@ -85,8 +87,10 @@ BEGIN
     IF NOT FOUND THEN
         RETURN NULL;
     END IF;
+
     before := segment_current_position(cursor.cursor_id);
     after := before;
+
     FOR part IN SELECT unnest(covered - coalesce((
         SELECT range_agg(h.offsets) FROM transaction_hold h
         WHERE h.cursor_id = cursor.cursor_id AND h.cursor_incarnation = cursor.incarnation
@@ -99,6 +103,7 @@ BEGIN
         after := segment_remove_pending(after, cursor.log_id, lower(part), upper(part));
         after.frontier := greatest(after.frontier, upper(part));
     END LOOP;
+
     RETURN (segment_save_position(before, after)).position;
 END
 $$;

@@ -39,7 +39,7 @@ BEGIN
 END
 $$;
 
--- Return the size and the place of a log's newest batches.
+-- Return the sizes of a log's newest batches, and whether each payload is in PostgreSQL (is_inline) or in Pulsar.
 CREATE FUNCTION segment_newest_sizes(p_log_id bigint, max_batches bigint)
 RETURNS TABLE (size_bytes integer, is_inline boolean, appended_at timestamptz) LANGUAGE plpgsql STABLE ROWS 10
 SET jit = off SET plan_cache_mode = force_generic_plan
@@ -63,7 +63,7 @@ BEGIN
 END
 $$;
 
--- Return the committed batches that refer to the entries from the first position up to the end one.
+-- Return the committed batches that refer to the entries from (first_ledger, first_entry) to before (end_ledger, end_entry).
 CREATE FUNCTION segment_entries_between(
     p_log_id bigint, first_ledger bigint, first_entry bigint, end_ledger bigint, end_entry bigint, max_batches bigint
 ) RETURNS SETOF segment_batch LANGUAGE plpgsql STABLE ROWS 10
@@ -78,6 +78,7 @@ BEGIN
         ORDER BY b.ledger_id, b.entry_id LIMIT 1), false) THEN
         RETURN;
     END IF;
+
     RETURN QUERY
     SELECT * FROM segment_batch b
     WHERE b.log_id = p_log_id AND b.ledger_id IS NOT NULL
@@ -88,8 +89,8 @@ BEGIN
 END
 $$;
 
--- Raise a topic's floor to the lowest entry that a batch refers to, or to the given end if there is none.
--- That is not always the entry of the first batch, because uploads can commit in any order.
+-- Raise a Pulsar topic's floor to the lowest entry that a batch refers to, or to the given end if no batch refers to any.
+-- The lowest entry does not always belong to the first batch, because uploads can commit in any order.
 CREATE FUNCTION segment_raise_floor(p_name text, end_ledger_id bigint, end_entry_id bigint) RETURNS void
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -103,9 +104,11 @@ BEGIN
     IF NOT FOUND THEN
         RETURN;
     END IF;
+
     SELECT * INTO lowest FROM segment_lowest_entries(log.log_id, 1);
     ledger := coalesce(lowest.ledger_id, end_ledger_id);
     entry := coalesce(lowest.entry_id, end_entry_id);
+
     -- While a kept batch holds the floor down, the next sweep must return to this topic.
     UPDATE segment_pulsar_topic SET swept_offset = least(log.start_offset, lowest.base_offset) WHERE name = p_name;
     UPDATE segment_pulsar_topic SET floor_ledger_id = ledger, floor_entry_id = entry

@@ -1,6 +1,7 @@
 -- Queue dispatch: sessions claim messages from a shared cursor for a limited time.
 --
--- Only the index of claims has `cursor_id + 0` and `first_offset + 0`, so a query that names them visits no waiting job.
+-- A claim is a pending range (see cursors.sql) that has a session. Queries for claims compare `cursor_id + 0` and
+-- `first_offset + 0`, which only the index of claims has. They therefore visit no waiting job.
 
 -- Convert a delivery time to a timestamp, capped at the year 9999 to avoid overflow.
 CREATE FUNCTION segment_due_at(deliver_at_ms bigint) RETURNS timestamptz
@@ -8,7 +9,7 @@ LANGUAGE sql IMMUTABLE STRICT AS $$
     SELECT to_timestamp(least(deliver_at_ms, 253402300799000) / 1000.0)
 $$;
 
--- Return a cursor's claims that start in [low, high), including the expired ones.
+-- Return a cursor's claims that start in [low, high), including the expired claims.
 CREATE FUNCTION segment_list_claims(p_cursor_id bigint, low bigint, high bigint) RETURNS SETOF segment_pending
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
@@ -20,8 +21,9 @@ BEGIN
 END
 $$;
 
--- Examine the `wanted` offsets of a queue and three pages of its pending ranges: the first, the last, and the one
--- from page_start. Return the acknowledged offsets among those, and the start of the next page, or 0 after the last.
+-- Find out which offsets a queue has acknowledged, within a bounded sample. The sample has the `wanted` offsets and
+-- three pages of pending ranges: the first page, the last page, and the page from page_start.
+-- Return the sample, its acknowledged offsets, and the start of the next page, or 0 after the last page.
 CREATE FUNCTION segment_sample_acknowledged(
     p_log_id bigint, state segment_position, wanted int8multirange, page_start bigint, page_size integer,
     OUT examined int8multirange, OUT acknowledged int8multirange, OUT next_start bigint
@@ -40,6 +42,7 @@ BEGIN
         ORDER BY p.first_offset OFFSET page_size LIMIT 1;
         examined := examined + multirange(int8range(low, next_start));
     END LOOP;
+
     next_start := coalesce(next_start, 0);
     acknowledged := examined * multirange(int8range(0, state.frontier));
     acknowledged := acknowledged - (
@@ -51,9 +54,9 @@ BEGIN
 END
 $$;
 
--- Lock a subscription's cursors and return their ids in the order of segment_ids, with NULL for a missing or busy one.
--- With `wait`, wait for the first cursor. The caller holds no other lock at that point, so any order is free of deadlocks.
--- Without the first cursor, lock none.
+-- Lock a subscription's cursors and return their ids in the order of segment_ids, with NULL for a missing or busy cursor.
+-- With `wait`, wait for the first cursor, but for no other. The caller holds no other lock during that wait, so any
+-- order is free of deadlocks. If the first cursor is not available, lock no cursor.
 CREATE FUNCTION segment_lock_queue_cursors(p_incarnation bigint, p_subscription text, segment_ids bigint[], wait boolean)
 RETURNS bigint[] LANGUAGE plpgsql AS $$
 DECLARE
@@ -67,9 +70,11 @@ BEGIN
         SELECT c.cursor_id INTO first_id FROM segment_cursor c
         WHERE c.subscription = p_subscription AND c.log_id = first_log FOR NO KEY UPDATE SKIP LOCKED;
     END IF;
+
     IF first_id IS NULL OR cardinality(segment_ids) = 1 THEN
         RETURN ARRAY[first_id];
     END IF;
+
     RETURN first_id || ARRAY(
         SELECT (
             SELECT c.cursor_id FROM segment_cursor c
@@ -98,11 +103,13 @@ END
 $$;
 
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
--- `claimants` is a list of Claimant objects. Each continues in a segment where the previous one reached its limit.
--- The first may also carry ClaimRequest.cached, the batches that need no payload. Nodes of version 0.3 do not send it.
+-- `claimants` is a list of Claimant objects. In each segment, a claimant continues where the previous claimant
+-- reached its limit. The first claimant may also carry ClaimRequest.cached, the batches whose payloads the node
+-- already has. Nodes of version 0.3 do not send that field.
 --
 -- Return a row for each claimed range, and then a row without a range that describes the segment's cursor. Consecutive
--- ranges of a batch carry its payload once. Starting a write costs more than a row does, so the segments share the writes.
+-- ranges of a batch carry the payload once. The new rows of all segments are inserted together at the end, because
+-- a statement costs more than a row.
 CREATE FUNCTION segment_claim(
     p_incarnation bigint, p_subscription text, segment_ids bigint[], claimants jsonb,
     max_messages bigint, max_bytes bigint, max_ranges integer, max_ahead integer, wait boolean
@@ -154,14 +161,17 @@ BEGIN
         slot := target.i - 1;
         log := target.log;
         state := target.state;
-        -- Only claims count towards the limit, or waiting jobs would stop the queue. `undelivered` estimates the other
-        -- ranges. Only this function maintains it, so count the claims before the limit can take effect.
+
+        -- Only claims count towards max_ranges, or waiting jobs would stop the queue. `undelivered` estimates the
+        -- ranges without a claim. Only this function maintains the estimate, so count the claims when the limit is near.
         state.undelivered := least(state.undelivered, state.ranges);
         IF state.ranges - state.undelivered + max_ahead >= max_ranges THEN
             SELECT state.ranges - count(*) INTO state.undelivered
             FROM segment_list_claims(state.cursor_id, state.position, state.frontier);
         END IF;
-        -- If the clock was set back, waits start at the floor until clock.sql moves them. Only the clock makes a range due.
+
+        -- If the clock was set back, due_floor is in the future. New claims then start at due_floor, until clock.sql
+        -- corrects them. Whether a range is due still depends only on the clock.
         now_at := greatest(started_at, state.due_floor);
         remaining := NULL;
         scanned := 0;
@@ -177,6 +187,7 @@ BEGIN
             remaining := allowed;
             lease_end := now_at + make_interval(secs => taker['lease_seconds'][slot]::float8);
 
+            -- First claim the pending ranges that are due: expired claims, retries and delayed jobs.
             IF target.has_due THEN
                 FOR candidate IN
                     SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, p.session, b.count, b.appended_at,
@@ -198,6 +209,7 @@ BEGIN
                     is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                     EXIT WHEN is_full;
                     bytes := bytes - coalesce(range_bytes, 0);
+
                     batch_base := candidate.batch_offset;
                     batch_count := candidate.count;
                     batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
@@ -208,6 +220,7 @@ BEGIN
                     claim_end := least(candidate.end_offset, claim_first + remaining);
                     delivery_count := candidate.deliveries + 1;
                     unreported_count := candidate.unreported;
+
                     state := segment_split_pending(state, log.log_id, claim_end);
                     state.undelivered := greatest(0, state.undelivered - (candidate.session IS NULL AND claim_end = candidate.end_offset)::integer);
                     UPDATE segment_pending p
@@ -220,7 +233,7 @@ BEGIN
                 END LOOP;
             END IF;
 
-            -- Claim new messages from the frontier. Delayed batches become pending without a claim.
+            -- Then claim new messages from the frontier. A delayed batch becomes a pending range without a claim.
             IF remaining > 0 AND NOT is_full THEN
                 state.due_floor := now_at;
                 delivery_count := 1;
@@ -275,6 +288,7 @@ BEGIN
                         RETURN NEXT;
                         remaining := remaining - (claim_end - claim_first);
                     END IF;
+
                     state.frontier := claim_end;
                     state.ranges := state.ranges + 1;
                     state.pending := state.pending + claim_end - claim_first;
@@ -287,13 +301,15 @@ BEGIN
             messages := messages - (allowed - remaining);
             EXIT WHEN remaining > 0;
         END LOOP;
-        CONTINUE WHEN remaining IS NULL;  -- Nobody has room for this segment.
+        CONTINUE WHEN remaining IS NULL;  -- No claimant has room for this segment's messages.
 
         IF state.ranges > 0 OR state.position > (target.state).position THEN
             state.revision := state.revision + 1;
             new_states := new_states || state;
             old_states := old_states || target.ctid;
         END IF;
+
+        -- Return the row that describes the cursor.
         cursor_incarnation := state.incarnation;
         at_end := log.end_offset IS NOT NULL AND state.frontier >= log.end_offset;
         drained := at_end AND state.ranges = 0;
@@ -307,11 +323,13 @@ BEGIN
                 SELECT p.due_at FROM segment_pending p
                 WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor ORDER BY p.due_at LIMIT 1)) - started_at));
         END IF;
+
         batch_base := NULL;
         batch_payload := NULL;
         RETURN NEXT;
         EXIT WHEN messages = 0 OR is_full OR cardinality(new_pending) >= max_ahead;
     END LOOP;
+
     IF cardinality(new_states) > 0 THEN
         INSERT INTO segment_pending SELECT * FROM unnest(new_pending);
         INSERT INTO segment_position SELECT * FROM unnest(new_states);
@@ -364,11 +382,14 @@ BEGIN
             written := written || segment_ids[hit.i];
             old_states := old_states || hit.state_ctid;
         END IF;
+
         IF hit.ctid IS NOT NULL AND hit.ctid IS DISTINCT FROM old_pending[cardinality(old_pending)] THEN
             piece := hit.piece;
             old_pending := old_pending || hit.ctid;
             state.ranges := state.ranges - 1;
             state.pending := state.pending - (piece.end_offset - piece.first_offset);
+
+            -- The unacknowledged rest of the range stays pending.
             IF NOT int8range(piece.first_offset, piece.end_offset) <@ offsets[hit.i] THEN
                 FOR rest IN SELECT unnest(multirange(int8range(piece.first_offset, piece.end_offset)) - offsets[hit.i]) LOOP
                     piece.first_offset := lower(rest);
@@ -381,10 +402,12 @@ BEGIN
         END IF;
         new_states[cardinality(written)] := state;
     END LOOP;
+
     DELETE FROM segment_pending p WHERE p.ctid = ANY (old_pending);
     IF cardinality(new_pending) > 0 THEN
         INSERT INTO segment_pending SELECT * FROM unnest(new_pending);
     END IF;
+
     INSERT INTO segment_position (cursor_id, incarnation, revision, frontier, pending, ranges, undelivered, due_floor, position)
     SELECT s.cursor_id, s.incarnation, s.revision + 1, s.frontier, s.pending, s.ranges, s.undelivered, s.due_floor,
            CASE WHEN s.ranges = 0 THEN s.frontier ELSE (
@@ -396,7 +419,7 @@ BEGIN
 END
 $$;
 
--- Renew (keep_claims) or release a session's claims in the given ranges, or all of them if `firsts` is NULL.
+-- Renew (keep_claims) or release a session's claims in the given ranges, or all the session's claims if `firsts` is NULL.
 -- Return the number of messages affected.
 CREATE FUNCTION segment_update_claims(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_session text, firsts bigint[], ends bigint[],
@@ -419,6 +442,7 @@ BEGIN
     IF rejected THEN
         RETURN;
     END IF;
+
     before := segment_current_position(cursor.cursor_id);
     state := before;
     due := greatest(clock_timestamp(), state.due_floor) + make_interval(secs => due_in_seconds);
@@ -426,6 +450,7 @@ BEGIN
         firsts := ARRAY[state.position];
         ends := ARRAY[state.frontier];
     END IF;
+
     messages := 0;
     FOR i IN 1 .. cardinality(firsts) LOOP
         state := segment_split_pending(state, log.log_id, firsts[i]);
@@ -441,12 +466,13 @@ BEGIN
         SELECT coalesce(sum(held.count), 0) INTO changed FROM held;
         messages := messages + changed;
     END LOOP;
+
     PERFORM segment_save_position(before, state);
 END
 $$;
 
 -- Apply a list of ClaimUpdate objects, whose ranges are given as `firsts` and `ends`, to the distinct segment_ids.
--- Return each one's index and number of messages. Those of a missing or busy cursor are left out.
+-- Return each update's index and number of messages. The updates of a missing or busy cursor are left out.
 CREATE FUNCTION segment_update_queue_claims(p_incarnation bigint, p_subscription text, segment_ids bigint[], updates jsonb)
 RETURNS TABLE (update_index bigint, message_count bigint) LANGUAGE plpgsql AS $$
 DECLARE

@@ -20,7 +20,7 @@ BEGIN
 END
 $$;
 
--- Return whether all the offsets are unacknowledged. A trim moves the cursor past those that it deletes.
+-- Return whether all the offsets are unacknowledged. Trimmed offsets count as acknowledged, because a trim moves the cursor.
 CREATE FUNCTION segment_is_unacknowledged(state segment_position, log segment_log, offsets int8multirange)
 RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -28,12 +28,15 @@ BEGIN
        OR lower(offsets) >= state.position AND state.pending = state.frontier - state.position THEN
         RETURN true;  -- No acknowledged message follows the first offset.
     END IF;
+
     offsets := offsets - multirange(int8range(state.frontier, NULL)) - (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}') FROM segment_find_pending(state.cursor_id, log.log_id, offsets) AS p);
     IF isempty(offsets) THEN
         RETURN true;
     END IF;
-    -- A reservation applies to all parts of a divided range, but only one of them has a message that is set aside.
+
+    -- A reservation is copied to all parts of a divided key range, but a set-aside message goes to only one part.
+    -- So look for the remaining offsets in the subscription's other cursors.
     RETURN offsets <@ (
         SELECT coalesce(range_agg(int8range(p.first_offset, p.end_offset)), '{}')
         FROM segment_cursor own JOIN segment_cursor part USING (log_id, subscription),
@@ -42,9 +45,11 @@ BEGIN
 END
 $$;
 
--- Make a transaction the claimant of pending queue messages. Its claims never expire, and no consumer can return them.
--- If this is attempt number suspect_from or later, an abort leaves it unreported, which makes the message a suspect.
--- The attempt of a suspect whose claim has been released stays counted, because it has failed by timing out.
+-- Make a transaction the claimant of a queue's pending ranges. These claims never expire, and no consumer can return them.
+--
+-- From delivery number suspect_from on, the claim is marked as unreported. An abort then makes the message a suspect
+-- instead of counting the delivery (see "Poison messages" in docs/design/queues.md). The delivery does count if the
+-- message is already a suspect and its claim has been released, because that delivery has failed by timing out.
 CREATE FUNCTION transaction_take_claims(
     p_id uuid, before segment_position, p_log_id bigint, offsets int8multirange, suspect_from bigint
 ) RETURNS void LANGUAGE plpgsql AS $$
@@ -62,6 +67,7 @@ BEGIN
             deliveries = greatest(p.deliveries, 1)
         WHERE p.cursor_id = state.cursor_id AND p.first_offset >= lower(held) AND p.first_offset < upper(held);
     END LOOP;
+
     IF state.ranges > before.ranges THEN
         state := segment_save_position(before, state);
     END IF;
@@ -69,7 +75,8 @@ END
 $$;
 
 -- Reserve messages on distinct cursors of a subscription. `requests` is an array of ReservationRequest (scalable/storage/types.py).
--- If `cause` is set, nothing has changed. It describes rejected_segment_id, or the transaction if that is NULL.
+-- If `cause` is set, nothing has changed. The cause applies to the segment rejected_segment_id, or to the whole
+-- transaction if rejected_segment_id is NULL.
 CREATE FUNCTION transaction_add_holds(
     p_id uuid, p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, requests jsonb,
     max_deliveries bigint, shared boolean, max_ranges integer, max_ahead integer,
@@ -92,8 +99,10 @@ BEGIN
     IF cause IS NOT NULL THEN
         RETURN;
     END IF;
+
     capacity := transaction_capacity(p_id);
     own_ends := (SELECT jsonb_object_agg(h.cursor_id, upper(h.offsets)) FROM transaction_hold h WHERE h.transaction_id = p_id);
+
     FOR request IN
         SELECT r.*, stored.log, (SELECT c.cursor_id FROM segment_cursor c
                                  WHERE c.log_id = (stored.log).log_id AND c.subscription = r.subscription
@@ -109,6 +118,7 @@ BEGIN
         SELECT * INTO cursor FROM segment_cursor c
         WHERE c.cursor_id = request.cursor_id AND c.hash_end = request.hashes[2] FOR NO KEY UPDATE;
         state := segment_current_position(cursor.cursor_id);
+
         cause := CASE
             WHEN request.fence IS DISTINCT FROM (CASE WHEN is_queue THEN cursor.incarnation ELSE cursor.generation END)
                 THEN 'superseded'
@@ -120,8 +130,10 @@ BEGIN
         hold := ROW(p_id, cursor.cursor_id, cursor.incarnation, p_subscription_id, request.ranges, request.position,
                     cursor.generation, request.restarts);
         capacity := capacity - 1;
-        -- One waiting message keeps the cursor's position back, and all finished reservations since then may be dead
-        -- rows. Only these matter: one that overlaps, the transaction's own, and one that a stream's position may cover.
+
+        -- Check the cursor's other reservations. One waiting message can keep the cursor's position far back, and every
+        -- reservation that has ended since may be a dead row. So start the scan at `low`, which still finds a reservation
+        -- that overlaps the new one, the transaction's own reservation, and any that a stream's position may cover.
         low := greatest(state.position, least(
             lower(hold.offsets), (own_ends -> cursor.cursor_id::text)::bigint - 1,
             CASE WHEN NOT is_queue THEN segment_ordered_position(state) END));
@@ -138,7 +150,7 @@ BEGIN
             ELSIF existing.offsets && hold.offsets THEN
                 cause := 'held';
             ELSE
-                -- Neither position may cover the other's messages. It passes those that are set aside.
+                -- Neither transaction's cumulative position may cover the other's messages, unless those are set aside.
                 covered := existing.offsets * multirange(int8range(0, greatest(hold.position, request.acknowledged)))
                          + hold.offsets * multirange(int8range(0, existing.position));
                 IF NOT isempty(covered) AND covered && segment_ordered_offsets(state) THEN
@@ -146,13 +158,15 @@ BEGIN
                 END IF;
             END IF;
         END LOOP;
+
         IF max_deliveries IS NOT NULL THEN
             PERFORM FROM segment_find_pending(cursor.cursor_id, cursor.log_id, hold.offsets) AS p
             WHERE p.deliveries - p.unreported > max_deliveries;
             cause := CASE WHEN FOUND THEN 'dead' ELSE cause END;
         END IF;
+
         IF upper(hold.offsets) > greatest(state.frontier, hold.position) THEN
-            -- The commit would add a pending range for each batch that it passes.
+            -- The commit would add a pending range for each batch before the reserved offsets, so limit those batches.
             PERFORM FROM segment_batch b
             WHERE b.log_id = cursor.log_id AND b.base_offset >= greatest(state.frontier, hold.position, request.acknowledged)
               AND b.base_offset < upper(hold.offsets) ORDER BY b.base_offset OFFSET max_ahead LIMIT 1;
@@ -170,6 +184,7 @@ BEGIN
         END IF;
         holds := holds || hold;
     END LOOP;
+
     IF cause IS NULL AND capacity < 0 THEN
         cause := 'too_large';
         rejected_segment_id := NULL;
@@ -177,7 +192,8 @@ BEGIN
     IF cause IS NOT NULL THEN
         RAISE SQLSTATE 'ST001';
     END IF;
-    -- A reservation keeps its cursor incarnation, so a void one stays void.
+
+    -- An existing reservation keeps its cursor incarnation, so a void reservation stays void.
     INSERT INTO transaction_hold AS h SELECT * FROM unnest(holds)
     ON CONFLICT ON CONSTRAINT transaction_hold_pkey DO UPDATE
     SET offsets = h.offsets + excluded.offsets, position = greatest(h.position, excluded.position),
@@ -188,7 +204,7 @@ END
 $$;
 
 -- Call transaction_add_holds for each element of `reservations`, an array of NewReservation (scalable/storage/types.py).
--- Return its results in the same order. A rejected reservation does not affect the others.
+-- Return the results in the same order. A rejected reservation does not affect the others.
 CREATE FUNCTION transaction_add_hold_group(
     p_owner text, p_incarnation bigint, p_subscription_id bigint, is_queue boolean, reservations jsonb,
     max_ranges integer, max_ahead integer
@@ -199,10 +215,12 @@ DECLARE
     used_cursor_id bigint;
     reservation    record;
 BEGIN
-    -- The calls alone would break the lock order: the second would lock a header after the first has locked a cursor.
+    -- Lock all headers and then all cursors first. Otherwise the second call would lock a header after the first call
+    -- has locked a cursor, which breaks the lock order.
     FOR used_id IN SELECT DISTINCT r.transaction_id FROM jsonb_to_recordset(reservations) AS r (transaction_id uuid) ORDER BY 1 LOOP
         PERFORM transaction_use(used_id, p_owner, true);
     END LOOP;
+
     FOR used_cursor_id IN
         SELECT DISTINCT (SELECT c.cursor_id FROM segment_cursor c
                          WHERE c.subscription = request.subscription AND c.hash_start = request.hashes[1] AND c.log_id = (
@@ -239,7 +257,7 @@ DECLARE
 BEGIN
     LOOP
         locked := 0;
-        -- With a plain cursor_id, the plan may get its order from a scan of the whole index by cursor.
+        -- Without `+ 0`, the planner could get this order by scanning the whole index transaction_hold_cursor.
         FOR hold IN SELECT * FROM transaction_hold WHERE transaction_id = p_id ORDER BY cursor_id + 0 LOOP
             SELECT * INTO log FROM segment_log l WHERE l.log_id = (
                 SELECT c.log_id FROM segment_cursor c
@@ -247,7 +265,8 @@ BEGIN
             intact := intact AND FOUND AND segment_is_unacknowledged(segment_current_position(hold.cursor_id), log, hold.offsets);
             locked := locked + 1;
         END LOOP;
-        -- A division that had one of the locks has copied that reservation to its parts.
+
+        -- While this function waited for a lock, a division may have copied a reservation to new cursors. If so, repeat.
         EXIT WHEN locked = 0;
         EXIT WHEN locked = (SELECT count(*) FROM transaction_hold WHERE transaction_id = p_id);
     END LOOP;
@@ -255,7 +274,7 @@ BEGIN
 END
 $$;
 
--- Delete a transaction's reservations. A commit acknowledges their messages, and an abort returns their claims.
+-- Delete a transaction's reservations. A commit acknowledges the reserved messages, and an abort releases their claims.
 -- The caller has locked the cursors. Return a JSON array of ResolvedReservation (see scalable/storage/types.py).
 CREATE FUNCTION transaction_resolve_holds(p_id uuid, p_commit boolean) RETURNS jsonb
 LANGUAGE plpgsql
@@ -285,7 +304,7 @@ BEGIN
                 END IF;
                 after.frontier := greatest(after.frontier, upper(held));
             END LOOP;
-            IF after.set_aside > 0 THEN  -- Such a message must be named. A position passes it.
+            IF after.set_aside > 0 THEN  -- A cumulative position passes set-aside messages, so remove them by offset.
                 FOR held IN SELECT unnest(hold.offsets) LOOP
                     after := segment_remove_pending(after, hold.log_id, lower(held), upper(held));
                 END LOOP;
@@ -298,8 +317,9 @@ BEGIN
               AND p.first_offset + 0 >= lower(hold.offsets) AND p.first_offset + 0 < upper(hold.offsets);
             -- A seek has already redelivered the messages of a void reservation.
             CONTINUE WHEN NOT FOUND AND before.incarnation <> hold.cursor_incarnation;
-            CONTINUE WHEN NOT hold.restarts AND NOT hold.reassigned;  -- Its consumer sends the messages again.
+            CONTINUE WHEN NOT hold.restarts AND NOT hold.reassigned;  -- The consumer redelivers by itself.
         END IF;
+
         resolved := resolved || jsonb_build_array(
             hold.subscription_id, (hold.log).incarnation, (hold.log).segment_id, hold.hashes,
             segment_ordered_position(after), hold.reassigned);
@@ -324,7 +344,8 @@ BEGIN
 END
 $$;
 
--- Return the key ranges of a subscription that have a reservation from an earlier generation.
+-- Return the key ranges of a subscription that have a reservation from an earlier generation. The new owner must wait
+-- for the outcome of that transaction.
 CREATE FUNCTION transaction_inherited_holds(p_subscription_id bigint)
 RETURNS TABLE (segment_id bigint, hash_start integer, hash_end integer) LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
@@ -342,8 +363,8 @@ BEGIN
 END
 $$;
 
--- Return the cursors of undivided segments, each with those of the `wanted` offsets that are neither acknowledged nor
--- invisible. `wanted` maps segment ids to multiranges.
+-- Return the cursors of undivided segments, each with the `wanted` offsets that a transaction can reserve: the offsets
+-- that are not acknowledged, aborted or excluded. `wanted` maps segment ids to multiranges.
 CREATE FUNCTION transaction_find_holdable(p_incarnation bigint, p_subscription text, wanted jsonb)
 RETURNS TABLE (segment bigint, cursor_incarnation bigint, cursor_generation bigint, offsets int8multirange)
 LANGUAGE plpgsql STABLE

@@ -1,6 +1,6 @@
 -- The schema versions of batches. See docs/design/schemas.md.
 
--- Return the version that was current at a time. If there was none, return the first that became current later.
+-- Return the schema version that was current at a time. If there was none, return the first version that became current later.
 CREATE FUNCTION segment_schema_at(p_incarnation bigint, p_time timestamptz) RETURNS integer
 LANGUAGE plpgsql STABLE
 SET enable_sort = off SET plan_cache_mode = force_generic_plan AS $$
@@ -15,14 +15,14 @@ BEGIN
 END
 $$;
 
--- Return `segment_schema_at`, and a period around that time in which the result stays the same.
--- A lookup passes all newer versions, so a reader of old messages repeats it only when it leaves the period.
+-- Return the result of segment_schema_at, and a period around p_time in which that result stays the same.
+-- Each lookup scans all newer versions, so a reader of old messages looks again only when a batch is outside the period.
 CREATE FUNCTION segment_schema_period(p_incarnation bigint, p_time timestamptz, OUT found_version integer, OUT period tstzrange)
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     found_version := segment_schema_at(p_incarnation, p_time);
-    -- Older versions do not matter while the one that was found is current.
+    -- Older versions do not matter while the found version is current.
     SELECT tstzrange(max(change.at) FILTER (WHERE change.at <= p_time), min(change.at) FILTER (WHERE change.at > p_time))
     INTO period FROM scalable_topicschema s, LATERAL (VALUES (s.created_at), (s.deleted_at)) AS change (at)
     WHERE s.topic_id = p_incarnation AND s.version >= coalesce((
@@ -31,7 +31,7 @@ BEGIN
 END
 $$;
 
--- Take a version away from a running pruning, because a batch states it. The batch's log must be locked.
+-- Keep a running pruning from removing a schema version that a new batch names. The batch's log must be locked.
 -- Return NULL, or why the batch cannot be stored: schema_pruned or locked.
 CREATE FUNCTION segment_use_schema(p_incarnation bigint, p_version bigint, may_wait boolean) RETURNS text
 LANGUAGE plpgsql AS $$
@@ -50,6 +50,7 @@ BEGIN
             RETURN 'locked';
         END IF;
     END IF;
+
     UPDATE scalable_topicschema SET pruning_id = NULL WHERE id = marked.id;
     RETURN NULL;
 END

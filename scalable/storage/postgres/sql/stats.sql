@@ -1,4 +1,5 @@
--- Sizes and producers of one topic. These queries take longer to plan than to run, so functions keep their plans.
+-- Sizes and producers of one topic. These queries take longer to plan than to run. They are functions because
+-- PostgreSQL keeps a function's plans.
 
 CREATE FUNCTION segment_find_logs(p_incarnation bigint, segment_ids bigint[]) RETURNS SETOF segment_log
 LANGUAGE plpgsql STABLE ROWS 20
@@ -20,8 +21,8 @@ BEGIN
 END
 $$;
 
--- Return the byte backlogs of the same cursors as segment_cursor_backlogs. The size of the pending messages is
--- extrapolated from the first 1,000 ranges.
+-- Return the byte backlogs of the same cursors as segment_cursor_backlogs. pending_messages and pending_bytes cover all
+-- pending ranges. The bytes are extrapolated from the first 1,000 ranges.
 CREATE FUNCTION segment_usage(p_incarnation bigint, p_subscription text)
 RETURNS TABLE (
     segment bigint, cursor_name text, next_batch bigint, bytes_ahead bigint, claimed bigint, pending_messages bigint,
@@ -70,7 +71,7 @@ BEGIN
 END
 $$;
 
--- Return the positions of a subscription whose cursors are not divided. This is much cheaper than their backlogs.
+-- Return the positions of a subscription whose cursors are not divided. This is much cheaper than segment_cursor_backlogs.
 CREATE FUNCTION segment_group_positions(
     p_incarnation bigint, p_subscription text, OUT segment_ids json, OUT positions json, OUT unfinished_ids json,
     OUT trimmed_ids json

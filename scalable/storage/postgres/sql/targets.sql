@@ -1,9 +1,9 @@
--- Batches that a redrive has stored for one subscription, their *target*. See docs/design/delivery.md.
+-- Batches that a redrive has stored for one subscription, the batch's *target*. See docs/design/delivery.md.
 --
--- For the other subscriptions, such a batch is *excluded*, and their cursors pass it like an aborted one.
--- Call these functions in the statement that reads the batches, like those of visibility.sql.
+-- For the other subscriptions, such a batch is *excluded*, and their cursors pass the batch as if it were aborted.
+-- As in visibility.sql, call these functions in the statement that reads the batches.
 
--- Return the target of the batch that has an offset, or NULL.
+-- Return the target of the batch that contains an offset, or NULL.
 CREATE FUNCTION segment_find_target(p_log_id bigint, p_offset bigint) RETURNS text
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
@@ -27,7 +27,7 @@ BEGIN
 END
 $$;
 
--- Return whether the batch that has an offset is excluded for a subscription.
+-- Return whether the batch that contains an offset is excluded for a subscription.
 CREATE FUNCTION segment_is_excluded(p_log_id bigint, p_subscription text, p_offset bigint) RETURNS boolean
 LANGUAGE plpgsql STABLE AS $$
 BEGIN
@@ -68,7 +68,7 @@ BEGIN
 END
 $$;
 
--- Move an offset past all aborted and excluded ones before a subscription's next message.
+-- Return the first offset from p_offset on that is neither aborted nor excluded for a subscription.
 CREATE FUNCTION segment_pass_invisible(p_log_id bigint, p_subscription text, p_offset bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off

@@ -11,10 +11,10 @@ $$;
 CREATE TRIGGER transaction_outcome_is_final BEFORE UPDATE ON transaction_header
 FOR EACH ROW WHEN (OLD.state <> 'OPEN') EXECUTE FUNCTION transaction_reject_change();
 
--- Insert and return a header, unless the owner has max_open transactions.
+-- Insert and return a header, unless the owner already has max_open open transactions.
 --
--- Beside an old snapshot, a count also visits the transactions that have ended before their deadline. The owner's tally
--- therefore adds one for each begin, and the open transactions are counted only when it reaches the limit.
+-- While an old snapshot is open, a count also visits the dead rows of transactions that have ended before their
+-- deadline. So each begin adds one to the owner's tally, and counts only when the tally reaches the limit.
 CREATE FUNCTION transaction_begin(
     p_id uuid, p_owner text, timeout_seconds float8, p_label text, p_epoch bigint, p_attempt_key text,
     max_open bigint, p_subject jsonb
@@ -28,6 +28,7 @@ BEGIN
         -- The transaction's first write flushes the header too. A crash before then loses an empty transaction.
         SET LOCAL synchronous_commit = off;
     END IF;
+
     PERFORM pg_advisory_xact_lock('transaction_header'::regclass::integer, hashtext(p_owner));
     now_at := clock_timestamp();
 
@@ -50,7 +51,7 @@ BEGIN
 END
 $$;
 
--- Lock a label and its open attempt, so that neither another attempt nor a commit can change the result.
+-- Lock a label and the label's open attempt, so that neither another attempt nor a commit can change the result.
 CREATE FUNCTION transaction_lock_label(
     p_owner text, p_label text, OUT open_id uuid, OUT committed_epoch bigint, OUT other_labels bigint
 ) LANGUAGE plpgsql
@@ -65,8 +66,8 @@ END
 $$;
 
 -- Keep a transaction open until the caller commits. Call this before locking a log or a cursor.
--- Return NULL, or why the transaction cannot be used: unknown, committed, an abort reason, or locked if it is
--- ending and p_wait is false.
+-- Return NULL, or why the transaction cannot be used: unknown, committed, an abort reason, or locked.
+-- The result is locked if p_wait is false and the transaction is just committing or aborting.
 CREATE FUNCTION transaction_use(p_id uuid, p_owner text, p_wait boolean) RETURNS text
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -82,6 +83,7 @@ BEGIN
         PERFORM FROM transaction_header WHERE transaction_id = p_id AND owner = coalesce(p_owner, owner);
         RETURN CASE WHEN FOUND THEN 'locked' ELSE 'unknown' END;
     END IF;
+
     RETURN CASE WHEN NOT FOUND THEN 'unknown'
                 WHEN header.state = 'COMMITTED' THEN 'committed'
                 WHEN header.state = 'ABORTED' THEN header.abort_reason
@@ -115,7 +117,8 @@ BEGIN
 END
 $$;
 
--- Delete a transaction's participants, which lets readers pass. Return a JSON array of [incarnation, segment id].
+-- Delete a transaction's participants, so that readers no longer stop at the transaction's messages.
+-- Return the logs as a JSON array of [incarnation, segment id].
 CREATE FUNCTION transaction_release_logs(p_id uuid) RETURNS jsonb
 LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -129,8 +132,8 @@ BEGIN
 END
 $$;
 
--- Commit a transaction and apply it. `segments` and `holds` are NULL if nothing changed. A header that is still
--- open can never commit, and the caller must abort it.
+-- Commit a transaction, release its logs and apply its reservations. `segments` and `holds` are NULL if nothing changed.
+-- If the returned header is still open, the transaction can never commit, and the caller must abort the transaction.
 CREATE FUNCTION transaction_commit(
     p_id uuid, p_owner text, OUT header transaction_header, OUT segments jsonb, OUT holds jsonb
 ) LANGUAGE plpgsql
@@ -145,14 +148,17 @@ BEGIN
     IF NOT FOUND OR header.state <> 'OPEN' OR header.expires_at <= now_at OR NOT transaction_lock_holds(p_id) THEN
         RETURN;
     END IF;
+
     topics := transaction_topics(p_id);
     IF array_position(topics, NULL) IS NOT NULL THEN
         RETURN;
     END IF;
+
     UPDATE transaction_header SET state = 'COMMITTED', ended_at = now_at, incarnations = topics
     WHERE transaction_id = p_id RETURNING * INTO header;
     segments := transaction_release_logs(p_id);
     holds := transaction_resolve_holds(p_id, true);
+
     IF header.epoch IS NOT NULL THEN
         INSERT INTO transaction_label AS stored VALUES (header.owner, header.label, header.epoch, topics, now_at)
         ON CONFLICT ON CONSTRAINT transaction_label_pkey DO UPDATE
@@ -171,15 +177,18 @@ BEGIN
     SET state = 'ABORTED', ended_at = clock_timestamp(), incarnations = array_remove(transaction_topics(p_id), NULL),
         abort_reason = CASE WHEN expires_at <= clock_timestamp() THEN 'timeout' ELSE p_reason END
     WHERE transaction_id = p_id RETURNING * INTO STRICT header;
-    -- This lock keeps a concurrent deletion from leaving aborted ranges behind. It does not block appends.
+
+    -- This lock keeps a concurrent deletion of a log from leaving aborted ranges behind. The lock does not block appends.
     PERFORM FROM segment_log
     WHERE log_id = ANY (ARRAY(SELECT log_id FROM transaction_participant WHERE transaction_id = p_id))
     ORDER BY incarnation, segment_id FOR KEY SHARE;
+
     INSERT INTO segment_aborted (log_id, first_offset, end_offset)
     SELECT p.log_id, lower(written), upper(written) FROM transaction_participant p, unnest((
         SELECT range_agg(int8range(b.base_offset, b.base_offset + b.count)) FROM segment_batch b
         WHERE b.log_id = p.log_id AND b.base_offset >= p.first_offset AND b.transaction_id = p_id)) AS written
     WHERE p.transaction_id = p_id;
+
     segments := transaction_release_logs(p_id);
     PERFORM transaction_lock_holds(p_id);
     holds := transaction_resolve_holds(p_id, false);

@@ -1,9 +1,10 @@
 -- Trimming: select batches and delete them. See docs/design/storage.md.
 
--- List a log's first stable batches whose last message is in [low, high). All are deletable except these, which are spared:
+-- List a log's first batches whose last message is in [low, high) and below the stable offset.
+-- A batch is deletable unless it is *spared*. These batches are spared:
 --
 -- * a batch with a message that one of the cursors in `holders` has not acknowledged;
--- * a batch that is delayed until due_after_ms or later, unless there are `queues` and all have acknowledged it.
+-- * a batch that is delayed until due_after_ms or later, unless there are `queues` and all have acknowledged the batch.
 CREATE FUNCTION segment_examine(
     log segment_log, low bigint, high bigint, holders text[], queues text[], due_after_ms bigint, max_batches integer
 ) RETURNS TABLE (offsets int8range, appended_at timestamptz, size_bytes integer, inline_bytes integer, is_deletable boolean)
@@ -22,8 +23,10 @@ BEGIN
     INTO holder_ids, holder_frontier, queue_ids, queue_frontier
     FROM segment_cursor c, segment_current_position(c.cursor_id) AS at
     WHERE c.log_id = log.log_id AND c.subscription = ANY (holders || queues);
+
     low := greatest(low, segment_first_offset(log));
     high := least(high, segment_stable_offset(log));
+
     RETURN QUERY
     SELECT int8range(b.base_offset, b.base_offset + b.count), b.appended_at,
            segment_batch_bytes(b), coalesce(octet_length(b.payload), 0),
@@ -43,7 +46,7 @@ END
 $$;
 
 -- In each log, skip the spared batches from `lows` on. Return the offset reached, and whether a deletable batch is there.
--- After max_batches in all, only one batch of each further log is examined.
+-- Once max_batches have been skipped in total, the function examines only one batch of each further log.
 CREATE FUNCTION segment_skip_spared(
     p_incarnation bigint, segment_ids bigint[], lows bigint[], highs bigint[], holders text[], queues text[],
     due_after_ms bigint, max_batches integer
@@ -63,6 +66,7 @@ BEGIN
         next_offset := greatest(first_offset, lows[i]);
         skipped := 0;
         has_deletable := false;
+
         WHILE next_offset < least(highs[i], log.end_offset) LOOP
             -- The first batch is usually deletable, so the pages start small and double.
             FOR batch IN
@@ -76,6 +80,7 @@ BEGIN
             END LOOP;
             EXIT WHEN NOT FOUND OR has_deletable OR skipped >= max_batches;
         END LOOP;
+
         max_batches := max_batches - skipped;
         RETURN NEXT;
     END LOOP;
@@ -94,8 +99,9 @@ BEGIN
 END
 $$;
 
--- A trim makes the batches that it passes pending on every queue that has not dispatched them. If a queue is more than
--- max_batches behind one of these stable offsets, do that for max_batches in advance, and return true.
+-- A trim adds a pending range for each batch that the trim passes and a queue has not dispatched. This function bounds
+-- that work. If a queue is more than max_batches behind one of `offsets`, which must be stable, the function adds the
+-- pending ranges of max_batches batches in advance, and returns true.
 CREATE FUNCTION segment_prepare_trim(p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_batches integer)
 RETURNS boolean LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off AS $$
@@ -115,6 +121,7 @@ BEGIN
         WHERE b.log_id = queue.log_id AND b.base_offset >= queue.frontier AND b.base_offset < queue.high
         ORDER BY b.base_offset OFFSET max_batches LIMIT 1;
         CONTINUE WHEN NOT FOUND;
+
         PERFORM FROM segment_cursor c WHERE c.cursor_id = queue.cursor_id FOR NO KEY UPDATE;
         state := segment_current_position(queue.cursor_id);
         IF state.incarnation = queue.incarnation THEN
@@ -126,11 +133,11 @@ BEGIN
 END
 $$;
 
--- Delete the batches in `offsets` from several logs, and move each log's start offset and cursors past them.
--- Earlier batches are kept, and remain pending on the cursors in `queues` that have not acknowledged them.
+-- Delete the batches in `offsets` from several logs, and move each log's start offset and cursors past those batches.
+-- Earlier batches are kept. They remain pending ranges of the cursors in `queues` that have not acknowledged them.
 -- The cursors' fencing tokens stay, so connected consumers continue undisturbed.
 --
--- Return a row per log. `missed` maps each subscription to the number of unacknowledged messages that it lost.
+-- Return a row per log. `missed` maps each subscription to the number of unacknowledged messages that the subscription lost.
 CREATE FUNCTION segment_trim(p_incarnation bigint, segment_ids bigint[], offsets int8multirange[], queues text[])
 RETURNS TABLE (segment bigint, deleted bigint, visible bigint, missed jsonb) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
@@ -153,19 +160,22 @@ BEGIN
     ORDER BY l.segment_id FOR NO KEY UPDATE;
     PERFORM segment_save_sequences(l.log_id, upper(offsets[array_position(segment_ids, l.segment_id)]), l.start_offset)
     FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids);
-    -- The caller's topic lock keeps the other cursors from moving back.
+
+    -- Lock only the cursors that the trim must move. The caller's topic lock keeps the other cursors from moving back.
     cursor_ids := ARRAY(
         SELECT c.cursor_id FROM segment_cursor c WHERE c.cursor_id = ANY (ARRAY(
             SELECT behind.cursor_id FROM segment_log l JOIN segment_cursor behind USING (log_id)
             WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids)
               AND (segment_current_position(behind.cursor_id)).position < upper(offsets[array_position(segment_ids, l.segment_id)])))
         ORDER BY c.cursor_id FOR NO KEY UPDATE);
+
     FOR log IN SELECT * FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (segment_ids) LOOP
         segment := log.segment_id;
         removed := offsets[array_position(segment_ids, segment)];
         new_start := greatest(log.start_offset, upper(removed));
         hidden := segment_aborted_offsets(log.log_id, lower(removed), new_start);
         old_bytes := log.kept_bytes + segment_bytes_from(log.log_id, log.start_offset);
+
         WITH gone AS (
             -- Delete by key. A row's ctid changes if its payload is being moved.
             DELETE FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = ANY (ARRAY(
@@ -178,6 +188,7 @@ BEGIN
         SELECT coalesce(sum(gone.count), 0), coalesce(sum(gone.size_bytes), 0) INTO deleted, freed FROM gone;
         visible := segment_count_offsets(removed - hidden);
 
+        -- Move the cursors, and count the unacknowledged messages that each subscription loses.
         missed := '{}';
         FOR cursor IN SELECT * FROM segment_cursor c WHERE c.log_id = log.log_id AND c.cursor_id = ANY (cursor_ids) LOOP
             before := segment_current_position(cursor.cursor_id);
@@ -186,24 +197,29 @@ BEGIN
             FOR part IN SELECT unnest(lost * multirange(int8range(before.position, before.frontier))) LOOP
                 after := segment_remove_pending(after, log.log_id, lower(part), upper(part));
             END LOOP;
+
             messages := before.pending - after.pending
                       + segment_count_offsets(lost * multirange(int8range(before.frontier, NULL))
                                               - segment_invisible_offsets(log.log_id, cursor.subscription, before.frontier, new_start));
+
             IF cursor.subscription = ANY (queues) THEN
                 after := segment_advance_frontier(after, log.log_id, new_start);
             END IF;
             after.frontier := greatest(after.frontier, new_start);
             after.missed_from := coalesce(before.missed_from, CASE WHEN messages > 0 THEN before.position END);
             PERFORM segment_save_position(before, after);
+
             missed := missed || jsonb_build_object(cursor.subscription, greatest(
                 messages, (missed -> cursor.subscription)::bigint));
         END LOOP;
 
+        -- Delete the aborted ranges and targets whose batches are all gone.
         DELETE FROM segment_aborted a WHERE a.log_id = log.log_id AND a.end_offset <= new_start AND NOT EXISTS (
             SELECT FROM segment_batch b
             WHERE b.log_id = log.log_id AND b.base_offset >= a.first_offset AND b.base_offset < a.end_offset);
         DELETE FROM segment_target t WHERE t.log_id = log.log_id AND t.end_offset <= new_start AND NOT EXISTS (
             SELECT FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = t.first_offset);
+
         UPDATE segment_log l
         SET start_offset = new_start, kept_bytes = old_bytes - freed - segment_bytes_from(log.log_id, new_start)
         WHERE l.log_id = log.log_id;

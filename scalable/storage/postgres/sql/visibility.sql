@@ -1,9 +1,10 @@
 -- Which offsets of a log readers may see. See docs/design/transactions.md.
 --
--- These functions are STABLE, so they use the snapshot of the calling statement. Call them in the statement
--- that reads the batches, because a trim deletes aborted ranges together with their batches.
+-- These functions are STABLE, so they use the snapshot of the calling statement. Call the functions in the statement
+-- that reads the batches, because a trim deletes the aborted ranges together with the batches.
 
--- Return the first offset of the log's oldest open transaction, or the end of the log. It never decreases.
+-- Return the stable offset: the first offset of the log's oldest open transaction, or else the end of the log.
+-- The stable offset never decreases.
 CREATE FUNCTION segment_stable_offset(log segment_log) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
@@ -17,8 +18,8 @@ $$;
 
 -- Return whether an open transaction has written to a log.
 --
--- Only the primary key can serve a comparison of rows. With two equalities, a plan that was made for a small table
--- may use the index by log, which visits every ended transaction while an old snapshot is open.
+-- The query compares rows, because only the primary key can serve that comparison. With two equalities, a plan that was
+-- made for a small table may use transaction_participant_log, and visit every ended transaction while an old snapshot is open.
 CREATE FUNCTION transaction_has_written(p_id uuid, p_log_id bigint) RETURNS boolean
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $$
@@ -73,7 +74,7 @@ BEGIN
 END
 $$;
 
--- Move an offset past all aborted ones before the next message.
+-- Return the first offset from p_offset on that is not aborted.
 CREATE FUNCTION segment_pass_aborted(p_log_id bigint, p_offset bigint) RETURNS bigint
 LANGUAGE plpgsql STABLE
 SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
