@@ -18,7 +18,11 @@ markdown_extensions:
   - attr_list
   - mkdocs-click
   - pymdownx.highlight
-  - pymdownx.superfences
+  - pymdownx.snippets:
+      check_paths: true
+  - pymdownx.superfences:
+      # On a page with a diagram, the browser loads Mermaid from unpkg.com. Offline, it shows the diagram's source.
+      custom_fences: [{ name: mermaid, class: mermaid }]
   - toc:
       permalink: true
 
@@ -193,6 +197,7 @@ nav:
   - Development:
       - design/testing.md
       - design/launcher.md
+      - reference/storage-schema.md
       - development/benchmarks.md
       - development/soak.md
       - development/pulsar-tests.md
