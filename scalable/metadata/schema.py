@@ -3,6 +3,7 @@
 The `.sql` files hold the current definition of each function and trigger. To change one, edit its file and
 run `manage.py migrate`, which replaces all of them if the files have changed. Tables, indexes and data
 belong in migrations. Migrations run before the installation, so they must not call these functions.
+docs/reference/storage-schema.sql describes the tables that have no model.
 """
 
 import hashlib
