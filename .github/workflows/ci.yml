@@ -41,6 +41,8 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The upgrade test runs the last release, which it takes from the history.
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"

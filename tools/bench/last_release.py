@@ -50,7 +50,7 @@ class Versions:
 @contextmanager
 def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
     directory = bench.directory / commit
-    _check_out(commit, directory)
+    check_out(commit, directory)
 
     environment = {name: value for name, value in os.environ.items() if name not in bench.environment}
     environment["PYTHONPATH"] = str(directory)
@@ -66,7 +66,7 @@ def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
         yield Versions(bench, scenario_end)
 
 
-def _check_out(commit: str, directory: Path) -> None:
+def check_out(commit: str, directory: Path) -> None:
     archive = directory.with_suffix(".zip")
     if subprocess.run(["git", "archive", "--output", archive, commit], cwd=ROOT, check=False).returncode:
         raise LaunchError(f"this scenario needs commit {commit}", "run it in a clone with the full history")
