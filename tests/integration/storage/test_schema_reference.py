@@ -67,7 +67,7 @@ class Reference(NamedTuple):
     referenced_table: str
 
 
-def query(statement: str, **values: object) -> list[tuple[Any, ...]]:
+def query(statement: str, **values: Any) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(statement, values)
         return list(cursor.fetchall())
