@@ -299,15 +299,8 @@ def _disable_triggers(cursor: CursorWrapper) -> int:
 @pytest.fixture
 def without_autovacuum(sandbox: WarmSandbox) -> Iterator[None]:
     """Stop autovacuum, which changes the plans and the work of queries at arbitrary times."""
-    sandbox.execute("ALTER SYSTEM SET autovacuum = off")
-    sandbox.execute("SELECT pg_reload_conf()")
-    sandbox.execute(
-        "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-        " WHERE backend_type = 'autovacuum worker'"
-    )
-    yield
-    sandbox.execute("ALTER SYSTEM RESET autovacuum")
-    sandbox.execute("SELECT pg_reload_conf()")
+    with sandbox.stop_autovacuum():
+        yield
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 import django
 import psycopg
+import pytest
 from django.db import connection as django_connection
 from django.db.backends.utils import CursorWrapper
 
@@ -98,6 +99,24 @@ class MigratedSandbox(Sandbox):
     def execute(self, statement: str) -> None:
         with psycopg.connect(self.database_url(), autocommit=True) as connection:
             connection.execute(statement)
+
+    @contextmanager
+    def stop_autovacuum(self) -> Iterator[None]:
+        """Turn autovacuum off, or skip the test on an external server, whose other databases need it."""
+        if not self._embeds_postgres:
+            pytest.skip("turns autovacuum off for the whole server, so it runs only without DATABASE_URL")
+
+        try:
+            self.execute("ALTER SYSTEM SET autovacuum = off")
+            self.execute("SELECT pg_reload_conf()")
+            self.execute(
+                "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+                " WHERE backend_type = 'autovacuum worker'"
+            )
+            yield
+        finally:
+            self.execute("ALTER SYSTEM RESET autovacuum")
+            self.execute("SELECT pg_reload_conf()")
 
     def _fingerprint(self) -> str:
         digest = hashlib.sha256(f"{django.__version__} {self._password}".encode())
