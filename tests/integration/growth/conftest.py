@@ -16,3 +16,5 @@ def new_tables(db: None, tables: tuple[str, ...], without_autovacuum: None) -> N
         cursor.execute(f"TRUNCATE {', '.join(tables)} CASCADE")
         cursor.execute("DELETE FROM pg_statistic WHERE starelid = ANY(%s::regclass[])", [list(tables)])
         insert_seeded_rows(cursor, tables)
+        # Run the deferred checks of these rows now, because a sweep in the test may prune a seeded segment.
+        connection.check_constraints()
