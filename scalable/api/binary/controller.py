@@ -568,7 +568,7 @@ class StreamMember(Member):
         """Assign nothing until the client has closed its segments, which proves that its queue is empty.
 
         Then assign the segments again. If the client takes too long, the member is marked as stalled.
-        `_detect_stall` then ends the session, which cancels this task.
+        `_detect_stall` ends the session at its next check, which cancels this task.
         """
         self._is_resetting = True
         self._send_segments()
