@@ -81,8 +81,9 @@ def get_schema_version(topic: TopicName, version: str, query: VersionQuery) -> r
 
     schema_version = schemas.get_schema(topic=topic, version=int(version))
     info = serialize_schema(schema_version)
-    if query.outline and schema_version.schema.type is SchemaType.PROTOBUF_NATIVE:
-        info["outline"] = outline_protobuf(schema_version.schema)
+    needs_outline = query.outline and schema_version.schema.type is SchemaType.PROTOBUF_NATIVE
+    if needs_outline and (outline := outline_protobuf(schema_version.schema)):
+        info["outline"] = outline
     return info
 
 

@@ -4,12 +4,14 @@
 seeing the declaration, so they check field names and require the required fields.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from inspect import get_annotations
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, TypeVar, dataclass_transform, get_args, get_origin
 
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.descriptor_pb2 import EDITION_2023, FeatureSet, FieldDescriptorProto, FileDescriptorProto
+from google.protobuf.message import DecodeError
 
 # All integers and enums have the same encoding as int64. A handler must therefore expect any 64-bit value.
 _SCALARS = {
@@ -92,3 +94,49 @@ def build_class(name: str, fields: dict[str, tuple[Any, Field]]) -> Any:
 
     _pool.Add(file)
     return message_factory.GetMessageClass(_pool.FindMessageTypeByName(name))
+
+
+# Counting fields
+
+_VARINT = 0
+_LENGTH_DELIMITED = 2
+_FIXED_BYTES_BY_WIRE_TYPE = {1: 8, 5: 4}
+_MAX_VARINT_BYTES = 10
+
+
+def has_more_fields(kind: Any, encoded: bytes, limit: int) -> bool:
+    """Count the fields of a message at all depths, without building it. Raises DecodeError.
+
+    The library has no such limit, and allocates about 64 bytes for a list item of two bytes.
+    """
+    numbers = _walk_fields(kind.DESCRIPTOR, memoryview(encoded))
+    return next(islice(numbers, limit, None), None) is not None
+
+
+def _walk_fields(descriptor: Any, data: memoryview) -> Iterator[int]:
+    position = 0
+    while position < len(data):
+        tag, position = _read_varint(data, position)
+        number, wire_type = divmod(tag, 8)
+        yield number
+
+        if wire_type == _VARINT:
+            _, position = _read_varint(data, position)
+        elif wire_type == _LENGTH_DELIMITED:
+            size_bytes, start = _read_varint(data, position)
+            position = start + size_bytes
+            field = descriptor.fields_by_number.get(number)
+            if field and field.message_type:
+                yield from _walk_fields(field.message_type, data[start:position])
+        else:
+            position += _FIXED_BYTES_BY_WIRE_TYPE.get(wire_type, 0)
+
+
+def _read_varint(data: memoryview, start: int) -> tuple[int, int]:
+    """Return an unsigned 64-bit number and the position after it."""
+    value = 0
+    for index, byte in enumerate(data[start : start + _MAX_VARINT_BYTES]):
+        value |= (byte & 0x7F) << (7 * index)
+        if byte < 0x80:
+            return value % 2**64, start + index + 1
+    raise DecodeError("A number has no end.")

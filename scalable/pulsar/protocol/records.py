@@ -15,14 +15,17 @@ from django.conf import settings
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
-from scalable.domain.errors import BatchInvalid, BatchTooLarge, FeatureUnsupported
+from scalable.domain.errors import BatchInvalid, BatchTooLarge, FeatureUnsupported, TooManyProperties
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.pulsar.protocol.commands import Compression, Encryption, MessageMetadata, SingleMessageMetadata
 from scalable.pulsar.protocol.frames import SIZE
+from scalable.pulsar.protocol.protobuf import Message, has_more_fields
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import (
+    MAX_PROPERTIES,
     MAX_RECORDS,
     NO_SEQUENCE,
+    TOO_MANY_PROPERTIES,
     Codec,
     Record,
     encode_batch,
@@ -33,6 +36,7 @@ from scalable.wire.records.header import (
     MAX_UNCOMPRESSED_BYTES,
     BatchAttributes,
 )
+from scalable.wire.records.validation import PROPERTY_OVERHEAD_BYTES
 
 CHECKSUM_MARK = b"\x0e\x01"
 SCHEMA_VERSION_BYTES = 8
@@ -41,6 +45,12 @@ RECORD_COST_BYTES = 256
 _NO_PROPERTIES: dict[str, str] = {}
 MAX_BUNDLE_BYTES = MAX_UNBATCHED_RECORDS * RECORD_COST_BYTES
 """Limits the single messages of a batch. A consumer that takes one at a time reads them all for each."""
+MAX_ENTRY_PROPERTIES = MAX_UNCOMPRESSED_BYTES // PROPERTY_OVERHEAD_BYTES
+"""Includes repeated names, which the validation of the converted batches would not see."""
+MAX_METADATA_FIELDS = 4 * MAX_PROPERTIES
+"""A property takes three fields: the pair, its name and its value."""
+SMALL_METADATA_BYTES = 128 * 1024
+"""Metadata up to this size takes only a few megabytes to parse, whatever it contains."""
 
 
 class SentEntry(NamedTuple):
@@ -90,10 +100,17 @@ def parse_entry(data: bytes) -> SentEntry:
 
     encoded = data[start + SIZE.size : end]
     try:
+        if len(encoded) > SMALL_METADATA_BYTES:
+            _check_field_count(MessageMetadata, encoded)
         metadata = MessageMetadata.FromString(encoded)
     except DecodeError as error:
         raise BatchInvalid(problem="its metadata is malformed, or has text that is not UTF-8") from error
     return SentEntry(metadata, encoded, data[end:], checksum)
+
+
+def _check_field_count(kind: type[Message], encoded: bytes) -> None:
+    if has_more_fields(kind, encoded, MAX_METADATA_FIELDS):
+        raise TooManyProperties(problem=TOO_MANY_PROPERTIES)
 
 
 def _check_supported(metadata: MessageMetadata) -> None:
@@ -185,18 +202,27 @@ def _split_batch(plain: bytes, count: int, routes: bool) -> list[Record]:
     read_size = SIZE.unpack_from
 
     records = []
+    property_count = 0
     end = 0
     for _ in range(count):
         # A message is the size of its metadata, the metadata, and its value from `start` to `end`.
         (metadata_bytes,) = read_size(plain, end)
         metadata_start = end + SIZE.size
         start = metadata_start + metadata_bytes
+        if metadata_bytes > SMALL_METADATA_BYTES:
+            _check_field_count(SingleMessageMetadata, plain[metadata_start:start])
         parse(plain[metadata_start:start])
 
         end = start + fields.payload_size
         if not start <= end <= len(plain):
             raise BatchInvalid(problem="a message is truncated")
-        records.append(_record(fields, plain[start:end], routes))
+        record = _record(fields, plain[start:end], routes)
+        records.append(record)
+
+        if record.properties:
+            property_count += len(fields.properties)
+            if property_count > MAX_ENTRY_PROPERTIES:
+                raise TooManyProperties(problem=f"it has more than {MAX_ENTRY_PROPERTIES} properties")
 
     if end != len(plain):
         raise BatchInvalid(problem="it is longer than its messages")

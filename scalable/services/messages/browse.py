@@ -118,6 +118,10 @@ class BrowsedMessage(NamedTuple):
     decoded: DecodedValue = NOT_ENCODED
 
 
+Visit = Callable[[BrowsedMessage], bool]
+"""Receives each message that a page adds, and returns whether the page may continue."""
+
+
 @dataclass(frozen=True, slots=True)
 class MessagePage:
     """`cursor` continues after this page, and `tail_cursor` after the topic's newest message.
@@ -153,12 +157,14 @@ def browse(
     budget: Scan | None = None,
     decode: bool = False,
     read_ahead: bool = False,
+    visit: Visit | None = None,
 ) -> MessagePage:
     """Return up to `count` messages in storage order. A cursor overrides `backward`.
 
     `uncommitted` adds the messages of open and aborted transactions, and those that wait behind an open one.
     Pass a `budget` to share it between several calls. A search and `decode` apply the schemas that `subject`
     may see. Set `read_ahead` if the page is likely to take many batches. A key or a search implies it.
+    Do costly work on each message in `visit`, where it counts towards the budget.
 
     Raises TopicNotFound, TopicDeleted, SegmentNotFound, DatabaseRolledBack or InvalidParameter.
     """
@@ -167,7 +173,7 @@ def browse(
     retained, growing = _read_stored(topic) if uncommitted else _read_visible(topic, filters)
     selected = _select(topic, filters, retained)
 
-    page = _Page(topic, filters, search, growing, selected, backward, uncommitted)
+    page = _Page(topic, filters, search, growing, selected, backward, uncommitted, visit)
     page.reads_ahead = read_ahead or filters.key is not None or bool(search)
     tail_offsets = {segment_id: range(span.stop, span.stop) for segment_id, span in selected.items()}
     if cursor is not None:
@@ -264,6 +270,7 @@ class _Page:
     unread: dict[int, range]
     backward: bool
     uncommitted: bool = False
+    visit: Visit | None = None
     messages: list[BrowsedMessage] = field(default_factory=list)
     skipped: bool = False
     undecoded: int = 0
@@ -494,6 +501,9 @@ class _Page:
                     decoded,
                 )
             )
+
+            if self.visit and not self.visit(self.messages[-1]):
+                return offset
 
             self._size_bytes += page_bytes(record)
             is_spent = self.decoder and self.decoder.is_spent

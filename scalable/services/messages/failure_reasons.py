@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Sequence
+from time import thread_time
 from typing import NamedTuple
 
 from scalable.domain.names import TopicName
@@ -13,6 +14,8 @@ from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 
 MAX_MESSAGES = 2_000
+GROUPING_CPU_SECONDS = 0.4
+"""Ends a page within a batch. The scan checks its own budget only between batches."""
 
 
 class ReasonCount(NamedTuple):
@@ -22,22 +25,38 @@ class ReasonCount(NamedTuple):
     newest: BrowsedMessage
 
 
+class _Groups:
+    def __init__(self) -> None:
+        self.letters_by_reason: dict[str, list[BrowsedMessage]] = defaultdict(list)
+        self._cpu_seconds = 0.0
+
+    def add(self, letter: BrowsedMessage) -> bool:
+        """Return whether there is time for another dead letter."""
+        started_at = thread_time()
+        self.letters_by_reason[find_group(letter.record.properties)].append(letter)
+        self._cpu_seconds += thread_time() - started_at
+        return self._cpu_seconds < GROUPING_CPU_SECONDS
+
+
 def count_reasons(*, name: TopicName, cursor: str | None = None) -> tuple[list[ReasonCount], MessagePage]:
     """Return the reasons of the next page, most frequent first. The pages start at the newest message.
 
     Raises the errors of `browse`.
     """
+    groups = _Groups()
     page = browse(
-        name=name, filters=Filters(), count=MAX_MESSAGES, backward=True, cursor=cursor, read_ahead=True
+        name=name,
+        filters=Filters(),
+        count=MAX_MESSAGES,
+        backward=True,
+        cursor=cursor,
+        read_ahead=True,
+        visit=groups.add,
     )
     redriven = _find_redriven(name, page.messages)
 
-    letters_by_reason = defaultdict(list)
-    for letter in page.messages:
-        letters_by_reason[find_group(letter.record.properties)].append(letter)
-
     counts = []
-    for reason, letters in letters_by_reason.items():
+    for reason, letters in groups.letters_by_reason.items():
         redriven_count = sum(1 for letter in letters if (letter.segment_id, letter.offset) in redriven)
         counts.append(ReasonCount(reason, messages=len(letters), redriven=redriven_count, newest=letters[0]))
     return sorted(counts, key=lambda count: -count.messages), page

@@ -4,6 +4,7 @@ import random
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import count as count_from
 from typing import Any
 from unittest.mock import patch
 from urllib.parse import urlencode
@@ -325,3 +326,16 @@ def test_reasons_are_counted_in_pages_from_the_newest(monkeypatch: pytest.Monkey
     pages = [(page["reasons"][0]["messages"], page["remaining"]) for page in (first, second)]
     assert pages == [(2, 1), (1, 0)]
     assert first["reasons"][0]["newest"]["reason"] == "TimeoutError: order 2"
+
+
+def test_costly_reasons_end_a_page_within_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    add_dead_letters([1, 1, 1])
+    clock = count_from(0, 0.6 * failure_reasons.GROUPING_CPU_SECONDS)
+    monkeypatch.setattr(failure_reasons, "thread_time", partial(next, clock))
+    path = f"{NAMESPACE}/{DEAD.name}/failureReasons"
+
+    first = Rest().json(path)
+    second = Rest().json(f"{path}?cursor={first['cursor']}")
+
+    pages = [(page["reasons"][0]["messages"], page["remaining"]) for page in (first, second)]
+    assert pages == [(2, 1), (1, 0)]

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from google.protobuf import struct_pb2
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto, FileDescriptorSet
 
 from scalable.domain import schemas
 from scalable.domain.names import TopicName
@@ -309,3 +309,35 @@ def test_protobuf_definition_has_a_readable_outline(rest: Rest) -> None:
     assert "  repeated google.protobuf.Value values = 1;" in outline
     assert "enum NullValue {\n  NULL_VALUE = 0;\n}" in outline
     assert "outline" not in rest.json(f"{SCHEMA}/0")
+
+
+def repeat_long_type_name(root: DescriptorProto) -> None:
+    value = root.nested_type.add(name="V" * 2_000)
+    entry = root.nested_type.add(name="E", options={"map_entry": True})
+    entry.field.add(name="key", number=1, type="TYPE_STRING")
+    entry.field.add(name="value", number=2, type="TYPE_MESSAGE", type_name=value.name)
+    for number in range(1, 200):
+        root.field.add(
+            name=f"f{number}", number=number, label="LABEL_REPEATED", type="TYPE_MESSAGE", type_name="E"
+        )
+
+
+def nest_deeply(message: DescriptorProto) -> None:
+    for _ in range(60):
+        message = message.nested_type.add(name="N")
+    for number in range(200):
+        message.nested_type.add(name=f"M{number}")
+
+
+@pytest.mark.parametrize("fill", [repeat_long_type_name, nest_deeply])
+def test_outline_far_longer_than_its_definition_is_omitted(rest: Rest, fill: Any) -> None:
+    files = FileDescriptorSet()
+    fill(files.file.add(name="a.proto", syntax="proto3").message_type.add(name="R"))
+    encoded = base64.b64encode(files.SerializeToString()).decode()
+    definition = json.dumps({"fileDescriptorSet": encoded, "rootMessageTypeName": "R"})
+    register(rest, {"type": "PROTOBUF_NATIVE", "schema": definition})
+
+    info = rest.json(f"{SCHEMA}/0?outline=true")
+
+    assert info["data"] == definition
+    assert "outline" not in info
