@@ -43,6 +43,11 @@ def _compile(*arguments: str | Path) -> str:
 
 
 def main(argv: Sequence[str]) -> None:
+    # uv would print its own help, which would then replace a lock.
+    if {"-h", "--help"}.intersection(argv):
+        print(__doc__)
+        return
+
     with tempfile.TemporaryDirectory() as directory:
         # Resolve all sources together, so that the locks agree. uv prefers the versions in its output file.
         versions = Path(directory, "versions.txt")
