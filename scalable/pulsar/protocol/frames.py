@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType
 from scalable.pulsar.protocol.commands import COMMAND_NUMBERS
-from scalable.pulsar.protocol.protobuf import Message, build_class, optional, required
+from scalable.pulsar.protocol.protobuf import Message, build_class, has_more_fields, optional, required
 from scalable.wire.records.batch import MAX_TEXT_BYTES
 from scalable.wire.records.header import MAX_BATCH_BYTES
 
@@ -30,6 +30,8 @@ PADDING_BYTES = 10 * 1024
 """By how much a frame may exceed the entry limit. Pulsar's clients have the same value."""
 MAX_COMMAND_ITEMS = 100_000
 """The limit for all lists of a command together. A consumer has at most this many entries to acknowledge."""
+MAX_COMMAND_FIELDS = 7 * MAX_COMMAND_ITEMS
+"""Bounds the memory for parsing a command, before its items can be counted. A message id has six fields."""
 
 _FIELDS = {number: kind.__name__ for kind, number in COMMAND_NUMBERS.items()}
 _Envelope = build_class(
@@ -65,8 +67,12 @@ def decode_frame(frame: bytes) -> tuple[Message, bytes]:
     if end > len(frame):
         raise FrameInvalid(problem="its command is longer than the frame")
 
+    encoded = frame[SIZE.size : end]
     try:
-        envelope = _Envelope.FromString(frame[SIZE.size : end])
+        # Each field takes at least two bytes, so a short command needs no count.
+        if end > 2 * MAX_COMMAND_FIELDS and has_more_fields(_Envelope, encoded, MAX_COMMAND_FIELDS):
+            raise FrameInvalid(problem=f"its command has more than {MAX_COMMAND_FIELDS:,} fields")
+        envelope = _Envelope.FromString(encoded)
     except DecodeError as error:
         raise FrameInvalid(problem="its command cannot be decoded") from error
     if envelope.type not in _FIELDS:

@@ -215,3 +215,11 @@ def test_command_with_too_many_list_items_is_refused() -> None:
     assert isinstance(decode(100), commands.Redeliver)
     with pytest.raises(FrameInvalid, match="100,000 items"):
         decode(101)
+
+
+def test_command_with_too_many_fields_is_refused_before_it_is_parsed() -> None:
+    message_id = commands.MessageId(ledger_id=1, entry_id=1, ack_set=[1] * frames.MAX_COMMAND_FIELDS)
+    head = frames.encode_head(commands.Redeliver(consumer_id=1, message_ids=[message_id]))
+
+    with pytest.raises(FrameInvalid, match="700,000 fields"):
+        frames.decode_frame(head[frames.SIZE.size :])
