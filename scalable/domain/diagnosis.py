@@ -57,7 +57,9 @@ class Thresholds:
     @classmethod
     def resolve(cls, topic: Mapping[str, int] | None, namespace: Mapping[str, int] | None) -> Thresholds:
         """Combine the overrides field by field. The topic takes precedence."""
-        return cls(**{**(namespace or {}), **(topic or {})})
+        overrides = {**(namespace or {}), **(topic or {})}
+        # A later version may have stored further thresholds.
+        return cls(**{name: value for name, value in overrides.items() if name in cls.__dataclass_fields__})
 
     def is_lagging(self, lag_ms: int) -> bool:
         return reaches(lag_ms / 1000, self.lag_seconds)

@@ -49,7 +49,8 @@ _ORDER = (
 )
 """The same order as `Problem.rank`."""
 
-
+IS_KNOWN = Q(kind__in=KINDS)
+"""Excludes the kinds of a later version. This version cannot tell who may see such a problem."""
 IS_OUTLOOK = Q(kind="quota", subject__startswith=OUTLOOK_SUBJECT)
 
 
@@ -81,8 +82,11 @@ def lock() -> None:
     prepared.execute("SELECT pg_advisory_xact_lock('scalable_problem'::regclass::bigint)")
 
 
-def read_stored(kinds: Collection[ProblemKind], *, tenants: Collection[str] | None = None) -> list[Stored]:
-    rows = ProblemRow.objects.filter(kind__in=kinds)
+def read_stored(
+    kinds: Collection[ProblemKind] | None, *, tenants: Collection[str] | None = None
+) -> list[Stored]:
+    """Return the problems of these kinds. None selects all kinds, including those of a later version."""
+    rows = ProblemRow.objects.all() if kinds is None else ProblemRow.objects.filter(kind__in=kinds)
     if tenants is not None:
         rows = rows.filter(tenant__in=tenants)
 
@@ -126,7 +130,9 @@ def delete(problems: Iterable[Problem]) -> None:
 
 def list_problems(audience: Audience, *, kind: ProblemKind | None, limit: int, offset: int) -> list[Problem]:
     """Return a page of the problems that affect the audience, most urgent first."""
-    rows = _affecting(audience).filter(kind__in=[kind] if kind else KINDS)
+    rows = _affecting(audience)
+    if kind:
+        rows = rows.filter(kind=kind)
     return _to_problems(rows.order_by(*_ORDER)[offset : offset + limit])
 
 
@@ -152,7 +158,7 @@ def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[
     """Keep the topics to which `read_worst` gives this status."""
     of_scopes = Q(incarnation=None, tenant=OuterRef("namespace__tenant")) & ~IS_OUTLOOK
     of_scopes &= Q(namespace="") | Q(namespace=OuterRef("namespace__name"))
-    affecting = ProblemRow.objects.filter(Q(incarnation=OuterRef("pk")) | of_scopes, is_open=True)
+    affecting = _open().filter(Q(incarnation=OuterRef("pk")) | of_scopes)
 
     if status == "healthy":
         return topics.filter(~Exists(affecting))
@@ -170,13 +176,17 @@ def read_for_subscriptions(topic_names: Collection[str], names: Collection[str])
     return _to_problems(rows)
 
 
+def _open() -> QuerySet[ProblemRow]:
+    return ProblemRow.objects.filter(IS_KNOWN, is_open=True)
+
+
 def _current() -> QuerySet[ProblemRow]:
     exists = Exists(Topic.objects.filter(pk=OuterRef("incarnation")))
-    return ProblemRow.objects.filter(Q(incarnation=None) | exists, is_open=True)
+    return _open().filter(Q(incarnation=None) | exists)
 
 
 def _affecting(audience: Audience) -> QuerySet[ProblemRow]:
-    return ProblemRow.objects.filter(affects(audience), is_open=True)
+    return _open().filter(affects(audience))
 
 
 def affects(audience: Audience) -> Q:

@@ -225,6 +225,7 @@ def list_succeeded(topics: QuerySet[Topic], *, from_ms: int, to_ms: int, limit: 
     """List the successful operations of these topics that were requested in a time range, newest first."""
     rows = OperationRow.objects.filter(
         topic__in=topics,
+        kind__in=list(OperationKind),  # A later version may have further kinds.
         outcome=Outcome.SUCCEEDED,
         created_at__range=(to_datetime(from_ms), to_datetime(to_ms)),
     )

@@ -9,7 +9,7 @@ from django.db.models import Exists, OuterRef, Q, QuerySet
 from scalable.domain.diagnosis import SUBSCRIPTION_SUBJECT, Problem, ProblemKind
 from scalable.domain.problem_history import EndedProblem
 from scalable.metadata.clock import Milliseconds
-from scalable.metadata.diagnosis import ROWS_PER_STATEMENT, Audience, affects
+from scalable.metadata.diagnosis import IS_KNOWN, ROWS_PER_STATEMENT, Audience, affects
 from scalable.metadata.rows import update_rows
 from scalable.models import EndedProblem as EndedRow
 from scalable.models import Namespace, Tenant
@@ -69,7 +69,7 @@ def list_ended(
     audience: Audience, wanted: HistoryFilter, *, with_services: bool, limit: int, offset: int
 ) -> list[EndedProblem]:
     """Return a page of the entries that affect the audience. The one that ended last comes first."""
-    is_visible = affects(audience) & _is_of_present_resource()
+    is_visible = IS_KNOWN & affects(audience) & _is_of_present_resource()
     if with_services:
         is_visible |= Q(kind="service")
 

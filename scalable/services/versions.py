@@ -81,6 +81,12 @@ def list_older_processes(version: str) -> list[str]:
     )
 
 
+def has_newer_process() -> bool:
+    """Return whether a process of a later version is running."""
+    running = versions.read_running(within_seconds=RUNNING_SECONDS)
+    return any(is_older(VERSION, build) for _, build in running)
+
+
 def require_upgraded(version: str, *, feature: str) -> None:
     """Raise UpgradeIncomplete if a running process is older than `version`, and would ignore the feature."""
     if older := list_older_processes(version):

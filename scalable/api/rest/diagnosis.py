@@ -46,8 +46,7 @@ def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
 
     counts = dict.fromkeys(KINDS, 0)
     for (kind, _severity), count in diagnosis.counts.items():
-        if kind in counts:
-            counts[kind] += count
+        counts[kind] += count
 
     return {
         "status": diagnosis.status,

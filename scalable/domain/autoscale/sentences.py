@@ -200,16 +200,16 @@ def _describe_margin(margin: Json) -> str:
 def _fill(template: str, values: Json) -> str:
     current = values["current"] or 0
     threshold = values["threshold"] or 0
-    return template.format(
-        **values,
-        segments=_name(values["segmentIds"]),
-        consumer_count=_count(current, "consumer"),
-        lag=_format_seconds(current),
-        segment_count=_count(threshold, "segment"),
-        bucket_count=_count(threshold, "entry bucket"),
-        merge_count=_count(threshold, "merge"),
-        duration=_format_seconds(threshold),
-    )
+    phrases = {
+        "segments": _name(values["segmentIds"]),
+        "consumer_count": _count(current, "consumer"),
+        "lag": _format_seconds(current),
+        "segment_count": _count(threshold, "segment"),
+        "bucket_count": _count(threshold, "entry bucket"),
+        "merge_count": _count(threshold, "merge"),
+        "duration": _format_seconds(threshold),
+    }
+    return template.format_map({**values, **phrases})
 
 
 def _name(segment_ids: Sequence[int]) -> str:

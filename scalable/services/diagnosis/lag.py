@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from time import monotonic
 
-from msgspec import convert
+from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
 from scalable.domain.diagnosis import Finding, Problem, describe_lag
@@ -51,7 +51,7 @@ SCAN_CPU_SECONDS = 0.1
 def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Finding]:
     """`stored` are the lag problems of the last run."""
     last_explanations = {
-        (problem.incarnation, problem.subject): convert(problem.details, Explanation) for problem in stored
+        (problem.incarnation, problem.subject): _read_explanation(problem) for problem in stored
     }
 
     def find_last_check_ms(row: tuple[object, SubscriptionSummary]) -> int:
@@ -71,6 +71,14 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
                 explanation = _update_explanation(summary, lag, explanation, now_ms)
 
         yield describe_lag(resource, summary.name, lag, lag.update(explanation))
+
+
+def _read_explanation(problem: Problem) -> Explanation | None:
+    """Return None if a later version has stored a cause or an obstacle that this version does not know."""
+    try:
+        return convert(problem.details, Explanation)
+    except ValidationError:
+        return None
 
 
 def _update_explanation(

@@ -10,7 +10,7 @@ from scalable.domain.problem_history import has_changed
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
-from scalable.services import cluster
+from scalable.services import cluster, versions
 from scalable.services.diagnosis import history, silences
 from scalable.services.diagnosis.capacity import find_capacity_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
@@ -29,7 +29,7 @@ def diagnose() -> None:
         *find_capacity_problems(),
         *find_service_problems(cluster.check_health()),
     ]
-    _store(findings, KINDS, now_ms)
+    _store(findings, None, now_ms)
 
 
 def diagnose_services_if_stale() -> None:
@@ -40,13 +40,13 @@ def diagnose_services_if_stale() -> None:
 
 
 @transaction.atomic
-def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: int) -> None:
-    """Replace the problems of these kinds. Only rows that differ are written."""
+def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind] | None, now_ms: int) -> None:
+    """Replace the problems of these kinds, or of all kinds. Only rows that differ are written."""
     new_problems = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
     by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in new_problems}
 
     problem_metadata.lock()
-    previous = {stored.problem.key: stored for stored in problem_metadata.read_stored(kinds)}
+    previous = {stored.problem.key: stored for stored in _read_replaceable(kinds)}
     active_silences = silences.read_covering([problem for problem, _ in new_problems], now_ms=now_ms)
 
     changed: list[Stored] = []
@@ -75,3 +75,12 @@ def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind], now_ms: 
     problem_metadata.delete(stored.problem for stored in previous.values())
     history.record_ends(ended, now_ms=now_ms)
     webhooks.announce()
+
+
+def _read_replaceable(kinds: Collection[ProblemKind] | None) -> list[Stored]:
+    """Leave unknown kinds to the later version that stored them. After a rollback, this version ends them."""
+    rows = problem_metadata.read_stored(kinds)
+    known = [row for row in rows if row.problem.kind in KINDS]
+    if len(known) < len(rows) and versions.has_newer_process():
+        return known
+    return rows

@@ -121,6 +121,23 @@ def test_warning_that_becomes_critical_is_announced_once_more(receiver: Receiver
     assert list_events(receiver) == [("started", "a"), ("escalated", "a")]
 
 
+@pytest.mark.parametrize("format_name", ["json", "slack"])
+def test_notification_of_a_later_version_is_sent_as_stored(receiver: Receiver, format_name: str) -> None:
+    create(receiver, format=format_name)
+    start("a")
+    start("b", kind="weather")
+    Webhook.objects.update(kinds=["lag", "weather"])
+    delivery.announce()
+    stored: Any = WebhookDelivery.objects.get().problem
+    WebhookDelivery.objects.update(problem=stored | {"kind": "weather", "summary": "It rains.", "wind": 3})
+
+    send()
+
+    (payload,) = receiver.payloads
+    assert "It rains." in str(payload)
+    assert Rest().json(f"{HOOK}/deliveries")["deliveries"][0]["state"] == "delivered"
+
+
 def test_slack_message_cannot_mention_anyone(receiver: Receiver) -> None:
     create(receiver, format="slack")
     start("public/default/<!channel>", summary="<@U1> lags.", subject="<!here>")

@@ -60,3 +60,14 @@ def test_load_above_the_threshold_is_not_given_as_the_reason_for_a_merge() -> No
     summary = summarize(snapshot(2, None, RECOMMENDED, peaks=peaks, last_merge_at_ms=NOW_MS))
     assert summary["reasons"] == ["The cooldown after the last merge has not ended."]
     assert "has reached 9,999 msg/s, too much to merge" in summary["notes"][-1]
+
+
+def test_decision_of_a_later_version_is_described_by_its_codes() -> None:
+    guard = Guard(GuardCode.DISABLED, "weather").to_json() | {"guard": "RAIN", "duration": 5}
+    fired = guard | {"metric": "wind"}
+    move = {"action": "MOVE", "segmentIds": [1], "fired": fired}
+
+    summary = add_summary({**move, "actions": [move], "heldBy": [guard]})["summary"]
+
+    assert summary["title"] == "Move segment 1"
+    assert summary["reasons"] + summary["notes"] == ["The rule weather applies.", "The guard RAIN applies."]

@@ -83,7 +83,10 @@ export function openWebhook(webhook) {
         name: "kinds",
         label: "Kinds of problem",
         type: "checkboxes",
-        options: KINDS,
+        // Saving must keep a kind that only a later version knows.
+        options: Object.fromEntries(
+          [...Object.keys(KINDS), ...(webhook?.kinds ?? [])].map((kind) => [kind, KINDS[kind] ?? kind]),
+        ),
         value: webhook?.kinds,
         help: "Select none to report all of them.",
       },

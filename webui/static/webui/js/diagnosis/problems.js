@@ -38,7 +38,7 @@ export const problemTitle = (problem) => problem.title ?? KIND_LABELS[problem.ki
  */
 export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
-  const label = CAUSE_LABELS[problem?.details.cause] ?? KIND_LABELS[status];
+  const label = CAUSE_LABELS[problem?.details.cause] ?? KIND_LABELS[status] ?? problem?.title;
   const element = problem ? pill(label, severityTone(problem.severity)) : pill("Unknown");
   element.title = problem?.summary ?? "Topics have not been diagnosed recently.";
   return element;

@@ -79,8 +79,8 @@ function componentName({ kind, name, status }) {
   return h(
     "div",
     { class: "row nowrap" },
-    badge(KINDS[kind].icon, status === "healthy" ? "accent" : tone(status)),
-    h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind].label)),
+    badge(KINDS[kind]?.icon ?? "server", status === "healthy" ? "accent" : tone(status)),
+    h("div", {}, h("b", {}, name), h("p", { class: "muted small" }, KINDS[kind]?.label ?? kind)),
   );
 }
 

@@ -97,7 +97,7 @@ function actions(webhook) {
 }
 
 /** @param {Api.Webhook} webhook */
-const describeKinds = ({ kinds }) => kinds.map((kind) => KINDS[kind]).join(", ") || "All";
+const describeKinds = ({ kinds }) => kinds.map((kind) => KINDS[kind] ?? kind).join(", ") || "All";
 
 const table = localTable(byId("webhooks"), {
   label: "Webhooks",

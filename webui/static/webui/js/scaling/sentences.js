@@ -51,7 +51,8 @@ export function describeDecision(decision) {
 }
 
 function appearance({ action, summary, rejected = [] }) {
-  if (action) return { icon: KINDS[action].icon, tone: rejected.length > 0 ? "danger" : "accent" };
+  if (action)
+    return { icon: KINDS[action]?.icon ?? "gauge", tone: rejected.length > 0 ? "danger" : "accent" };
   if (summary.blocked) return { icon: "pause", tone: "warning" };
   return summary.guard ? { icon: "clock", tone: "accent" } : { icon: "check", tone: "success" };
 }

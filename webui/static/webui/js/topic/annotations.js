@@ -61,7 +61,10 @@ function content({ items, isTruncated }) {
  * The charts of one subscription do not show the problems of the others.
  * @param {Api.Annotation} annotation
  */
-function isRelevant({ subscription }) {
+function isRelevant({ kind, subscription }) {
+  // During an upgrade, a node can be newer than this page.
+  if (!Object.hasOwn(ANNOTATION_KINDS, kind)) return false;
+
   const selected = params.get("subscription");
   return !subscription || !selected || subscription === selected;
 }
