@@ -2,7 +2,7 @@
 
 import re
 
-VERSION = "0.5.0"
+VERSION = "0.5.1"
 OLDEST_COMPATIBLE_VERSION = "0.4.0"
 """Usually the first release of the previous minor version."""
 
