@@ -2,9 +2,11 @@
 
 import re
 
-VERSION = "0.5.1"
-OLDEST_COMPATIBLE_VERSION = "0.4.0"
-"""Usually the first release of the previous minor version."""
+VERSION = "0.6.0"
+OLDEST_COMPATIBLE_VERSION = "0.5.1"
+"""The oldest release that can share a database with this one."""
+OLDEST_SERVER_VERSION = "0.5.0"
+"""The oldest release that the SDK connects to, and that a replicator sends to."""
 
 
 def is_older(version: str, other: str) -> bool:

@@ -22,8 +22,8 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-COMMIT = "ebc741ff"
-SIDES = (f"0.4.1 ({COMMIT})", "Now")
+COMMIT = "e1056669"
+SIDES = (f"0.5.1 ({COMMIT})", "Now")
 ROOT = Path(__file__).resolve().parents[2]
 
 
