@@ -37,7 +37,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.failover import TopicDescription
 from scalable.domain.names import TopicName
-from scalable.domain.replication import LinkState, subscription_name
+from scalable.domain.replication import OLDEST_PEER_VERSION, PEER_TOO_OLD, LinkState, subscription_name
 from scalable.domain.versions import VERSION
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
@@ -85,6 +85,10 @@ TRANSIENT_STATUSES = frozenset({408, 429, 500, 502, 503, 504})
 
 class PeerUnreachable(Exception):
     """The peer did not answer, or asked for a retry. The request may have taken effect."""
+
+
+class PeerTooOld(Exception):
+    """A process of the peer is older than `OLDEST_PEER_VERSION`."""
 
 
 class ErrorBody(msgspec.Struct):
@@ -147,7 +151,7 @@ def _http_client(peer: PeerConnection) -> httpx.Client:
         headers={"Authorization": f"Bearer {peer.token}"},
         transport=httpx.HTTPTransport(
             verify=peer.ssl_context(),
-            # A node with many idle connections, or of version 0.4, closes one after five seconds.
+            # A node with many idle connections closes one after five seconds.
             limits=httpx.Limits(keepalive_expiry=2),
             socket_options=[(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],
             trust_env=False,
@@ -243,10 +247,6 @@ CHECK_SECONDS = 15.0
 """How often an idle link reports that the peer is complete, and checks that it has lost nothing."""
 DESCRIBE_SECONDS = 10.0
 """How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
-FULL_PROTOCOL_VERSION = "0.5.0"
-"""The first version that understands every field of a shipment and a progress report."""
-UPGRADE_CHECK_SECONDS = 60.0
-"""How often a link to an older peer opens again, to notice an upgrade."""
 EXCHANGE_SECONDS = 1.0
 """How often a link exchanges the progress of replicated subscriptions."""
 SHIPMENT_SECONDS = 2.0
@@ -271,7 +271,6 @@ class PeerState:
     source: SourceState
     sign: Callable[[SourceState], str]
     cursors: LinkCursors
-    opened_at: float
     peer_lineage_id: str
     scale: int = 1
     """The factor by which a shipment may exceed the smallest size."""
@@ -281,12 +280,6 @@ class PeerState:
     """The description of the topic that the peer has."""
     describe_at: float | None = None
     """When to look for changes to the description, or None to look at once."""
-
-    @property
-    def is_outdated(self) -> bool:
-        """Whether the peer may have been upgraded since it announced an older version."""
-        is_older = not self.replica.supports(FULL_PROTOCOL_VERSION)
-        return is_older and time.monotonic() - self.opened_at >= UPGRADE_CHECK_SECONDS
 
     @property
     def seconds_until_check(self) -> float:
@@ -350,7 +343,7 @@ class LinkReplicator:
         self._state = None
 
         try:
-            if state is None or state.is_outdated:
+            if state is None:
                 state = self._open()
             if time.monotonic() >= self._exchange_at:
                 self._exchange_progress(state)
@@ -360,6 +353,8 @@ class LinkReplicator:
             raise
         except PeerUnreachable as error:
             return self._fail(LinkState.UNREACHABLE, str(error))
+        except PeerTooOld:
+            return self._fail(LinkState.STOPPED, PEER_TOO_OLD)
         except ScalableError as error:
             return self._handle_rejection(error)
         except Exception:
@@ -385,6 +380,8 @@ class LinkReplicator:
         age_seconds = links.read_lease_age_seconds(self.lease)
         request = describe_replica(topic, registered_peer, recreate=is_new, link_age_seconds=age_seconds)
         replica = peer.open(request)
+        if not replica.supports(OLDEST_PEER_VERSION):
+            raise PeerTooOld
 
         sign = partial(outbound.sign, read_signing_key(), registered_peer.lineage_id)
         source = run_on_timeline(current_timeline(), lambda: outbound.resume_link(self.lease, replica, sign))
@@ -395,7 +392,6 @@ class LinkReplicator:
             source=source,
             sign=sign,
             cursors=LinkCursors(self.lease),
-            opened_at=time.monotonic(),
             peer_lineage_id=registered_peer.lineage_id,
         )
 
@@ -412,8 +408,7 @@ class LinkReplicator:
 
     def _find_new_description(self, state: PeerState) -> TopicDescription | None:
         """Return the topic's description if it is due for a check, and the peer has another one."""
-        is_due = state.describe_at is None or time.monotonic() >= state.describe_at
-        if not is_due or not state.replica.supports(FULL_PROTOCOL_VERSION):
+        if state.describe_at is not None and time.monotonic() < state.describe_at:
             return None
 
         state.describe_at = time.monotonic() + DESCRIBE_SECONDS
@@ -425,7 +420,6 @@ class LinkReplicator:
             state.peer.name,
             partial(state.peer.post, "progress"),
             peer_lineage_id=state.peer_lineage_id,
-            with_activity=state.replica.supports(FULL_PROTOCOL_VERSION),
         )
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
@@ -442,7 +436,6 @@ class LinkReplicator:
                 self._describe(state)
 
             if has_advanced or not state.seconds_until_check:
-                self._adapt_targets(state, outbound)
                 state.ship(outbound)
                 state.checked_at = time.monotonic()
         except ReplicationRejected as error:
@@ -463,27 +456,6 @@ class LinkReplicator:
             return self._delay_seconds
         delay_seconds = self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
         return min(delay_seconds, max(MIN_DELAY_SECONDS, state.seconds_until_check))
-
-    def _adapt_targets(self, state: PeerState, outbound: Outbound) -> None:
-        """Send redriven batches without their targets, unless the peer can store those."""
-        if state.replica.supports(FULL_PROTOCOL_VERSION):
-            return
-        if not any(batch.target for batch in outbound.batches):
-            return
-
-        # The peer may have finished its upgrade since the link was opened.
-        topic = topics.read_incarnation(self.lease.incarnation)
-        registered_peer = peers.read(self.lease.peer)
-        current_replica = state.peer.open(describe_replica(topic, registered_peer, recreate=False))
-        state.replica = replace(state.replica, server_version=current_replica.server_version)
-
-        if not state.replica.supports("0.5.0"):
-            logger.warning(
-                "All subscriptions of %s on peer %s get its redriven messages, because the peer runs 0.4",
-                topic.name,
-                self.lease.peer,
-            )
-            outbound.batches = [replace(batch, target=None) for batch in outbound.batches]
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         """Return the link's cursors by segment id, and the content of the next shipment."""
@@ -512,10 +484,9 @@ class LinkReplicator:
             scale=state.scale,
         )
 
-        if state.replica.supports(FULL_PROTOCOL_VERSION):
-            outbound.completeness = measure_completeness(
-                incarnation, layout, outbound.reached, cursors, read_at_ms=read_at_ms
-            )
+        outbound.completeness = measure_completeness(
+            incarnation, layout, outbound.reached, cursors, read_at_ms=read_at_ms
+        )
         return cursors, outbound
 
     def _report(self, outbound: Outbound) -> None:

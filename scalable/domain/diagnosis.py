@@ -11,7 +11,7 @@ from msgspec import to_builtins
 from scalable.domain.failover import SETTINGS_FIX, Difference
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaKeeper, QuotaUsage
-from scalable.domain.replication import LinkState, find_peer
+from scalable.domain.replication import OLDEST_PEER_VERSION, LinkState, find_peer
 from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
@@ -374,7 +374,7 @@ def _describe_job(job: StreamJob) -> tuple[str, str]:
 
 
 def _describe_idle_replicated(sharing: Sharing) -> tuple[str, str]:
-    """Advise consumers only if no peer can have any. The cause stays `no_consumers`, which 0.4 can read."""
+    """Advise consumers only if no peer can have any."""
     warning = f"Clearing the backlog would discard its messages on {_join(sharing.peer_names)} too."
 
     if peer := sharing.active_peer:
@@ -786,6 +786,7 @@ class LinkFacts(NamedTuple):
     lag_ms: int
     quota_ratio: float
     missed: int | None
+    is_peer_too_old: bool = False
 
 
 def describe_link(
@@ -797,7 +798,13 @@ def describe_link(
     behind = f"Replication to {peer} is {_duration(link.lag_ms)} behind"
     severity: Severity = "critical"
 
-    if link.state is LinkState.STOPPED:
+    if link.state is LinkState.STOPPED and link.is_peer_too_old:
+        cause = "stopped"
+        summary = (
+            f"Replication to {peer} has stopped, because it runs a version before {OLDEST_PEER_VERSION}."
+        )
+        fix = f"Upgrade {peer}, and the link continues by itself. It keeps its backlog, up to its quota."
+    elif link.state is LinkState.STOPPED:
         cause = "stopped"
         summary = f"Replication to {peer} has stopped, because the peer rejected a request."
         fix = "Correct what the link's reason names, and resume it. A skipped message never reaches the peer."
@@ -863,15 +870,6 @@ def describe_loss(resource: Resource, ranges: Sequence[LostRange], *, peers: Seq
         "ranges": [lost_range.to_json() for lost_range in ranges[:MAX_LOST_RANGES]],
     }
     return Finding("loss", "critical", resource, summary, fix, details)
-
-
-def describe_missing_schemas(resource: Resource) -> Finding:
-    summary = "Version 0.1 migrated messages without their schemas, so consumers can decode wrong values."
-    fix = (
-        "Migrate the source again under a new name, and read only the messages that you still need from that"
-        " topic. Its subscriptions would repeat finished work. This problem ends when the old copies expire."
-    )
-    return Finding("migration", "critical", resource, summary, fix, {"cause": "schemas_missing"})
 
 
 def _join(names: Sequence[str]) -> str:

@@ -182,7 +182,7 @@ class Replica(NamedTuple):
     """This installation's side of a topic, and what one source has said about its own.
 
     Every message that the source confirmed before `complete_at_ms` is here, unless it is in a gap.
-    A source before version 0.5 sends neither that time nor a `description`.
+    That time and the `description` are None until the link has sent them.
     """
 
     source: str
@@ -236,7 +236,7 @@ def _check_completeness(replica: Replica, now_ms: int) -> Iterator[Risk]:
     complete_at_ms = replica.complete_at_ms
     if complete_at_ms is None or replica.description is None:
         summary = f"{source} has not said up to which time the topic is complete."
-        yield Risk("unknown", summary, "Upgrade both installations to 0.5, and check that the link runs.")
+        yield Risk("unknown", summary, f"Check that the link runs on {source}.")
     elif complete_at_ms > now_ms:
         summary = "The clock here was set back, so the age of the last shipment is not known."
         yield Risk("unknown", summary, "Wait for the next shipment.")

@@ -31,6 +31,11 @@ MAX_PEERS = 32
 SHORT_ID_CHARACTERS = 8
 
 
+OLDEST_PEER_VERSION = "0.5.0"
+PEER_TOO_OLD = f"The peer runs a version before {OLDEST_PEER_VERSION}. Upgrade all of its processes."
+"""The reason of a link that has stopped until its peer is upgraded."""
+
+
 class LinkState(StrEnum):
     """The state of a link. A replicator records the first three, and the others are derived."""
 

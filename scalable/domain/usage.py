@@ -62,7 +62,6 @@ class NodeUsage:
     Attributes:
         cpu_ratio: The CPU use as a fraction of one core.
         cpu_limit_cores: What the node can use: one core, or its control group's quota if that is lower.
-            Version 0.4 reports neither this nor the following attributes.
         load_ratio: How much of its capacity the node has used recently. See `RecentWork`.
         main_source: The `LoadSource` of most of that work, if one stands out.
     """

@@ -75,15 +75,8 @@ def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
     return ExpressionWrapper(oldest, output_field=DateTimeField())
 
 
-def _dump_usage(usage: NodeUsage) -> dict[str, Any]:
-    stored: dict[str, Any] = msgspec.to_builtins(usage)
-    # Version 0.4 fails to list the nodes if one rate is null, but it ignores keys that it does not know.
-    if stored["database"] and None in stored["database"].values():
-        stored |= {"database": None, "partial_database": stored["database"]}
-    return stored
-
-
 def _load_usage(stored: dict[str, Any]) -> NodeUsage:
+    # A node of 0.5 uses another key if one of the database's rates is unknown.
     database = stored.get("partial_database", stored["database"])
     return msgspec.convert(stored | {"database": database}, NodeUsage)
 
@@ -94,7 +87,7 @@ def write_heartbeat(
     """Record a heartbeat, registering the node if it is new."""
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
-    row.usage = _dump_usage(usage) if usage else None
+    row.usage = msgspec.to_builtins(usage) if usage else None
 
     Node.objects.bulk_create(
         [row], update_conflicts=True, unique_fields=["id"], update_fields=["url", "heartbeat_at", "usage"]

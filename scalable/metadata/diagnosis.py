@@ -106,7 +106,7 @@ def write(changed: Sequence[Stored]) -> None:
             pk=problem.problem_id,
             found_at_ms=found_at_ms,
             is_open=is_open,
-            **_dump(problem),
+            **{name: getattr(problem, name) for name in _COLUMNS},
         )
         for problem, found_at_ms, is_open in changed
     ]
@@ -215,21 +215,9 @@ def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:
     return [_load(row) for row in values]
 
 
-# The diagnosis of version 0.4 fails on a lag problem whose cause it does not know, but ignores other keys.
-_PAUSED_DETAILS = {"cause": "paused"}
-_STORED_PAUSED_DETAILS = {"cause": "no_consumers", "isPaused": True}
-
-
-def _dump(problem: Problem) -> dict[str, Any]:
-    values = {name: getattr(problem, name) for name in _COLUMNS}
-    if problem.kind == "lag" and problem.details == _PAUSED_DETAILS:
-        values["details"] = _STORED_PAUSED_DETAILS
-    return values
-
-
 def _load(values: dict[str, Any]) -> Problem:
-    if values["details"] == _STORED_PAUSED_DETAILS:
-        values = values | {"details": _PAUSED_DETAILS}
+    if values["details"].get("isPaused"):  # A worker of 0.5 stores a forgotten pause as `no_consumers`.
+        values = values | {"details": {"cause": "paused"}}
     return Problem(**values)
 
 
@@ -467,13 +455,18 @@ def read_links() -> list[tuple[Watched, LinkFacts]]:
     links = ReplicationLink.objects.filter(Q(state="stopped") | Q(lag_seconds__gt=0) | Q(gaps__isnull=False))
     topic_columns = (f"topic__{column}" for column in _TOPIC_COLUMNS)
     rows: Any = links.values_list(
-        *topic_columns, "peer__name", "lag_seconds", "backlog_bytes", "backlog_quota_bytes"
+        *topic_columns, "peer__name", "reason", "lag_seconds", "backlog_bytes", "backlog_quota_bytes"
     ).annotate(status=LINK_STATE, missed=Sum("gaps__messages"))
 
     topic_links = []
-    for *topic, peer, lag_seconds, backlog_bytes, quota_bytes, state, missed in rows:
+    for *topic, peer, reason, lag_seconds, backlog_bytes, quota_bytes, state, missed in rows:
         link = LinkFacts(
-            peer, LinkState(state), round(lag_seconds * 1000), backlog_bytes / quota_bytes, missed
+            peer=peer,
+            state=LinkState(state),
+            lag_ms=round(lag_seconds * 1000),
+            quota_ratio=backlog_bytes / quota_bytes,
+            missed=missed,
+            is_peer_too_old=reason == replication.PEER_TOO_OLD,
         )
         topic_links.append((_to_watched(topic), link))
     return topic_links

@@ -124,9 +124,6 @@ _LOCK_TOPICS = (
 
 # `is_material` applies `scalable.domain.load.exceeds_change` to each rate. The lower bound avoids an
 # underflow, which is an error in PostgreSQL.
-#
-# A report without a node share comes from version 0.4 or has samples of it. The last share then follows the
-# message rates, so that it neither counts as zero nor outlives the traffic.
 _COMPARE = """
 WITH compared AS (
     SELECT r.*, l.id AS load_id, l.as_of_ms,
@@ -139,9 +136,7 @@ WITH compared AS (
            (r."trendRates", r."trendSlopes") IS DISTINCT FROM (l.trend_rates, l.trend_slopes)
            AS has_new_trend,
            coalesce(abs(r."nodeShare" - l.node_share) >= 0.01, r."nodeShare" IS NOT NULL) AS has_new_share,
-           round(1000 * r."nodeShare") / 1000 AS measured_share,
-           round(1000 * l.node_share * round(r."msgRateIn" + r."msgRateOut")
-                 / greatest(round(l.msg_rate_in + l.msg_rate_out), 1)) / 1000 AS scaled_share
+           round(1000 * r."nodeShare") / 1000 AS measured_share
       FROM json_to_recordset(%(loads)s::json) AS r (
                incarnation bigint, "segmentId" bigint, "msgRateIn" float8, "bytesRateIn" float8,
                "msgRateOut" float8, "bytesRateOut" float8, "trendRates" float8[], "trendSlopes" float8[],
@@ -164,7 +159,7 @@ _WRITE_LOADS = f"""
                                       bytes_rate_out, trend_rates, trend_slopes, node_share, as_of_ms,
                                       modified_at)
     SELECT incarnation, "segmentId", "msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut",
-           "trendRates", "trendSlopes", coalesce(measured_share, scaled_share), %(as_of_ms)s, %(now)s
+           "trendRates", "trendSlopes", measured_share, %(as_of_ms)s, %(now)s
       FROM changed WHERE is_material
     ON CONFLICT (topic_id, segment_id) DO UPDATE
        SET msg_rate_in = excluded.msg_rate_in, bytes_rate_in = excluded.bytes_rate_in,

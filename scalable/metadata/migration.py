@@ -30,7 +30,6 @@ from scalable.models import MigrationPage, TopicMigration
 from scalable.utils import prepared
 
 MAX_FINISHED = 1_000
-_LACKS_SCHEMAS = Q(state=MigrationState.COMPLETED, details__warnings__icontains="The source has a schema.")
 
 
 @dataclass(slots=True)
@@ -135,11 +134,6 @@ def page(*, limit: int, offset: int) -> list[MigrationRecord]:
 
 def unfinished() -> list[MigrationRecord]:
     return [_to_record(row) for row in TopicMigration.objects.filter(ended_at=None)]
-
-
-def list_without_schemas() -> list[MigrationRecord]:
-    """Return the migrations that version 0.1 completed without the source's schemas."""
-    return [_to_record(row) for row in TopicMigration.objects.filter(_LACKS_SCHEMAS)]
 
 
 def take_over(incarnation: int) -> MigrationRecord:

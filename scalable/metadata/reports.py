@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.db.models import Count, Max, Q, QuerySet, Sum
-from msgspec import structs
 
 from scalable.domain.reports import Order, TopicDay
 from scalable.models import DailyReport, LoadGap, Topic, TopicReport
@@ -16,8 +15,7 @@ ROWS_PER_STATEMENT = 200
 KEPT_GAP_DAYS = 1_000
 _SUMMED = ("messages", "overloaded_minutes")
 _RETIRED_COLUMNS = dict.fromkeys(("segment_hours", "needed_hours", "saved_hours"), 0)
-_RETIRED_FIELDS = {**_RETIRED_COLUMNS, "peak_demand": 0, "late_minutes": 0}
-"""Processes of version 0.4 require these."""
+"""Nothing reads these, but they can be dropped only when no worker of 0.5 writes them."""
 _ORDERS: Mapping[Order, str] = {
     "messages": "messages",
     "peakLoad": "peak_load",
@@ -59,7 +57,7 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
         TopicReport(
             report=stored,
             topic_id=day.incarnation,
-            content=msgspec.json.encode({**structs.asdict(day), **_RETIRED_FIELDS}).decode(),
+            content=msgspec.json.encode(day).decode(),
             **_RETIRED_COLUMNS,
             **{name: getattr(day, name) for name in ("peak_load", *_SUMMED)},
         )

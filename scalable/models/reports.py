@@ -45,7 +45,7 @@ class TopicReport(models.Model):
     messages = models.FloatField()
     peak_load = models.FloatField()
     overloaded_minutes = models.FloatField()
-    # Only version 0.4 reads these three.
+    # Unused, but workers of 0.5 still write these three.
     segment_hours = models.FloatField()
     needed_hours = models.FloatField()
     saved_hours = models.FloatField()
@@ -56,10 +56,7 @@ class TopicReport(models.Model):
 
 
 class TopicVerdict(models.Model):
-    """A report's advice for a topic, or the reason why it has none. `content` and `topic` are as above.
-
-    `day` is no foreign key, because version 0.4 deletes reports without knowing this table.
-    """
+    """A report's advice for a topic, or the reason why it has none. `content` and `topic` are as above."""
 
     day = models.DateField(db_index=True)
     topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="verdicts", db_constraint=False)

@@ -54,9 +54,6 @@ def export_policies() -> PolicyExport:
 def list_verdicts(*, subject: Subject, selector: TopicSelector, report: ReportRecord) -> Verdicts:
     """Return the verdicts on the topics that the caller may look up, unless their policy has changed."""
     verdicts = Verdicts([], [])
-    if report.replayed_from_ms is None:  # Version 0.4 may have replaced a report that had verdicts.
-        return verdicts
-
     topics = selector.select(authorization.visible_scopes(subject=subject))
     for has_advice in (True, False):
         stored = advice.list_verdicts(topics, report.day, has_advice=has_advice, limit=MAX_LISTED_TOPICS)

@@ -26,7 +26,6 @@ from scalable.metadata import autoscale, namespaces, overrides, retention, topic
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.overrides import Overrides, Switch
 from scalable.services import audit, limits
-from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
 
@@ -76,7 +75,7 @@ def admit_windows(
 ) -> dict[str, Any]:
     """Check the one-time schedules of a parsed override that replaces `stored`, and return what to store.
 
-    Raises ScalingWindowEnded, MalformedPolicy, PolicyInvalid or UpgradeIncomplete.
+    Raises ScalingWindowEnded, MalformedPolicy or PolicyInvalid.
     """
     other_fields = {name: value for name, value in override.items() if name != "oneTimeSchedules"}
     schedules = read_one_time_schedules(override)
@@ -90,9 +89,6 @@ def admit_windows(
 
     now_ms = milliseconds(database_now())
     admitted = admit_one_time_schedules(schedules, stored=previous, max_segments=max_segments, now_ms=now_ms)
-    has_new_schedule = not set(admitted) <= set(previous)
-    if has_new_schedule:
-        require_upgraded("0.5.0", feature="A scaling window for one date")
     return {**other_fields, "oneTimeSchedules": msgspec.to_builtins(admitted)}
 
 
@@ -105,12 +101,9 @@ def set_auto_scale_policy(
     Only a topic has an epoch. A `limited` caller cannot raise `maxSegments` past the namespace's limit.
 
     Raises TopicNotFound, NamespaceNotFound, EpochMismatch, UnknownField, MalformedPolicy, PolicyInvalid,
-    ScalingWindowEnded, LimitExceeded or UpgradeIncomplete.
+    ScalingWindowEnded or LimitExceeded.
     """
-    parsed = parse_override(override)
-    if "splitNodeShareThreshold" in parsed:
-        require_upgraded("0.5.0", feature="The policy field splitNodeShareThreshold")
-    _write_policy(scope, parsed, expected_epoch, limited=limited)
+    _write_policy(scope, parse_override(override), expected_epoch, limited=limited)
 
 
 def remove_auto_scale_policy(*, scope: SettingScope, expected_epoch: int | None = None) -> None:

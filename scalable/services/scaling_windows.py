@@ -83,8 +83,8 @@ def _describe(scope: SettingScope | None, schedule: Schedule, is_enabled: bool, 
 def set_window(*, scope: SettingScope, schedule: Schedule, replaces: str | None = None) -> None:
     """Add a window, in place of any with the same name and of the one whose id is `replaces`.
 
-    Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy,
-    PolicyInvalid or UpgradeIncomplete.
+    Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy
+    or PolicyInvalid.
     """
     _replace(scope, replaces, schedule)
 

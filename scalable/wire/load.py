@@ -34,7 +34,7 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True, rename="camel", omit_def
     segment's hash range. The range is inclusive, and absent if the segment has been pruned.
 
     `node_us` is the CPU time of the work that would move with the segment, divided by the node's CPU limit in
-    cores. Version 0.4 and the pollers of attached clusters do not measure it.
+    cores. The pollers of attached clusters do not measure it.
     """
 
     topic: str

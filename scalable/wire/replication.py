@@ -3,7 +3,7 @@
 from typing import Annotated, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import Meta, Struct
 
 from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES
 from scalable.domain.failover import TopicDescription
@@ -61,7 +61,7 @@ class ReplicaState(msgspec.Struct, frozen=True, rename="camel"):
 class SourceBatch(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A batch as the source stores it. `keyless_hash` routes it if it has neither keys nor a routing hash.
 
-    `target` is the subscription for which it was redriven. Only a peer from 0.5 on gets it.
+    `target` is the subscription for which it was redriven.
     """
 
     segment_id: Number
@@ -86,7 +86,7 @@ class Shipment(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
     `starts` has, by segment id, the offset from which the batches leave no message out. An advance of the
     position that does not start there is a gap. `schemas` has those that the batches use, by the source's
-    version. The peer keeps the last `completeness` and `description`, which are new in 0.5.
+    version. The peer keeps the last `completeness` and `description`.
     """
 
     lineage_id: Identifier
@@ -162,8 +162,7 @@ class ProgressReport(_Document, kw_only=True):
 
     `timelines` has, by installation id, the sender's timeline and those from which it has received messages.
     `conflicts` explains, by name, which subscriptions of the previous report the sender has ignored.
-    `activity` describes their consumers, by name. A request has it only if the receiver runs 0.5 or later,
-    and a response only if the request had it.
+    `activity` describes their consumers, by name.
     """
 
     lineage_id: Identifier
@@ -171,9 +170,7 @@ class ProgressReport(_Document, kw_only=True):
     timelines: dict[Text, Bigint]
     subscriptions: Annotated[list[SubscriptionProgress], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
     conflicts: dict[Text, Text]
-    activity: Annotated[dict[Text, Activity], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)] | UnsetType = (
-        UNSET
-    )
+    activity: Annotated[dict[Text, Activity], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
 
 
 class ProgressRequest(_Document, kw_only=True):

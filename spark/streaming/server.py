@@ -7,7 +7,6 @@ from typing import Any
 
 from scalable.client import Admin
 from scalable.client.credentials import Token
-from scalable.domain.errors import MalformedLoadReport
 
 LOADS_PER_REQUEST = 2_000
 ROLLUPS_PER_REQUEST = 1_000
@@ -40,12 +39,7 @@ class Server:
         report = {**self._identity, "watermarkMs": watermark_ms}
         for start in range(0, len(loads), LOADS_PER_REQUEST):
             chunk = loads[start : start + LOADS_PER_REQUEST]
-            try:
-                self.admin.report_loads({**report, "loads": chunk})
-            except MalformedLoadReport:
-                # A node of version 0.4 rejects this field, and any request can reach one during an upgrade.
-                chunk = [{name: load[name] for name in load if name != "nodeShare"} for load in chunk]
-                self.admin.report_loads({**report, "loads": chunk})
+            self.admin.report_loads({**report, "loads": chunk})
 
     def post_progress(self, query: str, query_id: str, progress: Mapping[str, Any]) -> None:
         """Report a finished micro-batch. For the rates query, this moves the autoscaler's watermark."""

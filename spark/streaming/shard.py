@@ -51,7 +51,7 @@ _SAMPLE = np.dtype(
     ]
 )
 _OPTIONAL_COLUMNS = frozenset({"reported_share", "node_us"})
-"""These are stored apart from their records, so that version 0.4 and this one read each other's state."""
+"""These are stored apart from their records, and an old checkpoint can lack them."""
 _LOAD_FIELDS = ("topic", "incarnation", "segmentId", *METRICS, "trendRates", "trendSlopes", "nodeShare")
 
 

@@ -28,7 +28,6 @@ from scalable.domain.errors import (
     ScalingWindowEnded,
     SegmentsProtected,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.autoscale import DecisionRecord
@@ -149,7 +148,6 @@ def _serialize_run(run: PolicyRun) -> rest.PolicyRun:
         MalformedPolicy,
         PolicyInvalid,
         ScalingWindowEnded,
-        UpgradeIncomplete,
     ],
     attached=True,
     read_only=True,
@@ -184,7 +182,6 @@ def get_policy(topic: TopicName) -> dict[str, Any] | None:
         ScalingWindowEnded,
         EpochMismatch,
         LimitExceeded,
-        UpgradeIncomplete,
     ],
     audit="topic.policy",
     attached=True,
@@ -229,7 +226,6 @@ def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
         PolicyInvalid,
         ScalingWindowEnded,
         LimitExceeded,
-        UpgradeIncomplete,
     ],
     audit="namespace.policy",
     attached=True,
@@ -256,7 +252,7 @@ def get_effective_namespace_policy(namespace: NamespaceName) -> rest.EffectivePo
 @api.post(
     f"{NAMESPACE_POLICY}/preview",
     Permission.LOOKUP,
-    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, ScalingWindowEnded, UpgradeIncomplete],
+    errors=[NamespaceNotFound, MalformedPolicy, PolicyInvalid, ScalingWindowEnded],
     attached=True,
     read_only=True,
     replayable=False,

@@ -14,7 +14,6 @@ from scalable.domain.errors import (
     SubscriptionNotPausable,
     SubscriptionReserved,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.pauses import Pause
@@ -37,7 +36,7 @@ class PauseQuery(Query):
 @api.post(
     f"{SUBSCRIPTION}/pause",
     Permission.CONSUME,
-    errors=[*ERRORS, SubscriptionNotPausable, SubscriptionReserved, UpgradeIncomplete, PauseUnconfirmed],
+    errors=[*ERRORS, SubscriptionNotPausable, SubscriptionReserved, PauseUnconfirmed],
     audit="subscription.pause",
 )
 def pause_subscription(

@@ -11,7 +11,6 @@ from scalable.domain.errors import (
     ScalingWindowEnded,
     ScalingWindowNotFound,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope
 from scalable.services import scaling_windows
@@ -65,7 +64,6 @@ class SetWindowQuery(Query):
         ScalingWindowEnded,
         MalformedPolicy,
         PolicyInvalid,
-        UpgradeIncomplete,
     ],
     audit="topic.policy",
     attached=True,

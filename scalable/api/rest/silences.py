@@ -17,7 +17,6 @@ from scalable.domain.errors import (
     TenantNotFound,
     TooManySilences,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.silences import (
     CLUSTER,
@@ -75,7 +74,7 @@ class SilencesBody(Body):
 @api.post(
     SILENCES,
     Permission.AUTHENTICATED,
-    errors=[Forbidden, TenantNotFound, NamespaceNotFound, TopicNotFound, TooManySilences, UpgradeIncomplete],
+    errors=[Forbidden, TenantNotFound, NamespaceNotFound, TopicNotFound, TooManySilences],
     audit="silence.create",
 )
 def create_silences(body: SilencesBody, subject: Subject) -> rest.SilenceList:

@@ -62,7 +62,6 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNameReserved,
     TopicNotFound,
-    UpgradeIncomplete,
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -868,7 +867,6 @@ class RedriveQuery(DeadLetterQuery):
 
 
 REDRIVE_ERRORS = (
-    UpgradeIncomplete,
     TopicNotFound,
     TopicDeleted,
     SubscriptionNotFound,

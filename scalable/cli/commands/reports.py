@@ -95,9 +95,9 @@ def recommendations(invocation: Invocation, admin: Admin, target: Target | None,
     columns = ("topic", "advice", "finding", "changes", "key", "replayed", *REPLAYED_MEASURES)
     invocation.output.rows(rows, columns, empty="No recommendations.")
 
-    if report.get("replayedFromMs") is None:
+    if report["replayedFromMs"] is None:
         invocation.output.warn("This report comes from version 0.4, which does not check advice.")
-    for skipped in report.get("withoutAdvice", ()):
+    for skipped in report["withoutAdvice"]:
         reason = REASONS.get(skipped["reason"], skipped["reason"])
         invocation.output.warn(f"{skipped['topic']} has no advice, because {reason}.")
     _warn_if_incomplete(invocation, report)

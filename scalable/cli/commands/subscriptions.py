@@ -607,12 +607,9 @@ def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, fi
 
 
 def _describe_peers(status: rest.SubscriptionReplication) -> str:
-    if status["replicated"] and "peers" not in status:  # A node of 0.4 does not name them.
-        return "its peers"
-
     return "; ".join(
         f"{peer['name']}, where its consumers run" if peer["hasConsumers"] else peer["name"]
-        for peer in status.get("peers", [])
+        for peer in status["peers"]
     )
 
 

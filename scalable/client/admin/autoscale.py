@@ -104,7 +104,6 @@ class AutoscaleAdmin(RestClient):
             PolicyInvalid: `min_segments` is above the policy's `maxSegments`.
             ScalingWindowEnded: The one-time window lies in the past.
             ScalingWindowNotFound: No window has the id `replaces`.
-            UpgradeIncomplete: A process of version 0.4 would ignore the one-time window.
         """
         opening = {"cron": cron, "startsAt": starts_at}
         body = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -41,7 +40,7 @@ from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
 from scalable.client.admin.webhooks import WebhookAdmin
-from scalable.domain.errors import OperationWaitLimit, TopicExists, UnknownField
+from scalable.domain.errors import OperationWaitLimit, TopicExists
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.checkpoint import MAX_FINISHED_RANGES, Checkpoint, checkpoint_from_json
@@ -485,10 +484,9 @@ class Admin(
             finished: The ids of segments that the result may leave out, which keeps a reader's polls cheap.
         """
         path = topic_path(topic, "positions")
-        if finished_text := _format_id_ranges(finished):
-            with suppress(UnknownField):  # During an upgrade, any request can reach a node of version 0.3.
-                return self._result(rest.TopicPositions, "GET", path, params={"finished": finished_text})
-        return self._result(rest.TopicPositions, "GET", path)
+        finished_text = _format_id_ranges(finished)
+        params = {"finished": finished_text} if finished_text else {}
+        return self._result(rest.TopicPositions, "GET", path, params=params)
 
     def read_batches(
         self,

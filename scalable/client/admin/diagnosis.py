@@ -134,7 +134,6 @@ class DiagnosisAdmin(RestClient):
         Raises:
             Forbidden: The caller lacks `admin` on a resource, or is no superuser and passed `/`.
             TooManySilences: A resource already has 50 silences.
-            UpgradeIncomplete: A process of version 0.4 still runs, and would ignore the silences.
         """
         body = {
             "resources": [str(resource) for resource in resources],

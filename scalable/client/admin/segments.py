@@ -74,8 +74,6 @@ class LayoutAdmin(RestClient):
     def explain_segment(self, topic: TopicName | str, segment_id: int) -> rest.SegmentExplanation:
         """Return why and by whom a segment was sealed, or what prevents an active one from splitting.
 
-        The server must run version 0.5 or later.
-
         Args:
             topic: The topic name.
             segment_id: The id of an active, sealed or pruned segment.

@@ -117,8 +117,6 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
-
-        # A node of 0.4 rejects these parameters, even if they are empty.
         if name:
             params["name"] = name
         if properties:

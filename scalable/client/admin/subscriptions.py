@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, decode_body, page_items, topic_path
-from scalable.domain.errors import InvalidParameter, UnknownField, UpgradeIncomplete
+from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
@@ -168,10 +167,7 @@ class SubscriptionAdmin(RestClient):
         """
         hold = {**checkpoint.to_json(), "readFrom": read_from, "engine": engine, "intervalMs": interval_ms}
         path = _path(topic, subscription, "checkpoint")
-        if finished:
-            with suppress(UnknownField):  # A node of version 0.3 cannot record this.
-                return self._result(rest.RetentionHold, "PUT", path, json={**hold, "finished": True})
-        return self._result(rest.RetentionHold, "PUT", path, json=hold)
+        return self._result(rest.RetentionHold, "PUT", path, json={**hold, "finished": finished})
 
     def get_subscription_replication(
         self, topic: TopicName | str, subscription: str
@@ -460,7 +456,6 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
             SubscriptionTypeMismatch: It is a checkpoint group.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
-            UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
         path = _path(topic, subscription, "redrive")
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
@@ -469,8 +464,7 @@ class SubscriptionAdmin(RestClient):
         while True:
             if max_messages is not None:
                 params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
-            with _refusing_older_nodes():
-                result = self._result(rest.Redrive, "POST", path, params=params)
+            result = self._result(rest.Redrive, "POST", path, params=params)
 
             # Each response counts one page, but the caller gets the totals.
             redriven += result["redriven"]
@@ -509,7 +503,6 @@ class SubscriptionAdmin(RestClient):
             InvalidParameter: A dead letter does not exist, or came from another subscription.
             SubscriptionNotFound: The subscription does not exist.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
-            UpgradeIncomplete: The node runs 0.4, or another process does and `all_subscriptions` is not set.
         """
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
         fields = ("segmentId", "offset", "edited")
@@ -519,8 +512,7 @@ class SubscriptionAdmin(RestClient):
 
         redriven = 0
         while True:
-            with _refusing_older_nodes():
-                result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
+            result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
             redriven += result["redriven"]
             if not result["remaining"]:
                 return {"redriven": redriven, "skipped": len(messages) - redriven, "remaining": 0}
@@ -553,7 +545,6 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
-            UpgradeIncomplete: A process runs 0.4, and `all_subscriptions` is not set.
         """
         path = _path(topic, subscription, "redriveByReason")
         params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
@@ -604,23 +595,8 @@ def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:
 
 def _redrive_params(dead_letter_topic: TopicName | str | None, *, all_subscriptions: bool) -> Json:
     params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
-    # Send the default too, so that a node of 0.4 refuses the request instead of reaching all subscriptions.
     params["allSubscriptions"] = "true" if all_subscriptions else "false"
     return params
-
-
-@contextmanager
-def _refusing_older_nodes() -> Iterator[None]:
-    """Explain the error of a node of 0.4. A retry without the option could reach a newer node."""
-    try:
-        yield
-    except UnknownField as error:
-        if error.field != "allSubscriptions":
-            raise
-        processes = "the node that answered"
-        raise UpgradeIncomplete(
-            feature="This client's redrive", version="0.5.0", processes=processes
-        ) from error
 
 
 def _timestamp_params(start: Edge | int | Checkpoint) -> Json:

@@ -231,9 +231,9 @@ class ExtentsPoller:
         finished = previous.find_finished(reached) if previous and reached else {}
         positions = get_admin(topic.options).get_positions(topic.name, finished=finished)
         extents = _to_extents(positions)
-        segment_count = positions.get("segmentCount")
+        segment_count = positions["segmentCount"]
 
-        has_left_out = segment_count is not None and segment_count != len(extents.segments)
+        has_left_out = segment_count != len(extents.segments)
         if previous and has_left_out:
             extents = replace(extents, segments={**finished, **extents.segments})
             # Unless all three match, a finished segment was pruned, or its id now means another segment.
@@ -241,8 +241,7 @@ class ExtentsPoller:
             if (extents.incarnation, extents.timeline, segment_count) != expected:
                 extents = topic.fetch_extents()
 
-        # A node of version 0.3 can leave nothing out.
-        self._previous = None if segment_count is None else extents
+        self._previous = extents
         return extents
 
 

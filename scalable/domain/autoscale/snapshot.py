@@ -205,7 +205,6 @@ class EvaluationContext:
         shares = {}
         for segment_id in get_ids(self.known):
             record = self.records[segment_id]
-            # A node of version 0.4 stores new rates without the share, which can therefore be out of date.
             if record.node_share and record.rates.combined:
                 shares[segment_id] = record.node_share
         return shares

@@ -33,7 +33,7 @@ class Activity(Struct, frozen=True, rename="camel"):
 
 
 class PeerReport(Struct, frozen=True):
-    """What a peer last said about a subscription. A peer before 0.5 reports no `activity`.
+    """What a peer last said about a subscription. Only a `shared` one has an `activity`.
 
     `is_removed` is set when an operator deletes the peer.
     """

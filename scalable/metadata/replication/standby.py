@@ -109,7 +109,7 @@ def read_sharing(subscription_ids: Collection[int]) -> dict[int, Sharing]:
     sharing = {}
     for subscription_id, record in records.items():
         peers: dict[str, PeerReport | None] = dict.fromkeys(linked_peers[record.incarnation])
-        # A partner has no report if only processes before 0.5 have exchanged progress with it.
+        # A partner is recorded before its first report is.
         reports = {**dict.fromkeys(record.partners, PeerReport()), **record.reports}
         for lineage_id, report in reports.items():
             if lineage_id in peer_names:

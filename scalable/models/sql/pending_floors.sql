@@ -57,7 +57,7 @@ BEGIN
 END
 $$;
 
--- Remove a floor when a key is written below it. As a trigger, this also covers nodes of version 0.4, which know no floor.
+-- Remove a floor when a key is written below it.
 CREATE FUNCTION scalable_check_pending_floors() RETURNS trigger LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
@@ -75,6 +75,3 @@ CREATE TRIGGER pending_floor_after_insert AFTER INSERT ON scalable_pendingkey
 REFERENCING NEW TABLE AS written FOR EACH STATEMENT EXECUTE FUNCTION scalable_check_pending_floors();
 CREATE TRIGGER pending_floor_after_update AFTER UPDATE ON scalable_pendingkey
 REFERENCING NEW TABLE AS written FOR EACH STATEMENT EXECUTE FUNCTION scalable_check_pending_floors();
-
--- Going back to version 0.4 removes the triggers, so a floor may be wrong by the time that this file is installed again.
-DELETE FROM scalable_pendingfloor;

@@ -120,8 +120,8 @@ def preview_decision(*, name: TopicName, override: object = None) -> tuple[Decis
 
     `override` replaces the topic's own policy for this preview.
 
-    Raises TopicNotFound, SegmentsProtected, UnknownField, MalformedPolicy, PolicyInvalid,
-    ScalingWindowEnded or UpgradeIncomplete.
+    Raises TopicNotFound, SegmentsProtected, UnknownField, MalformedPolicy, PolicyInvalid
+    or ScalingWindowEnded.
     """
     parsed = None if override is None else parse_override(override)
     topic = topics.read(name)

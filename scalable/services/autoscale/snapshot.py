@@ -22,7 +22,6 @@ from scalable.services.controller.sessions import list_nodes
 from scalable.services.load import load_known, recent_loads
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.retention import find_settled
-from scalable.services.versions import list_older_processes
 
 ErrorHandler = Callable[[TopicRecord, Exception], None]
 
@@ -127,9 +126,6 @@ def _has_heavy_segment(topic: TopicRecord, loads: Mapping[int, LoadRecord], poli
 
 
 def _read_nodes() -> dict[str, NodeLoad]:
-    if list_older_processes("0.5.0"):
-        return {}  # An older worker would merge the children again.
-
     page = list_nodes(limit=MAX_NODES, offset=0)
     return {
         node.url: NodeLoad(node.usage.load_ratio, node.usage.is_saturated) if node.usage else NodeLoad(None)

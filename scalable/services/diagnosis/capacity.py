@@ -8,7 +8,7 @@ from scalable.domain.diagnosis import OFF, Finding, Resource
 from scalable.metadata import capacity as capacity_metadata
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
-from scalable.services import capacity, versions
+from scalable.services import capacity
 from scalable.services.limits import list_storage_limits
 
 MAX_PROBLEMS = 1_000
@@ -20,8 +20,7 @@ def find_capacity_problems() -> Iterator[Finding]:
         return
 
     urgent = capacity.list_dated_outlooks(report, fewer_days_than=WARNING_DAYS, limit=MAX_PROBLEMS)
-    # An older worker would end these problems in each run, and an older node would show them to other roles.
-    if not urgent or versions.list_older_processes("0.5.0"):
+    if not urgent:
         return
 
     present_limits = _read_watched_limits()

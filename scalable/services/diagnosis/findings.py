@@ -24,7 +24,7 @@ from scalable.domain.replication import is_reserved
 from scalable.domain.segments import place_segments
 from scalable.domain.subscriptions.dead_letters import select_handlers
 from scalable.domain.subscriptions.standby import Sharing
-from scalable.metadata import autoscale, load, losses, migration, subscriptions
+from scalable.metadata import autoscale, load, losses, subscriptions
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import topics as topic_metadata
@@ -124,7 +124,6 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from _find_split_limits()
     yield from _find_link_problems()
     yield from _find_differing_settings()
-    yield from _find_missing_schemas()
 
 
 def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> Iterator[Finding]:
@@ -434,18 +433,6 @@ def _find_split_limits() -> Iterator[Finding]:
 
     for scope, use in full_limits:
         yield diagnosis.describe_split_limit(scope, use.name, int(100 * use.ratio))
-
-
-def _find_missing_schemas() -> Iterator[Finding]:
-    """Find the topics that were migrated without their schemas, and still have a copied message."""
-    partition_counts = {
-        record.incarnation: len(record.details.partitions) for record in migration.list_without_schemas()
-    }
-    for incarnation, topic in facts.read_topics(partition_counts).items():
-        # Each partition was copied into the segment with the same number.
-        sizes = get_storage().sizes(incarnation=incarnation)
-        if any(sizes.get(segment_id) for segment_id in range(partition_counts[incarnation])):
-            yield diagnosis.describe_missing_schemas(topic.resource)
 
 
 def _find_link_problems() -> Iterator[Finding]:

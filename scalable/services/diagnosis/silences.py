@@ -17,7 +17,7 @@ from scalable.domain.silences import MAX_PER_RESOURCE, Matcher, Silence, Silence
 from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata import silences as silence_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services import audit, versions
+from scalable.services import audit
 from scalable.services.access import authorization
 
 
@@ -26,13 +26,12 @@ def create_silences(
 ) -> list[Silence]:
     """Create a silence in each scope, or none at all. Each replaces an earlier one with the same matcher.
 
-    Raises Forbidden, InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, TopicNotFound,
-    TooManySilences or UpgradeIncomplete.
+    Raises Forbidden, InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, TopicNotFound or
+    TooManySilences.
     """
     for scope in scopes:
         _require_admin(subject, scope)
     _validate(scopes, matcher, note)
-    versions.require_upgraded("0.5.0", feature="A silence")
     resource_ids = {scope: silence_metadata.find_resource_id(scope) for scope in scopes}
 
     with transaction.atomic():

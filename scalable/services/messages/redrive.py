@@ -47,7 +47,6 @@ from scalable.services.messages.values import Encoder, WriterSchemas
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.counting import read_batches, read_common_backlog
 from scalable.services.topics.dead_letters import find_other_writer
-from scalable.services.versions import require_upgraded
 from scalable.storage.registry import get_storage
 from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
@@ -116,7 +115,7 @@ def redrive(
     With `all_subscriptions`, the topic's other subscriptions get the messages too.
 
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
-    InvalidParameter, UpgradeIncomplete or any error of `publish`.
+    InvalidParameter or any error of `publish`.
     """
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
@@ -232,8 +231,6 @@ class _Route:
         self._writers = WriterSchemas(source, subject, origin=name)
 
         self.target = None if all_subscriptions else subscription
-        if self.target is not None:
-            require_upgraded("0.5.0", feature="A redrive to only one subscription")
 
     def store(self, segment_id: int) -> SegmentKey:
         return SegmentKey(self.incarnation, segment_id)

@@ -12,8 +12,7 @@ from scalable.services.subscriptions import lifecycle
 def replicate_earlier_redrives(name: TopicName, incarnation: int) -> None:
     """Replicate the redrive cursors of a default dead-letter topic, if their subscription is replicated.
 
-    A redrive does that itself. This covers the redrives from before the subscription was replicated, and
-    those of version 0.4.
+    A redrive does that itself. This covers the redrives from before the subscription was replicated.
     """
     if not dead_letters.is_dead_letter_topic(name):
         return

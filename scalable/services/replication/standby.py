@@ -54,9 +54,6 @@ def store_report(
 
     has_same_status = last_report is not None and last_report.status == status and not last_report.is_removed
     if last_report and has_same_status and last_report.installation_id == installation_id:
-        # During an upgrade, only one of the two links between the installations may carry the activity.
-        if last_report.activity and activity is None and last_report.is_recent(record.now_ms):
-            return
         is_same = _without_lag(last_report.activity) == _without_lag(activity)
         if is_same and last_report.is_recent(record.now_ms, within_ms=REFRESH_MS):
             return

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.db import transaction
-from msgspec import UNSET
 
 from scalable import events
 from scalable.domain.errors import (
@@ -267,18 +266,14 @@ class ProgressExchange:
         send: Callable[[dict[str, Any]], object],
         *,
         peer_lineage_id: str,
-        with_activity: bool,
     ) -> None:
         """Send the changes since the last call, and apply the peer's.
 
         `send` posts a JSON body and returns the response. Raises its errors or a ScalableError.
-        A peer before 0.5 refuses a report `with_activity`.
         """
         replicate_earlier_redrives(name, self._incarnation)
         topic = TopicStreams(self._incarnation)
-        local_report = _build_report(
-            topic, peer_lineage_id, self._versions, self._conflicts, with_activity=with_activity
-        )
+        local_report = _build_report(topic, peer_lineage_id, self._versions, self._conflicts)
 
         response = send(msgspec.to_builtins(ProgressRequest(report=local_report, since=self._versions)))
         try:
@@ -327,17 +322,11 @@ def respond_to_exchange(*, name: TopicName, request: ProgressRequest, role: str)
 
     replicate_earlier_redrives(name, topic.incarnation)
     conflicts = _receive(name, topic, report, is_trusted=False)
-    with_activity = report.activity is not UNSET
-    return _build_report(topic, report.lineage_id, request.since, conflicts, with_activity=with_activity)
+    return _build_report(topic, report.lineage_id, request.since, conflicts)
 
 
 def _build_report(
-    topic: TopicStreams,
-    peer_lineage_id: str,
-    since: Mapping[str, int],
-    conflicts: dict[str, str],
-    *,
-    with_activity: bool,
+    topic: TopicStreams, peer_lineage_id: str, since: Mapping[str, int], conflicts: dict[str, str]
 ) -> ProgressReport:
     timelines = replication_progress.read_timelines(topic)
     subscriptions = subscription_metadata.list_for_topic(topic.incarnation)
@@ -389,7 +378,7 @@ def _build_report(
         timelines=timelines,
         subscriptions=entries,
         conflicts=conflicts,
-        activity=activity if with_activity else UNSET,
+        activity=activity,
     )
 
 
@@ -437,7 +426,6 @@ def _store_activity(
     names = {subscription.subscription_id: subscription.name for subscription in subscriptions}
     statuses: dict[str, PeerStatus] = {entry.name: "shared" for entry in report.subscriptions}
     statuses.update(dict.fromkeys(conflicts, "conflict"))
-    activity = {} if report.activity is UNSET else report.activity
 
     for subscription_id, record in standby_metadata.read_records(names).items():
         name = names[subscription_id]
@@ -448,7 +436,7 @@ def _store_activity(
             lineage_id=report.lineage_id,
             installation_id=report.installation_id,
             status=status,
-            activity=activity.get(name) if status == "shared" else None,
+            activity=report.activity.get(name) if status == "shared" else None,
         )
 
 

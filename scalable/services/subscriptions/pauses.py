@@ -19,7 +19,6 @@ from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
 from scalable.services.subscriptions import roles
-from scalable.services.versions import require_upgraded
 
 END_ACTOR = "pause-end"
 ENDED_PER_TRANSACTION = 100
@@ -51,7 +50,7 @@ def check_pause(
     """Return the subscription if `pause` would accept the request.
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
-    SubscriptionReserved, InvalidParameter or UpgradeIncomplete.
+    SubscriptionReserved or InvalidParameter.
     """
     record = _find(name, subscription)
     _check(name, record, until_ms, subject)
@@ -95,7 +94,6 @@ def _check(name: TopicName, subscription: SubscriptionRecord, until_ms: int | No
     _require_pausable(name, subscription)
     if until_ms is not None and until_ms <= milliseconds(database_now()):
         raise InvalidParameter(parameter="untilMs", value=until_ms, problem="the end must be in the future")
-    require_upgraded("0.5.0", feature="Pausing a subscription")
 
 
 def _require_pausable(name: TopicName, subscription: SubscriptionRecord) -> None:

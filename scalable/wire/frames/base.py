@@ -116,7 +116,7 @@ class Hello(Frame, frozen=True, tag="hello"):
     recreate_topic: bool = False
     """Set by a new client's first lookup. Automatic creation then also applies to a deleted topic."""
     subscribe: Subscribe | msgspec.UnsetType = msgspec.UNSET
-    """Set by a new queue consumer. It has no effect with a `subscription_id`. A 0.4 node rejects it."""
+    """Set by a new queue consumer. It has no effect with a `subscription_id`."""
 
     @property
     def joined_subscription_id(self) -> int | None:
@@ -151,7 +151,7 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
     version: str = ""
     """The node's version of Scalable Topics."""
     max_attached: int = 0
-    """How many segments a queue socket may attach. A 0.3 node does not send it."""
+    """How many segments a queue socket may attach."""
     drained_segments: tuple[tuple[int, int], ...] = ()
     """For a queue, the ids of the sealed, fully acknowledged segments as ranges [first, end)."""
 

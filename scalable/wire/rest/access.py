@@ -1,6 +1,6 @@
 """Tenants, namespaces, users, grants, tokens and audit events."""
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, TypedDict
 
 from scalable.wire.rest.common import Page
 
@@ -36,7 +36,7 @@ class TokenInfo(TypedDict):
     """The metadata of an issued token.
 
     The token is revoked with its `issuer`, which is a token's id, a role or empty, and with each of the
-    `issuerMappings`, which have the form `KIND/NAME`. Nodes before 0.4 omit both.
+    `issuerMappings`, which have the form `KIND/NAME`.
     """
 
     id: str
@@ -45,8 +45,8 @@ class TokenInfo(TypedDict):
     createdAtMs: int
     expiresAtMs: int | None
     revokedAtMs: int | None
-    issuer: NotRequired[str]
-    issuerMappings: NotRequired[list[str]]
+    issuer: str
+    issuerMappings: list[str]
 
 
 class TokenPage(Page):
@@ -147,7 +147,7 @@ class AuditEvent(TypedDict):
 
     `address` is the client's IP address, or empty for the server's own actions.
     `actorName` is the current name of a user of the identity provider, and null for other actors.
-    `tokenId` is the id of the token that the actor used, or empty. Nodes before 0.4 omit it.
+    `tokenId` is the id of the token that the actor used, or empty.
     """
 
     eventId: int
@@ -161,7 +161,7 @@ class AuditEvent(TypedDict):
     requestId: str
     outcome: str
     address: str
-    tokenId: NotRequired[str]
+    tokenId: str
 
 
 class AuditEventPage(Page):

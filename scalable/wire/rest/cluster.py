@@ -1,6 +1,6 @@
 """Nodes, schedules and the health of the installation."""
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, TypedDict
 
 from scalable.wire.rest.common import Page
 
@@ -122,14 +122,13 @@ class SchedulePage(Page):
 class NodeUsage(TypedDict):
     """A live node's means over five seconds. `cpuRatio` is a fraction of one core.
 
-    `cpuLimitCores` is what the node can use: one core, or its container's limit if that is lower. It is null
-    or absent for a node of version 0.4.
+    `cpuLimitCores` is what the node can use: one core, or its container's limit if that is lower.
 
     The node is `saturated` if it was short of CPU for most of the last two minutes.
     """
 
     cpuRatio: float
-    cpuLimitCores: NotRequired[float | None]
+    cpuLimitCores: float | None
     loopDelayMs: float
     connections: int
     msgRateIn: float

@@ -16,7 +16,7 @@ class Problem(TypedDict):
 
     `title` has the kind and the cause in a few words. `changedAtMs` is when the cause or the severity last
     changed, and null if they never did. `silencedUntilMs` is null unless a silence covers the problem.
-    Version 0.4 omits these three fields.
+    Only a notification that version 0.4 stored lacks these three fields.
     """
 
     id: int | None

@@ -251,13 +251,13 @@ class SegmentPosition(TypedDict):
 class TopicPositions(TypedDict):
     """The offsets of segments, keyed by segment id.
 
-    `segmentCount` includes the retained segments that the request left out. Nodes before 0.4 do not send it.
+    `segmentCount` includes the retained segments that the request left out.
     """
 
     incarnation: int
     epoch: int
     timeline: int
-    segmentCount: NotRequired[int]
+    segmentCount: int
     segments: dict[str, SegmentPosition]
 
 
@@ -275,12 +275,12 @@ class OldestUnread(TypedDict):
 
     It can belong to an open transaction. `nowMs` is the database's time just before the search.
     `producersClosed` is true if all that had written to the topic by then are known to have nothing left to
-    send. Nodes before 0.4.1 do not send it.
+    send.
     """
 
     storedAtMs: int | None
     nowMs: int
-    producersClosed: NotRequired[bool]
+    producersClosed: bool
 
 
 class RetentionHold(TypedDict):

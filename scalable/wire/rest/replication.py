@@ -1,6 +1,6 @@
 """Peers and geo-replication."""
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, TypedDict
 
 from scalable.wire.rest.common import Page
 from scalable.wire.rest.messages import Checkpoint
@@ -89,7 +89,7 @@ class SubscriptionPeer(TypedDict):
     """A peer that a subscription's acknowledgements reach, including those of a skip.
 
     A sender that is not registered here is named by its role and the start of its lineage id.
-    `hasConsumers` dates from `reportedAtMs`. It is null if the peer has not said, as before version 0.5.
+    `hasConsumers` dates from `reportedAtMs`. It is null if the peer has not said.
     """
 
     name: str
@@ -112,9 +112,9 @@ class SubscriptionReplication(TypedDict):
     conflict: str | None
     originStreams: int
     truncated: bool
-    standby: NotRequired[bool | None]
-    activePeer: NotRequired[str | None]
-    peers: NotRequired[list[SubscriptionPeer]]
+    standby: bool | None
+    activePeer: str | None
+    peers: list[SubscriptionPeer]
 
 
 class ImportedCheckpoint(TypedDict):

@@ -1,6 +1,6 @@
 """Daily load reports."""
 
-from typing import Any, NotRequired, TypedDict
+from typing import Any, TypedDict
 
 from scalable.domain.advice import Cause, Reason
 from scalable.wire.rest.common import Page
@@ -53,7 +53,7 @@ class Recommendation(TypedDict):
     """Advice for a topic. `changes` has the fields to add to its policy, if that can help.
 
     `before` and `after` are the replays of the last `replayedMinutes` without and with the advice. They are
-    null for a hot key, which no policy can help. Nodes of version 0.4 omit these three.
+    null for a hot key, which no policy can help.
     `key` names a hot key to a caller that may read the topic.
     """
 
@@ -63,9 +63,9 @@ class Recommendation(TypedDict):
     finding: str
     changes: dict[str, Any]
     key: str | None
-    replayedMinutes: NotRequired[int]
-    before: NotRequired[ReplayedPolicy | None]
-    after: NotRequired[ReplayedPolicy | None]
+    replayedMinutes: int
+    before: ReplayedPolicy | None
+    after: ReplayedPolicy | None
 
 
 class TopicWithoutAdvice(TypedDict):
@@ -84,12 +84,11 @@ class DailyReport(ReportSummary):
 
     The advice rests on the load from `replayedFromMs` to `toMs`. Each list has at most 100 topics.
     A report that version 0.4 created has no advice, and its `replayedFromMs` is null.
-    Nodes of version 0.4 omit that field and `withoutAdvice`.
     """
 
     recommendations: list[Recommendation]
-    replayedFromMs: NotRequired[int | None]
-    withoutAdvice: NotRequired[list[TopicWithoutAdvice]]
+    replayedFromMs: int | None
+    withoutAdvice: list[TopicWithoutAdvice]
 
 
 class ReportPoint(TypedDict):
@@ -121,11 +120,11 @@ class TopicReport(ReportMeasures):
     `minutes` is the time with traffic. `skew` is the busiest segment's rate divided by the mean.
     It is null if the segments changed in every minute with incoming messages.
     `splitThresholds` are those of the topic's policy when the report was created.
-    `complete` is that of the day's report. Nodes of version 0.3 omit it.
+    `complete` is that of the day's report.
     """
 
     topic: str
-    complete: NotRequired[bool]
+    complete: bool
     minutes: int
     peakRate: float
     skew: float | None

@@ -60,11 +60,8 @@ class RegisteredSchema(TypedDict):
 
 
 class SchemaCompatibility(TypedDict):
-    """Whether the topic's strategy allows a schema. If not, `problem` says why.
-
-    Nodes before 0.5 do not send `problem`.
-    """
+    """Whether the topic's strategy allows a schema. If not, `problem` says why."""
 
     compatibility: bool
     schemaCompatibilityStrategy: str
-    problem: NotRequired[str | None]
+    problem: str | None

@@ -103,7 +103,8 @@ def test_commit_order_consumers_examine_only_nearby_logs(live_node: LiveNode, cl
 def test_exclusive_consumer_notices_a_seek_in_a_finished_segment(
     live_node: LiveNode, client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.metadata.subscriptions.record_seek", lambda _: None)  # As on a node of 0.3.
+    # The storage records such a seek by itself, whichever service makes it.
+    monkeypatch.setattr("scalable.metadata.subscriptions.record_seek", lambda _: None)
     old = make_old_topic(segments=YOUNG_SEGMENTS)
     consumer = client.subscribe(classic.name_of(old.topic), "s")
     publish(live_node, old)

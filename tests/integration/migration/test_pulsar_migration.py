@@ -20,10 +20,8 @@ from scalable.pulsar import source_reader
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import import_pulsar
 from scalable.pulsar.source import SourceTopic
-from scalable.services.diagnosis.findings import find_topic_problems
 from scalable.services.migration import runner
 from scalable.services.operations.executor import sweep_stores
-from scalable.services.retention import prune_segment
 from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -331,29 +329,14 @@ def test_messages_deleted_from_the_source_block_the_copy(rest: Rest, source: Sou
     assert "Pulsar deleted entry" in blocking_reason()
 
 
-def test_copies_of_the_previous_version_are_blocked_or_reported(rest: Rest, source: Source) -> None:
-    def mark_as_old() -> None:
-        for row in TopicMigration.objects.all():
-            row.details["warnings"] = ["The source has a schema. Values are copied as bytes."]
-            row.save()
-
-    def problems() -> list[str]:
-        return [each.kind for each in find_topic_problems(now_ms=0, overloaded=())]
-
+def test_unfinished_copy_of_version_0_1_is_blocked(rest: Rest, source: Source) -> None:
     source.send(range(3))
     start(rest, source)
-    mark_as_old()
+
+    row = TopicMigration.objects.get()
+    row.details["warnings"] = []
+    row.save()
     assert "version 0.1" in blocking_reason()
-    rest.call("POST", f"{MIGRATION}/cancel")
-    advance()
-    start(rest, source)
-    finish(rest, source)
-    assert problems() == []
-    mark_as_old()
-    assert problems() == ["migration"]
-    connection.check_constraints()  # As the commit of the cut-over would.
-    prune_segment(incarnation=topics.read(TARGET).incarnation, segment_id=0, force=True)
-    assert problems() == []
 
 
 def set_backlog_quota(source: Source, kind: str, *, size_bytes: int = -1, seconds: int = -1) -> None:

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import httpx
-import msgspec
 import pytest
 from django.db import connection
 from django.db.models import F
@@ -193,28 +192,26 @@ def test_gap_arrives_before_the_completeness_passes_it(
     assert list_risks(standby) == ["gap"]
 
 
-def test_older_peer_gets_no_new_fields_until_it_is_upgraded(
-    west: Site, link: Link, standby: Admin, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.core
+@pytest.mark.parametrize("announced_version", ["", "0.4.1"])
+def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
+    east: Site, west: Site, link: Link, primary: Admin, announced_version: str
 ) -> None:
-    def record(request: httpx.Request) -> httpx.Response:
-        if request.url.path.endswith("/messages"):
-            fields.update(msgspec.msgpack.decode(request.read()))
-        return west.serve(request)
-
-    fields: set[str] = set()
-    west.handle = record
     with west:
         cluster.record_heartbeat("worker", "old")
-        Heartbeat.objects.update(version="0.4.1")
-    link.drain()
-    assert fields == {"lineageId", "version", "source", "batches"}
-    assert (check(standby)["status"], check(standby)["completeUpToMs"]) == ("unknown", None)
+        Heartbeat.objects.update(version=announced_version, seen_at="2100-01-01T00:00Z")
+    east.produce(3)
+    link.step()
+
+    (problem,) = list_problems(east)
+    (status,) = primary.get_replication()["links"]
+    assert (problem["severity"], "a version before 0.5.0" in problem["summary"]) == ("critical", True)
+    assert (status["state"], status["backlogMessages"], west.messages()) == ("stopped", 3, [])
 
     with west:
-        Heartbeat.objects.all().delete()
-    monkeypatch.setattr("scalable.replicator.UPGRADE_CHECK_SECONDS", 0)
+        Heartbeat.objects.update(version="0.5.0")
     link.drain()
-    assert check(standby)["status"] == "ready"
+    assert (list_problems(east), len(west.messages())) == ([], 3)
 
 
 # Settings

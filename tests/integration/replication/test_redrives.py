@@ -8,9 +8,8 @@ import pytest
 from scalable.client import Admin
 from scalable.metadata.replication import links
 from scalable.metadata.versions import BUILD
-from scalable.models import Heartbeat, ReplicationLink, Subscription, TopicStats
+from scalable.models import ReplicationLink, Subscription, TopicStats
 from scalable.replicator import LinkReplicator
-from scalable.services import cluster
 from scalable.services.diagnosis import runs
 from scalable.services.replication import subscriptions
 from scalable.services.stats.collector import collect_stats
@@ -88,31 +87,3 @@ def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
     assert on_west.redrive(TOPIC, "mail")["redriven"] == 1
     with west:
         assert not Subscription.objects.get(topic__name=LETTERS).holds_pruning
-
-
-def test_peer_gets_targets_as_soon_as_it_has_finished_its_upgrade(
-    east: Site, west: Site, admins: tuple[Admin, Admin]
-) -> None:
-    on_east, on_west = admins
-    with west:
-        cluster.record_heartbeat("worker", "worker-1")
-        Heartbeat.objects.update(version="0.4.1", seen_at="2100-01-01T00:00Z")
-    with east:
-        leases = links.acquire_leases(OWNER, lease_seconds=3600)
-    replicator = LinkReplicator(
-        next(lease for lease in leases if lease.incarnation == east.topic.incarnation)
-    )
-
-    def redrive(key: str) -> None:
-        fail(on_east, key)
-        on_east.redrive(TOPIC, "mail")
-        with east:
-            assert any(replicator.step() for _ in range(20))
-
-    redrive("old")
-    with west:
-        Heartbeat.objects.all().delete()
-    redrive("new")
-
-    assert sorted(message.key or "" for message in west.messages()) == ["new", "old"]
-    assert waiting(on_west, "payments") == ["old"]

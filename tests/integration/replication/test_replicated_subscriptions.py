@@ -705,6 +705,7 @@ def test_another_role_cannot_acknowledge_messages(east: Site, west: Site, link: 
             "installationId": "north",
             "timelines": read_timelines(topic),
             "conflicts": {},
+            "activity": {},
         }
         empty = {"report": report | {"subscriptions": []}, "since": {}}
         (entry,) = Rest("north").call("POST", path, empty).json()["subscriptions"]

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any
 from uuid import uuid4
 
-import httpx
 import pytest
 from django.db import connection
 from django.db.models import F
@@ -22,7 +21,7 @@ from scalable.services.access.authorization import mint_token
 from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.diagnosis import runs
 from scalable.services.messages.publish import NewMessage, publish
-from scalable.services.replication import inbound, subscriptions
+from scalable.services.replication import subscriptions
 from scalable.services.stats.collector import collect_stats
 from scalable.wire.records.batch import Record
 from tests.support.cli import Command, offline_command
@@ -146,27 +145,6 @@ def test_standby_follows_the_consumers_over_one_link(east: Site, west: Site, lin
     consume(west)
     run(link, steps=2)
     assert (diagnose(east), diagnose(west), backlog(east)) == ({}, {}, 0)
-
-
-def test_consumers_on_an_older_peer_are_unknown(
-    east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def serve_as_older_version(request: httpx.Request) -> httpx.Response:
-        response = west.serve(request)
-        assert b"activity" not in request.read() + response.content
-        return response
-
-    monkeypatch.setattr(inbound, "find_oldest_version", lambda: "0.4.1")
-    west.handle = serve_as_older_version
-    subscribe(east)
-    east.produce(20)
-    run(link, steps=2)
-    west.handle = west.serve
-    age_messages(east, west)
-
-    for site, suggested in ((east, 1), (west, 0)):
-        assert "Start them here only if they do not" in diagnose(site)["no_consumers"]["fix"]
-        assert (summary(site)["standby"], summary(site)["suggestedConsumers"]) == (None, suggested)
 
 
 def test_dead_letters_are_reported_where_the_consumers_run(east: Site, west: Site, link: Link) -> None:

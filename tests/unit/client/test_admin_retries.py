@@ -5,7 +5,7 @@ from itertools import repeat
 import httpx
 import pytest
 
-from scalable.client import Admin, ConnectionLost, UnknownField, UpgradeIncomplete
+from scalable.client import Admin, ConnectionLost
 
 URLS = "http://a,http://b"
 TOPIC = "topic://public/default/orders"
@@ -78,13 +78,3 @@ def test_endless_response_is_abandoned(
         pytest.raises(ConnectionLost, match=problem),
     ):
         admin.get_topic(TOPIC)
-
-
-def test_redrive_is_refused_by_a_node_that_would_ignore_its_target(monkeypatch: pytest.MonkeyPatch) -> None:
-    def handle_as_older_node(_: httpx.HTTPTransport, request: httpx.Request) -> httpx.Response:
-        assert "allSubscriptions" in request.url.params
-        return httpx.Response(400, json=UnknownField(field="allSubscriptions", known=[]).to_json())
-
-    monkeypatch.setattr(httpx.HTTPTransport, "handle_request", handle_as_older_node)
-    with Admin(URLS, "token") as admin, pytest.raises(UpgradeIncomplete):
-        admin.redrive(TOPIC, "mail")

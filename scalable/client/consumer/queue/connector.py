@@ -54,8 +54,7 @@ class QueueConnector:
         try:
             return await self._open(replace(hello, subscribe=self._describe_subscription()))
         except FrameInvalid:
-            # A node of version 0.4 does not know `subscribe`, and no node takes a very large checkpoint in a
-            # `hello`.
+            # A very large checkpoint does not fit in a `hello`.
             await asyncio.to_thread(self._create_by_rest)
             return await self._open(hello)
 

@@ -648,7 +648,7 @@ BEGIN
     DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = target_id;
     PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
 
-    IF new_position < log.end_offset THEN  -- This can reopen a finished log, and a node of 0.3 does not record that.
+    IF new_position < log.end_offset THEN  -- This can reopen a finished log.
         PERFORM segment_record_seek(p_incarnation, p_subscription);
     END IF;
 END

@@ -255,19 +255,6 @@ BEGIN
 END
 $$;
 
--- Like segment_read_pages, without the column batch_target. Only processes of version 0.4 call this function.
-CREATE FUNCTION segment_read(
-    p_incarnation bigint, segment_ids bigint[], offsets bigint[], max_messages bigint[], max_bytes bigint,
-    max_batches integer
-) RETURNS TABLE (
-    payload bytea, at_offset bigint, end_offset bigint, terminated boolean, start_offset bigint, stable_offset bigint,
-    origin text, location jsonb, stamp bigint, schema_version integer
-)
-LANGUAGE sql STABLE AS $$
-    SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp, schema_version
-    FROM segment_read_pages(p_incarnation, segment_ids, offsets, max_messages, max_bytes, max_batches)
-$$;
-
 -- List the batches from an offset onward, or with p_backward the batches before the offset. Payloads are left out.
 CREATE FUNCTION segment_list_batches(p_log_id bigint, p_offset bigint, p_backward boolean, max_batches integer)
 RETURNS TABLE (

@@ -105,7 +105,7 @@ $$;
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
 -- `claimants` is a list of Claimant objects. In each segment, a claimant continues where the previous claimant
 -- reached its limit. The first claimant may also carry ClaimRequest.cached, the batches whose payloads the node
--- already has. Nodes of version 0.3 do not send that field.
+-- already has.
 --
 -- Return a row for each claimed range, and then a row without a range that describes the segment's cursor. Consecutive
 -- ranges of a batch carry the payload once. The new rows of all segments are inserted together at the end, because

@@ -9,9 +9,8 @@ from django.db.models import F
 
 from scalable.domain.capacity import Usage
 from scalable.metadata.clock import milliseconds
-from scalable.models import CapacityReport, Heartbeat, Namespace, Topic
+from scalable.models import CapacityReport, Namespace, Topic
 from scalable.node.cluster_metrics import capacity_metrics
-from scalable.services import cluster
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from tests.support.capacity import list_days, running_out, store_capacity
@@ -229,11 +228,3 @@ def test_resource_that_runs_out_in_under_two_weeks_is_a_problem(rest: Rest) -> N
     CapacityReport.objects.update(day=list_days(1, age_days=3)[0])
     _, days_left = capacity_metrics()
     assert (diagnose(rest), rest.json(CAPACITY)["stale"], days_left.samples) == ([], True, [])
-
-
-def test_no_problem_is_stored_while_an_older_process_runs(rest: Rest) -> None:
-    cluster.record_heartbeat("worker", "worker-1")
-    assert diagnose(rest) == ["disk"]
-
-    Heartbeat.objects.update(version="0.4.1")
-    assert diagnose(rest) == []

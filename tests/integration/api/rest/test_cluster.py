@@ -86,11 +86,17 @@ def test_saturated_node_is_a_problem_and_its_death_another(rest: Rest, cpu_ratio
 
 
 @override_settings(SCALABLE_NODE_TIMEOUT_SECONDS=600)
-def test_unknown_database_rate_is_null_and_hidden_from_the_previous_version(rest: Rest) -> None:
+def test_unknown_database_rate_is_null(rest: Rest) -> None:
     usage = NodeUsage(0.1, 1, 7, Rates(), is_saturated=False, database=DatabaseRates(20, None))
     heartbeat_node(node_id=uuid.uuid4(), url="http://managed", usage=usage)
     assert rest.json(HEALTH)["database"] == {"commitRate": 20, "walByteRate": None}
-    assert Node.objects.filter(url="http://managed", usage__contains={"database": None}).exists()
+
+    # A node of 0.5 stores such rates under another key.
+    node = Node.objects.filter(url="http://managed")
+    (stored,) = node.values_list("usage", flat=True)
+    assert stored
+    node.update(usage=stored | {"database": None, "partial_database": stored["database"]})
+    assert rest.json(HEALTH)["database"] == {"commitRate": 20, "walByteRate": None}
 
 
 def restarts(rest: Rest) -> list[tuple[str, int, str]]:

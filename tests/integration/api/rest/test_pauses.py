@@ -109,12 +109,6 @@ def test_request_succeeds_only_once_every_live_node_has_confirmed(rest: Rest, se
     post(rest, f"{BILLING}/pause")
 
 
-def test_pause_waits_for_the_upgrade(rest: Rest) -> None:
-    register_node(node_id=uuid.uuid4(), url="http://127.0.0.1:1")
-    Node.objects.update(version="0.4.1")
-    assert rest.error("POST", f"{BILLING}/pause") == (409, "upgrade_incomplete")
-
-
 def test_jobs_and_reserved_subscriptions_cannot_be_paused(rest: Rest) -> None:
     incarnation = Topic.objects.get(name="orders").pk
     hold = {"incarnation": incarnation, "positions": {}, "engine": "flink"}
@@ -171,7 +165,10 @@ def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> N
     problem = measure(rest)["problem"]
     assert (problem["details"], problem["subscription"]) == ({"cause": "paused"}, "billing")
     assert measure(rest)["problem"]["id"] == problem["id"]
-    assert Problem.objects.get(kind="lag").details["cause"] == "no_consumers", "Version 0.4 must know it."
+    assert Problem.objects.get(kind="lag").details == {"cause": "paused"}
+
+    Problem.objects.filter(kind="lag").update(details={"cause": "no_consumers", "isPaused": True})
+    assert measure(rest)["problem"] == problem, "A worker of 0.5 stores the same problem in this form."
 
     post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
     assert measure(rest)["problem"] is None

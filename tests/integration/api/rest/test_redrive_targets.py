@@ -7,12 +7,9 @@ import pytest
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
-from scalable.models import Heartbeat
-from scalable.services import cluster
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from scalable.utils.prepared import execute
-from scalable.wire.records.batch import decode_batch
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import acknowledge, split, subscribe
 from tests.support.topology import make_topic
@@ -121,22 +118,3 @@ def test_trimmed_copy_is_a_loss_only_for_those_that_would_get_it(rest: Rest, ord
 
     assert {name for name, count in trimmed[0].items() if count} == {"mail"}
     assert execute("SELECT * FROM segment_target") == []
-
-
-def test_last_release_can_still_read_a_copy(rest: Rest, orders: TopicRecord) -> None:
-    redrive(rest)
-
-    read = "SELECT payload FROM segment_read(%s, '{0}', '{0}', '{1}', 1000, 1) WHERE payload IS NOT NULL"
-    ((payload,),) = execute(read, [orders.incarnation])
-
-    assert [record.value for record in decode_batch(payload)] == [b"copy"]
-
-
-def test_process_of_the_last_release_allows_only_a_redrive_to_all(rest: Rest, orders: TopicRecord) -> None:
-    cluster.record_heartbeat("worker", "worker-1")
-    Heartbeat.objects.update(version="0.4.1")
-
-    assert rest.error("POST", f"{ORDERS}/subscriptions/mail/redrive") == (409, "upgrade_incomplete")
-    redrive(rest, "?allSubscriptions=true")
-
-    assert [waiting(rest, name) for name in ("mail", *OTHERS)] == [["copy"]] * 4

@@ -1,6 +1,5 @@
 """Each caller reads its own part of the daily reports."""
 
-import json
 from datetime import date, timedelta
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,7 @@ import pytest
 
 from scalable.domain.jobs import JobKind
 from scalable.domain.reports import KeyShare
-from scalable.models import DailyReport, TopicReport, TopicVerdict
+from scalable.models import TopicVerdict
 from scalable.services import advice, jobs, load, reports
 from scalable.wire.load import ReportedStatus
 from tasks import spark_jobs
@@ -116,15 +115,6 @@ def test_topics_without_advice_are_named_only_to_roles_that_may_look_them_up(res
 
     assert rest.json(REPORT)["withoutAdvice"] == [{"topic": f"topic://{CLICKS}", "reason": "time_limit"}]
     assert Rest("shop").json(REPORT)["withoutAdvice"] == []
-
-
-def test_reports_are_shared_with_version_0_4(rest: Rest) -> None:
-    required = {"peak_demand", "segment_hours", "needed_hours", "saved_hours", "late_minutes"}
-    assert json.loads(TopicReport.objects.earliest("pk").content).keys() >= required
-
-    DailyReport.objects.update(replayed_from_ms=None)  # An old worker has replaced the report.
-    assert (advised(rest), rest.json(REPORT)["replayedFromMs"]) == ([], None)
-    assert names(rest) == [CLICKS, ORDERS]
 
 
 def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,9 +3,7 @@
 import time
 from typing import Any
 
-from django.utils import timezone
-
-from scalable.models import Heartbeat, Topic
+from scalable.models import Topic
 from tests.support.rest.client import NAMESPACE, Rest
 
 ORDERS = f"{NAMESPACE}/orders"
@@ -70,7 +68,6 @@ def test_one_time_window_leaves_the_recurring_ones_alone(rest: Rest) -> None:
     assert (sale["cron"], sale["open"], sale["ended"], sale["lastOpeningMs"]) == (None, False, False, None)
     assert sale["nextOpeningMs"] % DAY_MS == 7 * 3_600_000
     assert rest.json(f"{ORDERS}/autoScalePolicy/effective")["policy"]["schedules"] == [DAILY]
-    # Version 0.4 cannot read a policy that has an unknown key in `schedules`.
     assert rest.json(f"{ORDERS}/autoScalePolicy") == {"oneTimeSchedules": [SALE]}
 
     rest.call("POST", f"{ORDERS}/autoScalePolicy", {"schedules": []})
@@ -89,9 +86,6 @@ def test_one_time_window_is_refused_if_it_cannot_take_effect(rest: Rest) -> None
         assert refusal == (400, "scaling_window_ended")
     assert rest.error("POST", path, SALE | {"minSegments": 65}) == (412, "policy_invalid")
     assert rest.error("POST", path, SALE | DAILY) == (400, "malformed_body")
-
-    Heartbeat.objects.create(kind="worker", name="older", seen_at=timezone.now(), version="0.4.1")
-    assert rest.error("POST", path, SALE) == (409, "upgrade_incomplete")
     assert listed(rest) == []
 
 

@@ -5,9 +5,8 @@ from typing import Any
 import pytest
 
 from scalable.domain.silences import MAX_SECONDS
-from scalable.models import AuditEvent, Heartbeat, Silence
+from scalable.models import AuditEvent, Silence
 from scalable.node.cluster_metrics import health_metrics
-from scalable.services import cluster
 from scalable.services.diagnosis import silences
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import ROOT, Rest
@@ -187,10 +186,3 @@ def test_silences_are_bounded(rest: Rest, runs: Runs, monkeypatch: pytest.Monkey
     assert list_notes(rest) == []
     silences.delete_ended()
     assert not Silence.objects.exists()
-
-
-def test_silence_is_refused_while_an_older_worker_would_ignore_it(rest: Rest, runs: Runs) -> None:
-    cluster.record_heartbeat("worker", "worker-1")
-    Heartbeat.objects.update(version="0.4.1")
-
-    assert rest.error("POST", SILENCES, {**BODY, "resources": [ORDERS]}) == (409, "upgrade_incomplete")

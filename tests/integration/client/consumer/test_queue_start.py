@@ -15,20 +15,22 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 
 def reject_subscribe(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Treat the field as a node of version 0.4 does."""
+    """Refuse the frame, as a node does if its checkpoint is very large."""
     open_session = QueueSession.open
 
     async def open_without_subscribe(session: QueueSession, hello: Hello) -> None:
         if hello.subscribe:
-            raise FrameInvalid(problem="Object contains unknown field `subscribe`")
+            raise FrameInvalid(problem="the frame is too large")
         await open_session(session, hello)
 
     monkeypatch.setattr(QueueSession, "open", open_without_subscribe)
 
 
-@pytest.mark.parametrize("is_old_node", [False, True])
-async def test_subscription_is_created_as_by_rest(monkeypatch: pytest.MonkeyPatch, is_old_node: bool) -> None:
-    if is_old_node:
+@pytest.mark.parametrize("is_too_large", [False, True])
+async def test_subscription_is_created_as_by_rest(
+    monkeypatch: pytest.MonkeyPatch, is_too_large: bool
+) -> None:
+    if is_too_large:
         reject_subscribe(monkeypatch)
     topic = await run_sync(make_topic, "orders", segments=1)
 

@@ -1,26 +1,20 @@
 """A topic that fills a node splits onto another, or has a problem that says what will help."""
 
 import uuid
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 from django.test import override_settings
-from django.utils import timezone
 
-from scalable.client import Admin
-from scalable.domain.errors import MalformedLoadReport, UpgradeIncomplete
 from scalable.domain.stats import Rates
 from scalable.domain.usage import NodeUsage
 from scalable.metadata import diagnosis as problems
-from scalable.models import Heartbeat
 from scalable.services import policies
 from scalable.services.autoscale.evaluate import NODE_POLL_MS
 from scalable.services.controller.assignment import current_placement
 from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.topics.lifecycle import TopicRecord, get_topic
-from spark.streaming.server import Server
 from tests.support.scaling import evaluate_topic
 from tests.support.services.autoscale import (
     COLD,
@@ -101,28 +95,3 @@ def test_hot_key_is_not_split(topic: TopicRecord) -> None:
     report_minutes(topic, {0: [480.0] + [0.0] * 31})
     assert evaluate(topic) == "HOT_KEY"
     assert "larger batches" in find_obstacles()["HOT_KEY"]
-
-
-def test_rule_and_its_field_wait_for_the_upgrade(topic: TopicRecord) -> None:
-    give_other_node_room(topic)
-    older = Heartbeat.objects.create(kind="worker", name="older", seen_at=timezone.now(), version="0.4.1")
-    evaluate(topic)
-    assert not operations(topic)
-    with pytest.raises(UpgradeIncomplete):
-        policies.set_auto_scale_policy(scope=topic.name, override={"splitNodeShareThreshold": 0.5})
-
-    older.delete()
-    policies.set_auto_scale_policy(scope=topic.name, override={"splitNodeShareThreshold": 0.5})
-    assert evaluate(topic) == "node-share"
-
-
-def test_reporter_leaves_out_the_share_for_an_older_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    def report_to_older_node(_: Admin, body: Mapping[str, Any]) -> None:
-        if any("nodeShare" in entry for entry in body["loads"]):
-            raise MalformedLoadReport(problem="Object contains unknown field `nodeShare`")
-        accepted.extend(body["loads"])
-
-    accepted: list[Mapping[str, Any]] = []
-    monkeypatch.setattr(Admin, "report_loads", report_to_older_node)
-    Server(FIRST, "token", "reporter").post_loads([{**COLD, "nodeShare": None}], watermark_ms=1)
-    assert accepted == [COLD]

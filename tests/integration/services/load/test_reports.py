@@ -116,15 +116,6 @@ class TestMaterialChange:
         report(load(topic, nodeShare=0.8))
         assert list(load_records([topic.incarnation]).values()) == [replace(before, node_share=share)]
 
-    def test_last_node_share_follows_the_rates_of_an_older_reporter(self) -> None:
-        def report_share(rate: float, **fields: Any) -> float | None:
-            report(load(topic, rate=rate, **fields))
-            return load_service.topic_loads(name=topic.name).to_json()["segments"]["0"].get("nodeShare")
-
-        topic = make_topic()
-        assert [report_share(10), report_share(100, nodeShare=0.8)] == [None, 0.8]
-        assert [report_share(rate) for rate in (101, 50, 100, 0)] == [0.8, 0.4, 0.8, 0]
-
     def test_only_changes_above_25_percent_are_written(self) -> None:
         topic = make_topic()
         rates = [100.0, 125.0, 80.0, 126.0, 126.0 * 1.25, 200.0, 149.0, 0.0, 0.0, 0.001]

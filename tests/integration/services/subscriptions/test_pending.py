@@ -201,7 +201,6 @@ def test_delayed_messages_leave_room_for_blocked_keys(
 
 @pytest.mark.parametrize("statement", ["insert", "update"])
 def test_key_that_is_written_below_the_floor_is_found(group: Consumers, statement: str) -> None:
-    """Nodes of version 0.4 write such due times, and know no floor."""
     group.leave_x_behind(FAILED)
     rows = PendingKey.objects.filter(subscription_id=group.subscription_id)
     assert read_floor(group) > 0

@@ -96,12 +96,12 @@ class TestRates:
         assert rates[-1] == 0
         assert rates.count(0) == 1
 
-    def test_node_share_is_unknown_only_while_an_older_node_has_traffic(self) -> None:
+    def test_node_share_is_unknown_only_while_a_sample_with_traffic_lacks_it(self) -> None:
         state, shares = Shard(), dict[int, float | None]()
         for second in range(20):
-            older = {"msgIn": 0, "bytesIn": 0, "parts": [0] * 32} if second >= 6 else {}
+            unmeasured = {"msgIn": 0, "bytesIn": 0, "parts": [0] * 32} if second >= 6 else {}
             messages = [
-                make_message(START_MS + second * 1000, second, older, node="older"),
+                make_message(START_MS + second * 1000, second, unmeasured, node="poller"),
                 make_message(
                     START_MS + second * 1000, second, {"nodeUs": 800_000 if second < 14 else 300_000}
                 ),

@@ -320,7 +320,7 @@ def test_lost_socket_affects_only_its_segments() -> None:
     assert take(receive_queue) == []
 
 
-def test_segments_spread_over_sockets_after_a_reconnect_to_an_older_node() -> None:
+def test_segments_spread_over_sockets_after_a_reconnect_with_a_lower_limit() -> None:
     receive_queue, segments = make_queue(), MAX_ATTACHED + 100
     receive_queue.on_welcome(0, drained={0, 1}, max_attached=2 * segments)
     receive_queue.set_segments(range(segments))

@@ -27,7 +27,7 @@ const CAUSE_LABELS = {
 export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");
 
 /**
- * A node of version 0.4 sends no title.
+ * A notification that version 0.4 stored has no title.
  * @param {Api.Problem} problem
  */
 export const problemTitle = (problem) => problem.title ?? KIND_LABELS[problem.kind];

@@ -111,7 +111,6 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
 function request(values, action, { query, body }) {
   const { target, subscription, deadLetterTopic } = route(values);
   const path = api.subscriptionPath(target, subscription, action);
-  // Send the default too, so that a node of 0.4 refuses the request instead of reaching all subscriptions.
   const allSubscriptions = String(Boolean(values.allSubscriptions));
   return { method: "POST", path, query: { deadLetterTopic, allSubscriptions, ...query }, body };
 }

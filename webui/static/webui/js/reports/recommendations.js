@@ -120,7 +120,7 @@ function basis(replayedMs) {
 }
 
 /** @param {Api.DailyReport} report */
-export function recommendationCards({ recommendations, withoutAdvice = [], replayedFromMs, fromMs, toMs }) {
+export function recommendationCards({ recommendations, withoutAdvice, replayedFromMs, fromMs, toMs }) {
   if (typeof replayedFromMs !== "number")
     return h(
       "p",

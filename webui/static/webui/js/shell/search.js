@@ -34,7 +34,7 @@ export function openSearch() {
 
 async function searchResources(search) {
   const pages = await Promise.all([
-    searchApplications(search),
+    api.get("scalable-applications", { search, limit: MAX_APPLICATIONS }),
     api.get("scalable-topics", { search, limit: MAX_RESULTS }),
     api.get("scalable-subscriptions", { search, limit: MAX_RESULTS }),
   ]);
@@ -65,16 +65,6 @@ async function searchResources(search) {
   const isExact = ({ label, note }) => search === label || search.endsWith(`${label} of ${note}`);
   results.sort((a, b) => Number(isExact(b)) - Number(isExact(a)));
   return { results, hasMore: pages.some((page) => page.nextOffset !== null) };
-}
-
-/** During an upgrade, the request can reach a node of 0.4, which does not know applications. */
-async function searchApplications(search) {
-  try {
-    return await api.get("scalable-applications", { search, limit: MAX_APPLICATIONS });
-  } catch (error) {
-    if (error.status === 404) return { applications: [], nextOffset: null };
-    throw error;
-  }
 }
 
 export function openNamespaceSwitcher() {

@@ -374,8 +374,7 @@ final class Fetcher {
       private void decode(StoredBatch batch) {
         for (var message : BatchDecoder.decode(segment.id(), batch.baseOffset(), batch.bytes())) {
           if (message.offset < segment.extent().endOffset() && isUnread(message)) {
-            long storedAtMs = requireNonNullElse(batch.storedAtMs(), Math.min(message.publishedAtMs, startedAtMs));
-            decoded.add(new Timestamped(message, timestampMs(message), storedAtMs));
+            decoded.add(new Timestamped(message, timestampMs(message), batch.storedAtMs()));
           }
         }
       }

@@ -45,20 +45,18 @@ final class Topic {
     }
   }
 
-  /** A node before 0.4.1 sends no {@code storedAtMs}. */
-  record StoredBatch(long baseOffset, Long storedAtMs, ByteBuffer bytes) {}
+  record StoredBatch(long baseOffset, long storedAtMs, ByteBuffer bytes) {}
 
   record Page(Queue<StoredBatch> batches, long startOffset, long nextOffset, long timeline) {}
 
-  /** {@code storedAtMs} is null if no message is unread. A node before 0.4.1 never reports closed producers. */
+  /** {@code storedAtMs} is null if no message is unread. */
   record OldestUnread(Long storedAtMs, long nowMs, boolean producersClosed) {}
 
   record Pruned(long segmentId, HashRange hashRange, long endOffset) {}
 
   private record PrunedPage(List<Pruned> segments, Long nextOffset) {}
 
-  /** A node of version 0.3 sends no {@code segmentCount}, and can leave nothing out. */
-  private record Positions(long incarnation, long timeline, Integer segmentCount, Map<Long, Extent> segments) {}
+  private record Positions(long incarnation, long timeline, int segmentCount, Map<Long, Extent> segments) {}
 
   private record LayoutEntry(HashRange hashRange) {}
 
@@ -69,7 +67,6 @@ final class Topic {
   private final Http http;
   private Layout layout = new Layout(Map.of());
   private long layoutTimeline;
-  private boolean isNodeCurrent;
 
   Topic(Options options, int firstNode) {
     name = options.topic;
@@ -89,35 +86,19 @@ final class Topic {
     var segments = new HashMap<Long, Segment>();
     found.segments.forEach(
         (id, extent) -> segments.put(id, new Segment(id, layout.segments.get(id).hashRange, extent)));
-    int count = found.segmentCount == null ? segments.size() : found.segmentCount;
     segments.keySet().removeIf(finished.segments()::containsKey);
     boolean isIntact =
         found.incarnation == finished.incarnation()
             && found.timeline == finished.timeline()
-            && count == segments.size() + finished.segments().size();
+            && found.segmentCount == segments.size() + finished.segments().size();
     return isIntact || finished == Finished.NONE
         ? new Snapshot(found.incarnation, found.timeline, segments, finished)
         : snapshot(Finished.NONE);
   }
 
   private Positions fetchPositions(Finished finished) throws InterruptedException {
-    if (isNodeCurrent && finished != Finished.NONE) {
-      try {
-        return http.get(path + "/positions?finished=" + finished.idRanges(), Positions.class);
-      } catch (ScalableException error) {
-        throwUnlessFromOldNode(error);
-      }
-    }
-    var found = http.get(path + "/positions", Positions.class);
-    isNodeCurrent = found.segmentCount != null;
-    return found;
-  }
-
-  /** During an upgrade, any request can reach an old node. */
-  private static void throwUnlessFromOldNode(ScalableException error) {
-    if (!error.getCode().equals("unknown_field")) {
-      throw error;
-    }
+    String query = finished == Finished.NONE ? "" : "?finished=" + finished.idRanges();
+    return http.get(path + "/positions" + query, Positions.class);
   }
 
   /** Throws unless the offsets of the checkpoints still refer to the same messages. */
@@ -151,21 +132,14 @@ final class Topic {
   Page read(long incarnation, long segmentId, long offset, int maxBytes) throws InterruptedException {
     String query = "?incarnation=" + incarnation + "&offset=" + offset + "&maxBytes=" + maxBytes;
     String target = path + "/segments/" + segmentId + "/batches" + query;
-    if (isNodeCurrent) {
-      try {
-        return toPage(http.send("GET", target + "&storageTimes=true", null), true);
-      } catch (ScalableException error) {
-        throwUnlessFromOldNode(error);
-      }
-    }
-    return toPage(http.send("GET", target, null), false);
+    return toPage(http.send("GET", target + "&storageTimes=true", null));
   }
 
   /** See "Batches" in docs/reference/rest.md. */
-  private static Page toPage(HttpResponse<byte[]> response, boolean hasStorageTimes) {
+  private static Page toPage(HttpResponse<byte[]> response) {
     var batches = new ArrayDeque<StoredBatch>();
     for (var body = ByteBuffer.wrap(response.body()); body.hasRemaining(); ) {
-      Long storedAtMs = hasStorageTimes ? body.getLong() : null;
+      long storedAtMs = body.getLong();
       batches.add(new StoredBatch(body.getLong(), storedAtMs, BatchDecoder.take(body, body.getInt())));
     }
     var headers = response.headers();
