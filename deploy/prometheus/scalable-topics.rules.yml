@@ -192,7 +192,7 @@ groups:
         annotations:
           summary: "{{ $labels.resource }} uses over 80% of its {{ $labels.quota }} quota"
       - alert: ScalableCapacityRunningOut
-        expr: max by (resource, subject) (scalable_problem_start_timestamp_seconds{subject=~"outlook/.+", kind="quota"})
+        expr: max by (resource, subject) (scalable_problem_start_timestamp_seconds{subject=~"outlook/.+"})
         labels: {severity: warning}
         annotations:
           summary: 'A resource runs out within two weeks: {{ $labels.subject }}{{ with $labels.resource }} of {{ . }}{{ end }}'

@@ -161,7 +161,7 @@ tests:
   - name: the disk and a quota run out within two weeks
     interval: 1m
     input_series:
-      - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="",subject="outlook/disk"}', values: _ 1}
+      - {series: 'scalable_problem_start_timestamp_seconds{kind="capacity",resource="",subject="outlook/disk"}', values: _ 1}
       - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="acme/shop",subject="outlook/total_storage"}', values: _ 1}
       - {series: 'scalable_problem_start_timestamp_seconds{kind="quota",resource="acme/mail",subject=""}', values: 1 1}
     alert_rule_test:

@@ -94,10 +94,7 @@ def advise(outlook: Outlook) -> str | None:
 
 
 def describe_outlook(outlook: Outlook, report_day: date) -> Finding:
-    """Describe an urgent outlook as a problem.
-
-    Its kind is `quota` also for the cluster's resources, because version 0.4 cannot read any new kind.
-    """
+    """Describe an urgent outlook as a problem."""
     resource = outlook.resource
     owner = ProblemResource(
         resource.tenant or "", resource.namespace or "", resource.name or "", resource.incarnation
@@ -110,4 +107,4 @@ def describe_outlook(outlook: Outlook, report_day: date) -> Finding:
     runs_out_on = str(add_days(report_day, outlook.days_left))
     details = {"cause": "runs_out", "resourceKind": resource.kind, "runsOutOn": runs_out_on}
     summary = summarize(outlook, report_day)
-    return Finding("quota", "warning", owner, summary, fix, details, OUTLOOK_SUBJECT + resource.kind)
+    return Finding("capacity", "warning", owner, summary, fix, details, OUTLOOK_SUBJECT + resource.kind)

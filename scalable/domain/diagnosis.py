@@ -28,9 +28,10 @@ ProblemKind = Literal[
     "autoscaling",
     "overload",
     "replication",
-    "migration",
     "lag",
     "dead_letters",
+    "capacity",
+    "storage",
 ]
 """Causes come before their symptoms. Problems of the same severity are listed in this order."""
 Severity = Literal["critical", "warning"]
@@ -77,7 +78,7 @@ def reaches(value: float, threshold: int) -> bool:
 SUBSCRIPTION_SUBJECT = "subscriptions/"
 """Tells a subscription from a peer in the subject of a replication problem."""
 OUTLOOK_SUBJECT = "outlook/"
-"""Starts the subject of a quota problem that the capacity report predicts."""
+"""Starts the subject of a capacity problem."""
 KIND_TITLES: Mapping[ProblemKind, str] = {"loss": "Messages lost", "service": "Service unhealthy"}
 CAUSE_TITLES = {
     "DISABLED": "autoscaling is off",

@@ -28,8 +28,6 @@ def resolve_storage(tenant: str, *, topic: str = "", namespace: str, server: str
 
 
 # Problems
-#
-# They use the kinds `loss` and `quota`, because a process of version 0.4 cannot read a problem of a new kind.
 
 INLINE_SUBJECT = "storage"
 MIN_INLINE_BYTES_PER_SECOND = 4_096
@@ -62,7 +60,7 @@ def describe_inline_batches(resource: Resource, rates: WriteRates, *, inline_byt
     effect = "The topic's policy is Pulsar, but most of its new bytes stay in PostgreSQL"
     if rates.large > rates.small:
         return Finding(
-            "quota",
+            "storage",
             "warning",
             resource,
             f"{effect}, although its batches are large enough.",
@@ -76,7 +74,7 @@ def describe_inline_batches(resource: Resource, rates: WriteRates, *, inline_byt
     # The largest power of two that is at most half of the mean, so that most batches exceed it.
     suggested_bytes = (1 << rates.small_batch_bytes.bit_length()) // 4
     return Finding(
-        "quota",
+        "storage",
         "warning",
         resource,
         f"{effect}, because its batches are smaller than {inline_bytes:,} bytes.",

@@ -51,7 +51,8 @@ _ORDER = (
 
 IS_KNOWN = Q(kind__in=KINDS)
 """Excludes the kinds of a later version. This version cannot tell who may see such a problem."""
-IS_OUTLOOK = Q(kind="quota", subject__startswith=OUTLOOK_SUBJECT)
+IS_OUTLOOK = Q(kind="capacity") | Q(kind="quota", subject__startswith=OUTLOOK_SUBJECT)
+"""Includes the form of version 0.5, which its workers store and the history keeps."""
 
 
 class Audience(NamedTuple):
@@ -122,6 +123,10 @@ def write(changed: Sequence[Stored]) -> None:
     ]
     update_rows([row for row in rows if row.pk], changing_columns)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
+
+
+def change_kind(problems: Iterable[Problem], kind: ProblemKind) -> None:
+    ProblemRow.objects.filter(pk__in=[problem.problem_id for problem in problems]).update(kind=kind)
 
 
 def delete(problems: Iterable[Problem]) -> None:

@@ -1,6 +1,6 @@
 """Store what a run has found, and announce the problems that start or end."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import replace
 
 from django.db import transaction
@@ -11,7 +11,7 @@ from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster, versions
-from scalable.services.diagnosis import history, silences
+from scalable.services.diagnosis import history, silences, upgrade
 from scalable.services.diagnosis.capacity import find_capacity_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
 from scalable.services.diagnosis.lag import find_lag_problems
@@ -40,13 +40,14 @@ def diagnose_services_if_stale() -> None:
 
 
 @transaction.atomic
-def _store(findings: Iterable[Finding], kinds: Collection[ProblemKind] | None, now_ms: int) -> None:
+def _store(findings: list[Finding], kinds: Collection[ProblemKind] | None, now_ms: int) -> None:
     """Replace the problems of these kinds, or of all kinds. Only rows that differ are written."""
+    problem_metadata.lock()
+    findings, rows = upgrade.take_over(findings, _read_replaceable(kinds))
+
     new_problems = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
     by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in new_problems}
-
-    problem_metadata.lock()
-    previous = {stored.problem.key: stored for stored in _read_replaceable(kinds)}
+    previous = {stored.problem.key: stored for stored in rows}
     active_silences = silences.read_covering([problem for problem, _ in new_problems], now_ms=now_ms)
 
     changed: list[Stored] = []

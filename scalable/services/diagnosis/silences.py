@@ -71,8 +71,8 @@ def _validate(scopes: Sequence[Scope], matcher: Matcher, note: str) -> None:
         if scope.tenant and matcher.kind == "service":
             problem = "services belong to the cluster, which is /"
             raise InvalidParameter(parameter="resources", value=resource, problem=problem)
-        if not scope.tenant and matcher.kind not in {"service", "quota"}:
-            problem = "the cluster has only service and quota problems, so name a tenant, namespace or topic"
+        if not scope.tenant and matcher.kind not in {"service", "capacity"}:
+            problem = "the cluster has no problems of this kind, so name a tenant, namespace or topic"
             raise InvalidParameter(parameter="resources", value=resource, problem=problem)
 
 

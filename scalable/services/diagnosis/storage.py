@@ -6,7 +6,6 @@ from django.conf import settings
 
 from scalable.domain.diagnosis import Finding
 from scalable.domain.storage import (
-    INLINE_SUBJECT,
     describe_inline_batches,
     describe_lost_payloads,
     is_mostly_inline,
@@ -45,8 +44,7 @@ def _find_inline_topics() -> Iterator[Finding]:
         inline_bytes=settings.SCALABLE_PULSAR_INLINE_BYTES,
     )
 
-    stored = [row.problem for row in facts.read_stored(["quota"])]
-    reported = {problem.incarnation for problem in stored if problem.subject == INLINE_SUBJECT}
+    reported = {row.problem.incarnation for row in facts.read_stored(["storage"])}
     inline = [
         incarnation
         for incarnation, rate in rates.items()

@@ -53,7 +53,7 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await run_sync(record_month)
 
     await console.open("/")
-    group = page.get_by_role("button", name="Quota: runs out")
+    group = page.get_by_role("button", name="Capacity: runs out")
     if await group.get_attribute("aria-expanded") == "false":
         await group.click()
     await page.get_by_role("link", name="View the trend").click()

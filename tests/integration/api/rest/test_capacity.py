@@ -196,7 +196,7 @@ def test_spreadsheet_runs_no_name_as_a_formula(rest: Rest) -> None:
 
 def diagnose(rest: Rest, query: str = "") -> list[str]:
     runs.diagnose()
-    found: list[Any] = rest.json(f"/admin/v2/scalable-problems?kind=quota&{query}")["problems"]
+    found: list[Any] = rest.json(f"/admin/v2/scalable-problems?kind=capacity&{query}")["problems"]
     return sorted(problem["details"]["resourceKind"] for problem in found)
 
 

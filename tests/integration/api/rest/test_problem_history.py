@@ -96,8 +96,9 @@ def test_problem_that_never_opened_leaves_no_trace(rest: Rest, runs: Runs) -> No
     assert not EndedProblem.objects.exists()
 
 
-def test_roles_see_only_the_past_of_what_they_can_read_now(rest: Rest, runs: Runs) -> None:
-    outlook: dict[str, Any] = {"kind": "quota", "subject": "outlook/storage"}
+@pytest.mark.parametrize("kind", ["capacity", "quota"], ids=["current", "stored by 0.5"])
+def test_roles_see_only_the_past_of_what_they_can_read_now(rest: Rest, runs: Runs, kind: str) -> None:
+    outlook: dict[str, Any] = {"kind": "capacity", "subject": "outlook/storage"}
     runs.find(
         finding(ORDERS),
         finding(CARTS),
@@ -108,6 +109,7 @@ def test_roles_see_only_the_past_of_what_they_can_read_now(rest: Rest, runs: Run
         at_seconds=0,
     )
     runs.find(at_seconds=10)
+    EndedProblem.objects.filter(kind="capacity").update(kind=kind)
 
     assert len(list_ended(rest)) == 6
     assert list_resources(Rest("nina")) == {ORDERS, CARTS, SHOP}

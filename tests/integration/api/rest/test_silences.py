@@ -113,7 +113,7 @@ def test_escalation_is_reported_once_when_no_silence_covers_it(
 def test_silence_covers_only_what_it_matches(rest: Rest, runs: Runs) -> None:
     silence(rest, ORDERS, subscription="billing")
     silence(rest, "acme", cause="hot_key")
-    silence(rest, "/", kind="quota")
+    silence(rest, "/", kind="capacity")
 
     runs.find(
         finding(ORDERS),
@@ -121,7 +121,7 @@ def test_silence_covers_only_what_it_matches(rest: Rest, runs: Runs) -> None:
         finding(ORDERS, kind="quota", subject=""),
         finding(CARTS),
         finding(CARTS, "hot_key", subject="search"),
-        finding("", kind="quota", subject="outlook/disk"),
+        finding("", kind="capacity", subject="outlook/disk"),
     )
 
     assert list_silenced(rest) == {(ORDERS, "billing"), (CARTS, "search"), ("", None)}

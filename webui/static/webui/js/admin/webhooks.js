@@ -22,9 +22,10 @@ export const KINDS = {
   transaction: "Blocking transactions",
   dead_letters: "Dead letters",
   loss: "Lost messages",
-  quota: "Quotas and capacity",
+  quota: "Quotas",
+  capacity: "Capacity",
+  storage: "Pulsar storage",
   replication: "Replication",
-  migration: "Migrations",
   service: "Services",
 };
 

@@ -6,7 +6,6 @@ import { openSkipLost } from "../messages/lost.js";
 import { lagFixes } from "./lag.js";
 
 const MAX_SEGMENTS = 65_536;
-export const INLINE_CAUSES = ["small_batches", "large_batches"];
 
 const link = (label, href) => button(label, { href });
 const primaryLink = (label, href) => button(label, { variant: "primary", href });
@@ -36,6 +35,8 @@ const FIXES = {
   ],
   dead_letters: ({ topic }) => primaryLink("Inspect and redrive", topicUrl(topic, "messages")),
   quota: quotaFix,
+  capacity: capacityFix,
+  storage: ({ resource }) => link("View storage policy", scopeUrl(resource)),
   replication: replicationFix,
   service: ({ details }) =>
     can("superuser") &&
@@ -57,13 +58,14 @@ function replicationFix({ topic, subscription, details }) {
 }
 
 /** @param {Api.Problem} problem */
+function capacityFix({ resource, details }) {
+  const chosen = [details.resourceKind, resource].filter(Boolean).join(":");
+  const trend = link("View the trend", pageUrl("reports", { resource: chosen }));
+  return [trend, resource && primaryLink("Change quota", scopeUrl(resource))];
+}
+
+/** @param {Api.Problem} problem */
 function quotaFix({ resource, details }) {
-  if (details.cause === "runs_out") {
-    const chosen = [details.resourceKind, resource].filter(Boolean).join(":");
-    const trend = link("View the trend", pageUrl("reports", { resource: chosen }));
-    return [trend, resource && primaryLink("Change quota", scopeUrl(resource))];
-  }
-  if (INLINE_CAUSES.includes(details.cause)) return link("View storage policy", scopeUrl(resource));
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);
   if (details.cause !== "sealed_segments") return [keeper, primaryLink("Change quota", scopeUrl(resource))];

@@ -1,7 +1,7 @@
 /** Display the server's diagnosis. The server decides what is a problem, and writes its sentences. */
 
 import { banner, format, h, pill, timestamp } from "../kit/index.js";
-import { fixButtons, INLINE_CAUSES } from "./fixes.js";
+import { fixButtons } from "./fixes.js";
 import { lagNote } from "./lag.js";
 import { isSilenced, silenceButton } from "./silences.js";
 
@@ -13,15 +13,14 @@ export const KIND_LABELS = {
   autoscaling: "Invalid policy",
   overload: "Overloaded",
   replication: "Replication",
-  migration: "Schemas missing",
   lag: "Lagging",
   dead_letters: "Dead letters",
+  capacity: "Running out",
+  storage: "Not in Pulsar",
 };
 const CAUSE_LABELS = {
-  runs_out: "Running out",
   paused: "Long pause",
   message_ttl: "Expiring",
-  ...Object.fromEntries(INLINE_CAUSES.map((cause) => [cause, "Not in Pulsar"])),
 };
 
 export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");

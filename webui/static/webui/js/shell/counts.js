@@ -5,23 +5,14 @@ import { api, config, format, h, poll, render } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 const BADGES = {
-  Topics: { kinds: ["loss", "quota", "migration", "dead_letters"], word: "to check", size: "topicCount" },
+  Topics: { kinds: ["loss", "quota", "storage", "dead_letters"], word: "to check", size: "topicCount" },
   Subscriptions: { kinds: ["lag"], word: "lagging", size: "subscriptionCount" },
   Transactions: { kinds: ["transaction"], word: "blocking" },
   Scaling: { kinds: ["overload", "autoscaling"], word: "blocked" },
-  "Capacity and usage": { kinds: ["outlook"], word: "" },
+  "Capacity and usage": { kinds: ["capacity"], word: "" },
   Replication: { kinds: ["replication"], word: "to check" },
   Cluster: { kinds: ["service"], word: "unhealthy" },
 };
-
-/**
- * Count the predictions of the capacity report apart from the other quota problems.
- * @param {Api.Diagnosis} diagnosis
- */
-function countByPage({ counts, problems }) {
-  const outlook = problems.filter(({ details }) => details?.cause === "runs_out").length;
-  return { ...counts, quota: (counts.quota ?? 0) - outlook, outlook };
-}
 
 export function watchCounts() {
   const elements = Object.keys(BADGES).map((page) => [
@@ -52,7 +43,7 @@ export function watchCounts() {
   }
 
   watchDiagnosis((diagnosis) => {
-    counts = diagnosis && countByPage(diagnosis);
+    counts = diagnosis && diagnosis.counts;
     show();
   });
   if (!document.querySelector("#sidebar [data-page=Topics]")) return;

@@ -1,0 +1,53 @@
+"""Take over the capacity and storage problems from workers of 0.5, which store them as `quota`.
+
+Delete this module when 0.5 is no longer compatible. See docs/design/upgrades.md.
+"""
+
+from dataclasses import replace
+
+from scalable.domain.diagnosis import OUTLOOK_SUBJECT, Finding, Problem, ProblemKind
+from scalable.domain.storage import INLINE_SUBJECT
+from scalable.metadata import diagnosis as problem_metadata
+from scalable.metadata.diagnosis import Stored
+from scalable.services import versions
+
+NEW_KINDS: tuple[ProblemKind, ...] = ("capacity", "storage")
+
+
+def take_over(findings: list[Finding], rows: list[Stored]) -> tuple[list[Finding], list[Stored]]:
+    """Return the findings that a run may store, and the rows that they replace. This needs the lock."""
+    other_findings = [finding for finding in findings if finding.kind not in NEW_KINDS]
+    other_rows = [row for row in rows if _find_new_kind(row.problem) is None]
+    if len(other_findings) == len(findings) and len(other_rows) == len(rows):
+        return findings, rows
+
+    # The old worker would start each such problem again after this one has ended it.
+    if versions.has_older_worker("0.6.0"):
+        return other_findings, other_rows
+    return findings, _rename(rows)
+
+
+def _rename(rows: list[Stored]) -> list[Stored]:
+    """Give the old rows their new kinds. They keep their ids, so webhooks hear of no end and no start."""
+    taken_keys = {row.problem.key for row in rows}
+
+    kept, renamed = [], []
+    for row in rows:
+        problem = replace(row.problem, kind=_find_new_kind(row.problem) or row.problem.kind)
+        # After a rollback, a problem can exist in both forms. The old one is kept, and the run ends it.
+        if problem.key in taken_keys:
+            kept.append(row)
+        else:
+            renamed.append(row._replace(problem=problem))
+
+    for kind in NEW_KINDS:
+        problem_metadata.change_kind([row.problem for row in renamed if row.problem.kind == kind], kind)
+    return kept + renamed
+
+
+def _find_new_kind(problem: Problem) -> ProblemKind | None:
+    if problem.kind != "quota":
+        return None
+    if problem.subject.startswith(OUTLOOK_SUBJECT):
+        return "capacity"
+    return "storage" if problem.subject == INLINE_SUBJECT else None
