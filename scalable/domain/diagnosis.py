@@ -11,7 +11,7 @@ from msgspec import to_builtins
 from scalable.domain.failover import SETTINGS_FIX, Difference
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.quotas import QuotaAction, QuotaKeeper, QuotaUsage
-from scalable.domain.replication import OLDEST_PEER_VERSION, LinkState, find_peer
+from scalable.domain.replication import LinkState, find_peer
 from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.jobs import StreamJob
@@ -19,6 +19,7 @@ from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, 
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.domain.timelines import MAX_LOST_RANGES, LostRange
+from scalable.domain.versions import OLDEST_SERVER_VERSION
 
 ProblemKind = Literal[
     "service",
@@ -802,7 +803,7 @@ def describe_link(
     if link.state is LinkState.STOPPED and link.is_peer_too_old:
         cause = "stopped"
         summary = (
-            f"Replication to {peer} has stopped, because it runs a version before {OLDEST_PEER_VERSION}."
+            f"Replication to {peer} has stopped, because it runs a version before {OLDEST_SERVER_VERSION}."
         )
         fix = f"Upgrade {peer}, and the link continues by itself. It keeps its backlog, up to its quota."
     elif link.state is LinkState.STOPPED:

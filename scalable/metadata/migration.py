@@ -96,10 +96,7 @@ def insert(*, namespace_id: int, topic: TopicName, source: TopicName, details: M
     )
 
     finished = TopicMigration.objects.filter(ended_at__isnull=False, due_at=None).order_by("-pk")
-    excess = TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:])
-    # These stay for `list_without_schemas`.
-    without_schemas = TopicMigration.objects.filter(_LACKS_SCHEMAS)
-    excess.exclude(pk__in=without_schemas).delete()
+    TopicMigration.objects.filter(pk__in=finished.values("pk")[MAX_FINISHED:]).delete()
 
 
 def lock_creation() -> None:

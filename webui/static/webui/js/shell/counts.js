@@ -43,7 +43,7 @@ export function watchCounts() {
   }
 
   watchDiagnosis((diagnosis) => {
-    counts = diagnosis && diagnosis.counts;
+    counts = diagnosis?.counts;
     show();
   });
   if (!document.querySelector("#sidebar [data-page=Topics]")) return;
