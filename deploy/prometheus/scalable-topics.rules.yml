@@ -63,6 +63,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'A failover, a restore or Pulsar has lost messages{{ with $labels.resource }} of {{ . }}{{ end }}'
+      - alert: ScalableCredentialExpiring
+        expr: |
+          max by (subject) (scalable_problem_start_timestamp_seconds{kind="credential",severity="warning"})
+            or on () max(scalable_problems{kind="credential",severity="warning"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: 'A certificate or token must be replaced{{ with $labels.subject }}: {{ . }}{{ end }}'
+      - alert: ScalableCredentialExpired
+        expr: |
+          max by (subject) (scalable_problem_start_timestamp_seconds{kind="credential",severity="critical"})
+            or on () max(scalable_problems{kind="credential",severity="critical"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: 'A certificate or token in use has expired{{ with $labels.subject }}: {{ . }}{{ end }}'
       - alert: ScalableDiagnosisStale
         expr: max(scalable_diagnosis_stale) == 1
         for: 5m

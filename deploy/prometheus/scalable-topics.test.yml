@@ -108,6 +108,26 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: A subscription has dead letters}
 
+  - name: a token is about to expire, and then expires
+    interval: 1m
+    input_series:
+      - series: 'scalable_problem_start_timestamp_seconds{kind="credential",severity="warning",subject="peer_token/west"}'
+        values: 1 1 stale
+      - {series: 'scalable_problems{kind="credential",severity="critical"}', values: 0 0 1}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ScalableCredentialExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: peer_token/west}
+            exp_annotations: {summary: "A certificate or token must be replaced: peer_token/west"}
+      - {eval_time: 1m, alertname: ScalableCredentialExpired, exp_alerts: []}
+      - {eval_time: 2m, alertname: ScalableCredentialExpiring, exp_alerts: []}
+      - eval_time: 2m
+        alertname: ScalableCredentialExpired
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: A certificate or token in use has expired}
+
   - name: the diagnosis and the load pipeline stop
     interval: 1m
     input_series:

@@ -23,6 +23,7 @@ from scalable.domain.versions import OLDEST_SERVER_VERSION
 
 ProblemKind = Literal[
     "service",
+    "credential",
     "loss",
     "quota",
     "transaction",
@@ -37,6 +38,8 @@ ProblemKind = Literal[
 """Causes come before their symptoms. Problems of the same severity are listed in this order."""
 Severity = Literal["critical", "warning"]
 KINDS: tuple[ProblemKind, ...] = get_args(ProblemKind)
+CLUSTER_ONLY_KINDS: tuple[ProblemKind, ...] = ("service", "credential")
+"""Problems of these kinds never belong to a tenant."""
 StatusFilter = Literal["healthy", "unhealthy", ProblemKind]
 """Selects the topics without a problem, those with any, or those whose most urgent one is of a kind."""
 

@@ -59,7 +59,7 @@ class Audience(NamedTuple):
     """Whose problems to read.
 
     The outlook of a tenant or namespace rests on all of its topics, so it must also lie in one of `scopes`,
-    unless that is None. `with_cluster` adds the outlooks of the cluster's resources.
+    unless that is None. `with_cluster` adds the cluster's own outlooks and credentials.
     """
 
     topics: QuerySet[Topic]
@@ -211,7 +211,7 @@ def affects(audience: Audience) -> Q:
 
     condition = Q(Exists(audience.topics.filter(pk=OuterRef("incarnation")))) | around_topics
     if audience.with_cluster:
-        condition |= IS_OUTLOOK & Q(tenant="")
+        condition |= Q(tenant="") & ~Q(kind="service")
     return condition
 
 

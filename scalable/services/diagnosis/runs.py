@@ -13,6 +13,7 @@ from scalable.metadata.diagnosis import Stored
 from scalable.services import cluster, versions
 from scalable.services.diagnosis import history, silences, upgrade
 from scalable.services.diagnosis.capacity import find_capacity_problems
+from scalable.services.diagnosis.credentials import find_credential_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
 from scalable.services.diagnosis.lag import find_lag_problems
 from scalable.services.webhooks import delivery as webhooks
@@ -27,6 +28,7 @@ def diagnose() -> None:
         *find_lag_problems(now_ms=now_ms, stored=lagging),
         *find_topic_problems(now_ms=now_ms, overloaded=overloaded),
         *find_capacity_problems(),
+        *find_credential_problems(now_ms=now_ms),
         *find_service_problems(cluster.check_health()),
     ]
     _store(findings, None, now_ms)

@@ -10,7 +10,7 @@ from typing import Any
 from django.db import transaction
 
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.diagnosis import Problem, ProblemKind
+from scalable.domain.diagnosis import CLUSTER_ONLY_KINDS, Problem, ProblemKind
 from scalable.domain.errors import InvalidParameter, SilenceNotFound, TooManySilences
 from scalable.domain.names import TOPIC_SCHEME, validate_part
 from scalable.domain.silences import MAX_PER_RESOURCE, Matcher, Silence, Silences, format_resource
@@ -68,10 +68,10 @@ def _validate(scopes: Sequence[Scope], matcher: Matcher, note: str) -> None:
 
     for scope in scopes:
         resource = format_resource(scope)
-        if scope.tenant and matcher.kind == "service":
-            problem = "services belong to the cluster, which is /"
+        if scope.tenant and matcher.kind in CLUSTER_ONLY_KINDS:
+            problem = f"{matcher.kind}s belong to the cluster, which is /"
             raise InvalidParameter(parameter="resources", value=resource, problem=problem)
-        if not scope.tenant and matcher.kind not in {"service", "capacity"}:
+        if not scope.tenant and matcher.kind not in {*CLUSTER_ONLY_KINDS, "capacity"}:
             problem = "the cluster has no problems of this kind, so name a tenant, namespace or topic"
             raise InvalidParameter(parameter="resources", value=resource, problem=problem)
 

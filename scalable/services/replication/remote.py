@@ -10,13 +10,15 @@ from typing import TypeVar
 from urllib.parse import urlsplit
 
 import httpx
+import jwt
 import msgspec
 
 from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
-from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.errors import CredentialUnreadable, PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.expiry import Validity
 from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import topics
 from scalable.metadata.replication import peers
@@ -63,6 +65,17 @@ class PeerConnection:
                 file.flush()
                 context.load_cert_chain(file.name, password="")  # Without a password, OpenSSL would prompt.
         return context
+
+
+def read_token_validity(peer: PeerRecord) -> Validity | None:
+    """Return None if the token states no expiry. Without a time of issue, it starts when it was saved."""
+    try:
+        # Only the peer can verify the signature, and it did so before the token was saved.
+        claims = jwt.decode(peer.token.reveal(), options={"verify_signature": False})
+        starts_at_ms = round(float(claims["iat"]) * 1000) if "iat" in claims else peer.updated_at_ms
+        return Validity(starts_at_ms, round(float(claims["exp"]) * 1000))
+    except (CredentialUnreadable, jwt.InvalidTokenError, KeyError, OverflowError, TypeError, ValueError):
+        return None
 
 
 # Requests

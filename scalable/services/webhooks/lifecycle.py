@@ -10,7 +10,7 @@ import httpx
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.diagnosis import CLUSTER_ONLY_KINDS, ProblemKind
 from scalable.domain.errors import InvalidName, InvalidParameter, WebhookConflict
 from scalable.domain.names import TOPIC_SCHEME, validate_part
 from scalable.domain.webhooks import NAME_PATTERN, SECRET_PREFIX
@@ -165,9 +165,10 @@ def _parse_scope(text: str) -> str:
 
 
 def _check_kinds(scope: str, kinds: Sequence[ProblemKind]) -> None:
-    if scope and "service" in kinds:
-        problem = "services belong to no tenant, so remove this kind or the scope"
-        raise InvalidParameter(parameter="kinds", value="service", problem=problem)
+    for kind in kinds:
+        if scope and kind in CLUSTER_ONLY_KINDS:
+            problem = f"{kind}s belong to no tenant, so remove this kind or the scope"
+            raise InvalidParameter(parameter="kinds", value=kind, problem=problem)
 
 
 def _target(name: str) -> str:

@@ -27,6 +27,7 @@ export const KINDS = {
   storage: "Pulsar storage",
   replication: "Replication",
   service: "Services",
+  credential: "Certificates and tokens",
 };
 
 /**

@@ -7,6 +7,7 @@ import { isSilenced, silenceButton } from "./silences.js";
 
 export const KIND_LABELS = {
   service: "Service unhealthy",
+  credential: "Credential",
   loss: "Messages lost",
   quota: "Quota",
   transaction: "Blocked",

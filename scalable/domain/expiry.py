@@ -1,0 +1,70 @@
+"""When to warn that a certificate or token expires, and in which words. See docs/design/diagnosis.md."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, Literal
+
+from scalable.domain.diagnosis import Finding, Resource
+
+DAY_MS = 86_400_000
+MAX_WARNING_MS = 14 * DAY_MS
+MIN_TOKEN_LIFETIME_MS = DAY_MS
+"""A program renews a token that lasts less than this, or its job ends. It gets no warning."""
+
+CredentialType = Literal["certificate", "token", "peer_token"]
+
+
+@dataclass(frozen=True, slots=True)
+class Validity:
+    """The period in which a certificate or token is accepted."""
+
+    starts_at_ms: int
+    expires_at_ms: int
+
+    @property
+    def lifetime_ms(self) -> int:
+        return self.expires_at_ms - self.starts_at_ms
+
+    def is_expiring(self, now_ms: int) -> bool:
+        """Return whether the last tenth of the lifetime is running. Regular renewals come before that."""
+        warning_ms = min(self.lifetime_ms // 10, MAX_WARNING_MS)
+        return self.expires_at_ms - warning_ms <= now_ms < self.expires_at_ms
+
+    def has_expired(self, now_ms: int) -> bool:
+        return now_ms >= self.expires_at_ms
+
+
+def describe_expiry(
+    credential_type: CredentialType,
+    identifier: str,
+    validity: Validity,
+    *,
+    name: str,
+    fix: str,
+    details: Mapping[str, Any],
+    now_ms: int,
+) -> Finding:
+    """Return a warning before the expiry, and a critical problem after it.
+
+    `name` starts the summary, as in "The token for the peer west". `identifier` appears in metrics, so it
+    must not contain a role.
+    """
+    has_expired = validity.has_expired(now_ms)
+    cause = f"{credential_type}_{'expired' if has_expired else 'expiring'}"
+    # With the time left instead of the date, each run would rewrite the problem.
+    summary = f"{name} {'expired' if has_expired else 'expires'} on {format_time(validity.expires_at_ms)}."
+
+    return Finding(
+        "credential",
+        "critical" if has_expired else "warning",
+        Resource(),
+        summary,
+        fix,
+        {"cause": cause, "expiresAtMs": validity.expires_at_ms, **details},
+        subject=f"{credential_type}/{identifier}",
+    )
+
+
+def format_time(at_ms: int) -> str:
+    return f"{datetime.fromtimestamp(at_ms // 1000, UTC):%Y-%m-%d at %H:%M} UTC"
