@@ -3,9 +3,11 @@
 import base64
 import hmac
 import html
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any, Literal
+from email.utils import parsedate_to_datetime
+from typing import Any, Literal, NamedTuple
 from urllib.parse import quote, urlencode
 
 from scalable.domain.load import MINUTE_MS
@@ -39,49 +41,91 @@ MAX_ATTEMPTS = 292
 """About one day."""
 MAX_REJECTED_ATTEMPTS = 8
 """About 15 minutes. A receiver that rejects one notification must not hold up the others for a day."""
+MAX_THROTTLE_SECONDS = 30
+"""A `Retry-After` up to this long is a rate limit. A longer one announces an outage."""
+MAX_THROTTLED_ATTEMPTS = 20
+"""A receiver that asks for a short wait this often in a row is treated as down."""
 
 
-def retry_delay_seconds(
-    event: EventType, *, attempts: int, status: int | None, retry_after_seconds: int = 0
-) -> int | None:
-    """Return the wait after a failed attempt, or None to give up. `status` is None without a response."""
+def parse_retry_after(header: str, *, now_seconds: float) -> int | None:
+    """Return the wait in seconds, at least one, or None for an invalid header (RFC 9110, section 10.2.3)."""
+    try:
+        is_date = header[:1].isalpha()
+        seconds = parsedate_to_datetime(header).timestamp() - now_seconds if is_date else float(header)
+        return max(1, math.ceil(seconds))
+    except (ValueError, OverflowError):
+        return None
+
+
+class Retry(NamedTuple):
+    """If the receiver only limits its rate, the retry `is_throttled`, and the sender waits for it."""
+
+    delay_seconds: int
+    is_throttled: bool
+
+
+def plan_retry(
+    event: EventType, *, attempts: int, status: int | None, retry_after_seconds: int | None
+) -> Retry | None:
+    """Return the retry of a failed attempt, or None to give up. `status` is None without a response."""
     is_rejected = status is not None and 400 <= status < 500 and status not in {408, 429}
     max_attempts = MAX_REJECTED_ATTEMPTS if is_rejected else MAX_ATTEMPTS
     if event == "webhook.test" or attempts >= max_attempts:
         return None
 
-    backoff_seconds = FIRST_RETRY_SECONDS << (attempts - 1)
-    return min(max(backoff_seconds, retry_after_seconds), MAX_RETRY_SECONDS)
+    may_be_throttled = status in {429, 503} and attempts <= MAX_THROTTLED_ATTEMPTS
+    if may_be_throttled and retry_after_seconds and retry_after_seconds <= MAX_THROTTLE_SECONDS:
+        return Retry(retry_after_seconds, is_throttled=True)
+
+    backoff_seconds = max(FIRST_RETRY_SECONDS << (attempts - 1), retry_after_seconds or 0)
+    return Retry(min(backoff_seconds, MAX_RETRY_SECONDS), is_throttled=False)
 
 
 # Payloads
 
 LINK_MARGIN_MS = 30 * MINUTE_MS
 """What a link shows before a problem's start, and after the notification."""
+MAX_LIST_CHARACTERS = 2_500
+"""For the members of a group. Slack divides a message of over 4,000 characters."""
+
+ProblemJson = Mapping[str, Any]
+"""A problem in its REST form."""
+
+
+def are_alike(problem: ProblemJson, other: ProblemJson) -> bool:
+    """Return whether two problems can share a Slack message."""
+    has_same_cause = problem["details"].get("cause") == other["details"].get("cause")
+    return has_same_cause and all(problem[field] == other[field] for field in ("kind", "severity"))
 
 
 def build_payload(
-    format_name: Format, event: EventType, problem: Mapping[str, Any] | None, *, at_ms: int, console_url: str
+    format_name: Format, event: EventType, problems: Sequence[ProblemJson], *, at_ms: int, console_url: str
 ) -> dict[str, Any]:
-    """Return a notification's body. `problem` has its REST form, and is None for a test."""
-    link = console_url + _find_page(problem, at_ms)
+    """Return a notification's body. A test has no problem, and only a Slack message can have several."""
+    link = console_url + _find_page(problems, at_ms)
     if format_name == "slack":
-        return {"text": f"{_describe(event, problem)}\n<{_escape(link)}|Open the console>"}
+        return {"text": f"{_describe(event, problems)}\n<{_escape(link)}|Open the console>"}
 
+    problem = problems[0] if problems else {}
     timestamp = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return {"type": event, "timestamp": timestamp, "data": {**(problem or {}), "url": link}}
+    return {"type": event, "timestamp": timestamp, "data": {**problem, "url": link}}
 
 
-def _find_page(problem: Mapping[str, Any] | None, at_ms: int) -> str:
-    if problem is None:
+def _find_page(problems: Sequence[ProblemJson], at_ms: int) -> str:
+    if not problems:
         return "/notifications"
 
+    started_at_ms = min(at_ms, *(problem["startedAtMs"] for problem in problems))
     to_ms = at_ms + LINK_MARGIN_MS
-    from_ms = max(min(problem["startedAtMs"], at_ms) - LINK_MARGIN_MS, to_ms - MAX_WINDOW_MS)
+    from_ms = max(started_at_ms - LINK_MARGIN_MS, to_ms - MAX_WINDOW_MS)
 
+    problem = problems[0]
     resource = problem["resource"]
     query = {}
-    if problem["subscription"]:
+    if len(problems) > 1:
+        path = "/problems"
+        query["kind"] = problem["kind"]
+    elif problem["subscription"]:
         path = f"/topics/{quote(resource)}/subscriptions"
         query["subscription"] = problem["subscription"]
     elif problem["topic"]:
@@ -96,16 +140,40 @@ def _find_page(problem: Mapping[str, Any] | None, at_ms: int) -> str:
     return f"{path}?{urlencode(query)}"
 
 
-def _describe(event: EventType, problem: Mapping[str, Any] | None) -> str:
-    if problem is None:
+def _describe(event: EventType, problems: Sequence[ProblemJson]) -> str:
+    """Describe the first problem in full, and list the others."""
+    if not problems:
         return "This is a test notification from Scalable Topics."
 
-    resource = _escape(problem["resource"] or "Cluster")
-    summary = _escape(problem["summary"])
+    first, *others = problems
+    place = first["resource"] or "Cluster"
+    if others:
+        place += f" and {len(others):,} more"
+
     if event == "problem.ended":
-        return f":white_check_mark: *Resolved: {resource}*\nIt was: {summary}"
-    icon = ":red_circle:" if problem["severity"] == "critical" else ":warning:"
-    return f"{icon} *{problem['severity'].title()}: {resource}*\n{summary}\n{_escape(problem['fix'])}"
+        lines = [f":white_check_mark: *Resolved: {place}*", f"It was: {first['summary']}"]
+    else:
+        icon = ":red_circle:" if first["severity"] == "critical" else ":warning:"
+        lines = [f"{icon} *{first['severity'].title()}: {place}*", first["summary"], first["fix"]]
+
+    if others:
+        lines += ["With the same cause:", *_list_members(others)]
+    return _escape("\n".join(lines))
+
+
+def _list_members(problems: Sequence[ProblemJson]) -> Iterator[str]:
+    characters = 0
+    for index, problem in enumerate(problems):
+        # Only the summary tells the cluster's own problems apart.
+        line = f"• {problem['resource'] or problem['summary']}"
+        if problem["subscription"]:
+            line += f" ({problem['subscription']})"
+
+        characters += len(line)
+        if characters > MAX_LIST_CHARACTERS:
+            yield f"• and {len(problems) - index:,} more"
+            return
+        yield line
 
 
 def _escape(text: str) -> str:

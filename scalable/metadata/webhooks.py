@@ -233,6 +233,15 @@ def find_due(webhook: WebhookRecord) -> DeliveryRecord | None:
     return None if row is None else _to_delivery(row)
 
 
+def list_queued_with(webhook_id: int, delivery: DeliveryRecord, *, limit: int) -> list[DeliveryRecord]:
+    """Return the later pending deliveries that the same call of `enqueue` has queued, in order."""
+    queued_at = WebhookDelivery.objects.filter(pk=delivery.delivery_id).values("created_at")
+    rows = _pending(webhook_id).filter(
+        pk__gt=delivery.delivery_id, event=delivery.event, created_at__in=queued_at
+    )
+    return [_to_delivery(row) for row in rows.order_by("pk")[:limit]]
+
+
 def end_backoff(webhook_id: int) -> None:
     _pending(webhook_id).filter(attempts__gt=0).update(next_attempt_at=ClockTimestamp())
 
@@ -242,9 +251,14 @@ def take_lease(webhook_id: int, *, seconds: float) -> WebhookLease:
 
 
 def record_attempt(
-    lease: WebhookLease, delivery_id: int, *, status: int | None, error: str | None, retry_seconds: int | None
+    lease: WebhookLease,
+    delivery_ids: Sequence[int],
+    *,
+    status: int | None,
+    error: str | None,
+    retry_seconds: int | None,
 ) -> None:
-    """Lock the webhook, store an outcome and release the lease. Raises LeaseLost."""
+    """Lock the webhook, store the outcome of a request and release the lease. Raises LeaseLost."""
     if error is None:
         state = "delivered"
     elif retry_seconds is None:
@@ -253,11 +267,11 @@ def record_attempt(
         state = "pending"
 
     # The webhook's counters are named like the two final states.
-    increment = {} if state == "pending" else {state: F(state) + 1}
+    increment = {} if state == "pending" else {state: F(state) + len(delivery_ids)}
     lease.update(lease_expires_at=None, last_error=error, **increment)
 
     now = database_now()
-    WebhookDelivery.objects.filter(pk=delivery_id).update(
+    WebhookDelivery.objects.filter(pk__in=delivery_ids).update(
         state=state,
         attempts=F("attempts") + 1,
         last_attempt_at=now,

@@ -5,17 +5,17 @@ import json
 import logging
 import ssl
 import threading
-import time
 from contextlib import closing
 from dataclasses import dataclass
 from functools import cache
+from time import sleep, time
 
 import httpx
 from django.db import Error, connection, transaction
 
 from scalable import events
 from scalable.domain.errors import CredentialUnreadable, LeaseLost, WebhookNotFound
-from scalable.domain.webhooks import build_payload, retry_delay_seconds, sign
+from scalable.domain.webhooks import Retry, are_alike, build_payload, parse_retry_after, plan_retry, sign
 from scalable.metadata import webhooks
 from scalable.metadata.webhooks import DeliveryRecord, WebhookLease, WebhookRecord
 
@@ -53,8 +53,10 @@ def announce() -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Claim:
+    """The deliveries of one request. The first gives the request its id, event and number of attempts."""
+
     webhook: WebhookRecord
-    delivery: DeliveryRecord
+    deliveries: list[DeliveryRecord]
     lease: WebhookLease
 
 
@@ -62,7 +64,7 @@ class _Claim:
 class _Outcome:
     error: str | None
     status: int | None = None
-    retry_after_seconds: int = 0
+    retry_after_seconds: int | None = None
 
 
 def start_sending(*, name: str) -> threading.Thread | None:
@@ -86,19 +88,29 @@ def _claim(name: str) -> _Claim | None:
         return None
     if (delivery := webhooks.find_due(webhook)) is None:
         return None
-    return _Claim(webhook, delivery, webhooks.take_lease(webhook.webhook_id, seconds=LEASE_SECONDS))
+
+    deliveries = [delivery]
+    if webhook.format == "slack" and delivery.problem:
+        # A delivery from a later diagnosis must not join, because a start could overtake an earlier end.
+        others = webhooks.list_queued_with(webhook.webhook_id, delivery, limit=MAX_PENDING)
+        deliveries += [other for other in others if are_alike(delivery.problem, other.problem)]
+
+    return _Claim(webhook, deliveries, webhooks.take_lease(webhook.webhook_id, seconds=LEASE_SECONDS))
 
 
 def _send_all(claim: _Claim | None) -> None:
     while claim is not None:
         name = claim.webhook.name
-        outcome = _attempt(claim.webhook, claim.delivery)
+        outcome = _attempt(claim.webhook, claim.deliveries)
         if outcome.error:
             logger.warning("Could not notify webhook %s: %s", name, outcome.error)
 
         try:
             with closing(connection):  # Do not keep a pooled connection while waiting for the receiver.
-                _record(claim, outcome)
+                retry = _record(claim, outcome)
+            if retry and retry.is_throttled:
+                sleep(retry.delay_seconds)
+            with closing(connection):
                 claim = _claim(name)
         except LeaseLost:
             logger.info("Webhook %s was deleted, or another worker has taken it over", name)
@@ -109,43 +121,49 @@ def _send_all(claim: _Claim | None) -> None:
 
 
 @transaction.atomic
-def _record(claim: _Claim, outcome: _Outcome) -> None:
+def _record(claim: _Claim, outcome: _Outcome) -> Retry | None:
+    """Store the outcome, and return the retry that it needs."""
     webhook_id = claim.webhook.webhook_id
-    delivery = claim.delivery
-    retry_seconds = retry_delay_seconds(
-        delivery.event,
-        attempts=delivery.attempts + 1,
-        status=outcome.status,
-        retry_after_seconds=outcome.retry_after_seconds,
-    )
+    first = claim.deliveries[0]
+
+    retry = None
+    if outcome.error:
+        retry = plan_retry(
+            first.event,
+            attempts=first.attempts + 1,
+            status=outcome.status,
+            retry_after_seconds=outcome.retry_after_seconds,
+        )
     webhooks.record_attempt(
         claim.lease,
-        delivery.delivery_id,
+        [delivery.delivery_id for delivery in claim.deliveries],
         status=outcome.status,
         error=outcome.error,
-        retry_seconds=retry_seconds,
+        retry_seconds=retry.delay_seconds if retry else None,
     )
 
     webhooks.trim_log(webhook_id, keep=LOG_SIZE)
     if outcome.error is None:  # A test has shown that the receiver is back.
         webhooks.end_backoff(webhook_id)
+    return retry
 
 
-def _attempt(webhook: WebhookRecord, delivery: DeliveryRecord) -> _Outcome:
+def _attempt(webhook: WebhookRecord, deliveries: list[DeliveryRecord]) -> _Outcome:
     """Send one request. An error never quotes the exception or the response, which can contain the URL."""
+    first = deliveries[0]
     payload = build_payload(
         webhook.format,
-        delivery.event,
-        delivery.problem,
-        at_ms=delivery.created_at_ms,
+        first.event,
+        [delivery.problem for delivery in deliveries if delivery.problem],
+        at_ms=first.created_at_ms,
         console_url=webhook.console_url,
     )
     body = json.dumps(payload).encode()
 
     try:
         secret = webhook.secret.reveal()
-        now_seconds = int(time.time())
-        headers = sign(secret, message_id=delivery.message_id, time_seconds=now_seconds, body=body)
+        now_seconds = int(time())
+        headers = sign(secret, message_id=first.message_id, time_seconds=now_seconds, body=body)
         return asyncio.run(_post(webhook.url.reveal(), body, headers))
     except CredentialUnreadable as error:
         return _Outcome(f"{error.reason} {error.hint}")
@@ -172,7 +190,7 @@ async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
 
     if response.is_success:
         return _Outcome(None, status)
-    retry_after_seconds = int(retry_after[:9]) if retry_after.isdecimal() else 0
+    retry_after_seconds = parse_retry_after(retry_after, now_seconds=time())
     return _Outcome(f"The receiver responded with status {status}.", status, retry_after_seconds)
 
 

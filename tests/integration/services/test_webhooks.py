@@ -14,7 +14,13 @@ from django.utils import timezone
 from pytest_django.fixtures import Settings
 
 from scalable.domain.stats import HOUR_MS, MAX_WINDOW_MS
-from scalable.domain.webhooks import LINK_MARGIN_MS, MAX_REJECTED_ATTEMPTS, build_payload
+from scalable.domain.webhooks import (
+    LINK_MARGIN_MS,
+    MAX_REJECTED_ATTEMPTS,
+    MAX_THROTTLED_ATTEMPTS,
+    build_payload,
+    parse_retry_after,
+)
 from scalable.models import AuditEvent, IdempotentRequest, Problem, Webhook, WebhookDelivery
 from scalable.node.cluster_metrics import webhook_metrics
 from scalable.services.webhooks import delivery
@@ -103,7 +109,7 @@ def test_link_of_an_end_shows_the_time_of_the_problem(resource: str, path: str, 
     problem = {"kind": "quota", "resource": resource, "topic": topic, "subscription": None}
 
     payload = build_payload(
-        "json", "problem.ended", problem | {"startedAtMs": at_ms - lasted_ms}, at_ms=at_ms, console_url=""
+        "json", "problem.ended", [problem | {"startedAtMs": at_ms - lasted_ms}], at_ms=at_ms, console_url=""
     )
 
     link = urlsplit(payload["data"]["url"])
@@ -149,6 +155,91 @@ def test_slack_message_cannot_mention_anyone(receiver: Receiver) -> None:
         "<http://testserver/topics/public/default/%3C%21channel%3E/subscriptions"
         "?subscription=%3C%21here%3E&amp;range=TIMES|Open the console>"
     )
+
+
+def test_slack_gets_one_message_for_problems_that_start_or_end_together(receiver: Receiver) -> None:
+    create(receiver, format="slack")
+    for number in range(150):
+        start(f"shop/eu-{number}/orders", subject="<!here>")
+    start("shop/us/orders", severity="critical")
+    start("shop", kind="quota")
+
+    send()
+    Problem.objects.filter(namespace__startswith="eu").delete()
+    send()
+
+    texts = [payload["text"] for payload in receiver.payloads]
+    assert [text.split("*")[1] for text in texts] == [
+        "Critical: shop/us/orders",
+        "Warning: shop",
+        "Warning: shop/eu-0/orders and 149 more",
+        "Resolved: shop/eu-0/orders and 149 more",
+    ]
+    assert "• shop/eu-1/orders (&lt;!here&gt;)" in texts[2]
+    assert f"• and {149 - texts[2].count('• shop')} more\n<http://testserver/problems?kind=lag" in texts[2]
+    assert len(texts[2]) < 4_000
+    assert Rest().json(ROOT)["webhooks"][0]["delivered"] == 302
+
+
+def test_slack_group_is_retried_whole_and_overtakes_nothing(receiver: Receiver) -> None:
+    create(receiver, format="slack")
+    receiver.status = 500
+    start("a")
+    recurring = start("b")
+    send()
+    recurring.delete()
+    send()
+    start("b")
+
+    receiver.status = 200
+    skip_backoff()
+    send()
+
+    headings = [payload["text"].split("*")[1] for payload in receiver.payloads]
+    assert headings == ["Warning: a and 1 more", "Warning: a and 1 more", "Resolved: b", "Warning: b"]
+
+
+def test_sender_waits_for_a_rate_limit_without_holding_other_webhooks(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits = []
+
+    def wait(seconds: int) -> None:
+        send()
+        waits.append((seconds, len(receiver.requests)))
+        limited.status = 200
+        skip_backoff()
+
+    monkeypatch.setattr(delivery, "sleep", wait)
+    with receive_webhooks() as limited:
+        limited.status, limited.headers = 429, {"Retry-After": "3"}
+        create(limited, "limited")
+        create(receiver)
+        start("a")
+        start("b")
+        send("limited")
+
+    assert waits == [(3, 2)]
+    assert list_events(limited) == [("started", "a"), ("started", "a"), ("started", "b")]
+
+
+def test_endless_rate_limit_is_treated_as_an_outage(
+    receiver: Receiver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(delivery, "sleep", lambda _: skip_backoff())
+    receiver.status, receiver.headers = 429, {"Retry-After": "0"}
+    create(receiver)
+    start("a")
+
+    send()
+
+    (logged,) = Rest().json(f"{HOOK}/deliveries")["deliveries"]
+    assert (logged["state"], logged["attempts"]) == ("pending", MAX_THROTTLED_ATTEMPTS + 1)
+
+
+def test_retry_after_is_a_number_or_a_date() -> None:
+    headers = ["2", "1.5", "Thu, 01 Jan 1970 00:01:02 GMT", "", "soon", "1e999", "-nan"]
+    assert [parse_retry_after(header, now_seconds=60) for header in headers] == [2, 2, 2, *[None] * 4]
 
 
 def test_scope_and_kinds_select_problems(receiver: Receiver) -> None:
