@@ -190,6 +190,7 @@ def test_invalid_message_is_refused_at_once() -> None:
     assert outbox.status() == []
 
 
+@pytest.mark.core
 def test_message_that_commits_late_is_published() -> None:
     def overtake() -> int:
         try:
@@ -272,6 +273,21 @@ def test_burst_after_a_quiet_time_begins_with_a_small_transaction(monkeypatch: p
         relay.drain()
 
     assert 1 <= waiting[0] - waiting[1] <= 8
+
+
+@pytest.mark.core
+def test_parked_message_is_not_overtaken_within_its_key() -> None:
+    write("parked")
+    Message.objects.update(parked_because="refused")
+    write("same key")
+    write("other key", key="bob")
+
+    with pytest.raises(outbox.OutboxBlocked):
+        outbox.drain()
+    manage("outbox_parked", "retry", "orders")
+    outbox.drain()
+
+    assert published() == ["other key", "parked", "same key"]
 
 
 @pytest.mark.slow

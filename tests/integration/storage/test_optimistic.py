@@ -20,7 +20,7 @@ from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import HIGH, LOW, batch, create_store, delayed, fresh_key, sequences, unnumbered
 from tests.support.ws.peers import run_sync
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 OPTIMISTIC, CHECKED = "segment_append_optimistic", "segment_append"
 ROWS = """

@@ -64,6 +64,21 @@ def test_a_superseded_leader_changes_nothing(settings: Settings) -> None:
     assert list(ConsumerRegistration.objects.values_list("name", flat=True)) == ["a"]
 
 
+def test_old_term_stays_superseded_when_its_node_leads_again(settings: Settings) -> None:
+    topic, node_id = make_topic(), new_node()
+    old_term = Group(topic, node_id=node_id)
+
+    expire_heartbeat(node_id, settings)
+    controller.remove_node(node_id=elect_leader(topic).node_id)
+    controller.heartbeat_node(node_id=node_id, url=URL)
+    new_term = Group(topic, node_id=node_id)
+    new_term.join("a")
+
+    with pytest.raises(TermSuperseded):
+        old_term.leave("a")
+    assert new_term.owned("a")
+
+
 def test_unregistered_node_cannot_lead() -> None:
     topic, node_id = make_topic(), new_node()
     controller.remove_node(node_id=node_id)

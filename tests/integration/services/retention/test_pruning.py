@@ -53,7 +53,7 @@ from tests.support.services.interruptions import Crash, crash, expire_lease, int
 from tests.support.services.subscriptions import QUARTERS
 from tests.support.topology import ACTOR, append, drive, make_topic, read_all, request, store_ids
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 def prune(topic: topics.TopicRecord) -> tuple[int, ...]:
@@ -145,6 +145,20 @@ def test_queue_ack_gap_blocks_pruning(storage: SegmentStorage) -> None:
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 1), (2, 3)])
     assert prune(topic) == ()
     storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(1, 2)])
+    assert prune(topic) == (0,)
+
+
+def test_unfinished_job_blocks_pruning_after_other_subscriptions_are_done(storage: SegmentStorage) -> None:
+    topic = split_topic(messages=3)
+    subscribe(topic, "done")
+    acknowledge(topic, 3, cursor="done")
+    subscribe(topic, "jobs", kind=SubscriptionType.QUEUE)
+    key = SegmentKey(topic.incarnation, 0)
+
+    storage.acknowledge_ranges(key, subscription="jobs", generation=None, ranges=[(1, 3)])
+    assert prune(topic) == ()
+
+    storage.acknowledge_ranges(key, subscription="jobs", generation=None, ranges=[(0, 1)])
     assert prune(topic) == (0,)
 
 

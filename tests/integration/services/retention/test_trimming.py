@@ -8,10 +8,12 @@ from scalable.domain.retention import Resolved, SettingSource
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services import policies, retention
 from scalable.services.messages.load_samples import SAMPLES_TOPIC
+from scalable.services.subscriptions import seek
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage, get_storage
 from scalable.storage.types import SegmentKey
+from tests.support.locks import race
 from tests.support.services.aged_topics import (
     FOREVER,
     acknowledge,
@@ -116,6 +118,22 @@ def test_sealed_segment_is_trimmed_before_pruning() -> None:
     acknowledge(topic, 3)
     retention.sweep_topic(incarnation=topic.incarnation)
     assert retained_ids(topic) == {1, 2}
+
+
+@pytest.mark.parametrize("change", ["seek", "subscribe"])
+def test_trim_waits_for_a_change_that_needs_the_messages(change: str) -> None:
+    topic = filled(batches=3)
+    subscribe(topic)
+    acknowledge(topic, 3)
+
+    def start_at_earliest() -> None:
+        if change == "seek":
+            seek.move_segment(name=topic.name, subscription="s", segment_id=0, start="earliest")
+        else:
+            subscribe(topic, "new")
+
+    start_offset = race(start_at_earliest, lambda: trim(topic))
+    assert start_offset == 0
 
 
 def test_read_of_trimmed_offset_resumes_at_start() -> None:

@@ -1,16 +1,13 @@
 """Outcomes of transactions under races, failures and clean-up."""
 
-from collections.abc import Callable
-from threading import Event
 from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError
 
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
-    ScalableError,
     TransactionAborted,
     TransactionConflict,
     TransactionEpochCommitted,
@@ -26,14 +23,13 @@ from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
 from scalable.utils import prepared
-from tests.support.locks import wait_for_lock_waiters
+from tests.support.locks import race
 from tests.support.services.aged_topics import set_retention, split, subscribe
 from tests.support.services.transactions import OWNER, authorized, begin, expire, hold_first_message, write
-from tests.support.storage import in_threads
 from tests.support.topology import ACTOR, append, drive, make_topic, read_layout
 from tests.support.values import non_null
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 TABLES = (
     "transaction_header",
     "transaction_participant",
@@ -81,27 +77,6 @@ def cursor(topic: TopicRecord) -> CursorState:
 def row_counts() -> dict[str, int]:
     counts = {table: prepared.execute(f"SELECT count(*) FROM {table}")[0][0] for table in TABLES}
     return {table: count for table, count in counts.items() if count}
-
-
-def race(first: Callable[[], object], second: Callable[[], object]) -> object:
-    """Make `second` wait for the locks of `first`. Return the result or error code of `second`."""
-    locked = Event()
-
-    def lead() -> object:
-        with transaction.atomic():
-            result = first()
-            locked.set()
-            wait_for_lock_waiters()
-        return result
-
-    def follow() -> object:
-        assert locked.wait(60)
-        try:
-            return second()
-        except ScalableError as error:
-            return error.code
-
-    return in_threads([lead, follow])[1]
 
 
 def test_commit_is_complete_even_if_the_notification_fails(
