@@ -43,6 +43,7 @@ from scalable.domain.errors import (
     Unauthenticated,
     Unavailable,
     UnrecognisedError,
+    WebSocketRequired,
     error_from_json,
 )
 from scalable.domain.names import NamespaceName, TopicName
@@ -86,6 +87,8 @@ MAX_RECEIVED_BYTES = 64 * 1024 * 1024
 CLOSE_UNAUTHENTICATED = 4401
 CLOSE_TOPIC_DELETED = 4410
 CLOSE_TOO_BIG = 1009
+NO_UPGRADE_STATUSES = frozenset({200, 400, 404, 405, 426, 501})
+"""How a proxy answers if it does not forward WebSockets. A 502, for example, means that the node is down."""
 
 _QUEUE_KIND = bytes([QUEUE_DELIVERY])
 _server_frames = decoder(ServerFrame)
@@ -725,8 +728,17 @@ def _handshake_error(rejection: InvalidStatus) -> Exception:
 
     if status == 401:
         return Unauthenticated(problem="the server rejected the token")
+
+    # A node explains each refusal in JSON, so these responses come from something in between.
+    refusal = (
+        f"The WebSocket upgrade was answered with HTTP {status}, and not by a node."
+        " Check the URL, and that the proxy forwards WebSockets."
+    )
     if status == 403:
-        return Forbidden(role="(unknown)", permission="connect")
+        forbidden = Forbidden(role="(unknown)", permission="connect").to_json()
+        return error_from_json(forbidden | {"reason": refusal, "hint": WebSocketRequired.hint_template})
+    if status in NO_UPGRADE_STATUSES:
+        return ConnectionLost(1006, refusal)
     return ConnectionLost(1006, f"the server responded with HTTP {status}")
 
 

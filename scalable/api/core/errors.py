@@ -27,6 +27,7 @@ from scalable.domain.errors import (
     Unauthenticated,
     Unavailable,
     UnknownPath,
+    WebSocketRequired,
 )
 from scalable.storage.postgres import disk
 
@@ -85,6 +86,9 @@ def exception_handler(error: Exception, context: dict[str, Any]) -> Response:
 
 def unknown_path(request: HttpRequest, exception: Exception) -> JsonResponse:
     """Respond to an unknown or malformed path (Django's handler404)."""
+    if request.path_info.startswith("/ws/v2/scalable/"):
+        return _require_websocket()
+
     try:
         check_path(get_scope(request), {})
         error: ScalableError = _refuse_classic(request) or no_such_path(request.path)
@@ -105,6 +109,12 @@ def _refuse_classic(request: HttpRequest) -> FeatureUnsupported | None:
 
 def no_such_path(path: str) -> UnknownPath:
     return UnknownPath(path=path[:MAX_EXCERPT_LENGTH])
+
+
+def _require_websocket() -> JsonResponse:
+    """Respond to a plain HTTP request for the path of a WebSocket."""
+    error = WebSocketRequired()
+    return JsonResponse(error.to_json(), status=error.http_status, headers={"Upgrade": "websocket"})
 
 
 def bad_request(request: HttpRequest, exception: Exception) -> JsonResponse:

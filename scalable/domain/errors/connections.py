@@ -36,6 +36,16 @@ class ProtocolUnsupported(InvalidRequest):
     supported: list[int]
 
 
+class WebSocketRequired(InvalidRequest):
+    code = "websocket_required"
+    http_status = 426
+    # The message names the cause, because a traceback and an older SDK do not show the hint.
+    message_template = (
+        "The request reached the node without a WebSocket upgrade. A proxy has probably dropped the upgrade."
+    )
+    hint_template = "Configure the proxy to use HTTP/1.1 and to forward the Upgrade and Connection headers."
+
+
 class ServerTooOld(InvalidRequest):
     code = "server_too_old"
     message_template = "The server has version {version}, but this client needs {oldest_version} or later."

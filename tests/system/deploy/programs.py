@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from launch.ports import free_port
-from launch.processes.process import ROOT, ProcessSpec
+from launch.processes.process import ROOT, ManagedProcess, ProcessSpec
 from tests.support.processes import ProcessFactory
 
 
@@ -60,3 +60,16 @@ def start_pgbouncer(
 
     url = f"postgresql://{quote(database['USER'])}:{quote(database['PASSWORD'])}@127.0.0.1:{port}/topics"
     return {"DATABASE_URL": url, "SCALABLE_TRANSACTION_POOLING": "true"}
+
+
+def start_nginx(processes: ProcessFactory, folder: Path, *, site: str, port: int) -> ManagedProcess:
+    paths = "".join(
+        f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    )
+    file = folder / f"{port}.conf"
+    file.write_text(
+        f"daemon off; master_process off; pid {port}.pid; events {{}}"
+        f" http {{ access_log off; {paths}\n{site} }}"
+    )
+    argv = (find_program("nginx"), "-p", str(folder), "-e", "stderr", "-c", str(file))
+    return processes.run(ProcessSpec(name=f"nginx-{port}", argv=argv, ready=lambda: is_listening(port)))

@@ -13,12 +13,11 @@ from websockets.sync.client import connect
 from websockets.typing import Origin
 
 from launch.ports import free_port
-from launch.processes.process import ProcessSpec
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.wire.transport import client_context
 from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import ProcessFactory, token
-from tests.system.deploy.programs import find_program, is_listening, read_configuration
+from tests.system.deploy.programs import read_configuration, start_nginx
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +42,7 @@ def tls(authority: Authority) -> ssl.SSLContext:
 @pytest.fixture
 def serve(processes: ProcessFactory, authority: Authority, tmp_path: Path) -> Serve:
     """A function that starts a node and its nginx under a prefix, and returns the public URL."""
-    nginx, certificate = find_program("nginx"), authority.issue("proxy", *LOCAL)
+    certificate = authority.issue("proxy", *LOCAL)
 
     def start(prefix: str) -> str:
         port = free_port()
@@ -60,16 +59,7 @@ def serve(processes: ProcessFactory, authority: Authority, tmp_path: Path) -> Se
                 "/etc/scalable-topics/node.key": certificate.key,
             },
         )
-        paths = "".join(
-            f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        )
-        file = tmp_path / f"{port}.conf"
-        file.write_text(
-            f"daemon off; master_process off; pid {port}.pid; events {{}}"
-            f" http {{ access_log off; {paths}\n{site} }}"
-        )
-        argv = (nginx, "-p", str(tmp_path), "-e", "stderr", "-c", str(file))
-        processes.run(ProcessSpec(name=f"nginx-{port}", argv=argv, ready=lambda: is_listening(port)))
+        start_nginx(processes, tmp_path, site=site, port=port)
         return url
 
     return start

@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from scalable.client import Admin, ConnectionLost
+from scalable.client import Admin, ConnectionLost, Forbidden
 from scalable.client.connection import ServiceAddress, open_connection
 from scalable.domain.names import TopicName
 from scalable.wire.frames import PROTOCOL_VERSION, Hello
@@ -66,4 +66,15 @@ def test_malformed_error_reports_status(serve: Serve, body: bytes) -> None:
 async def test_malformed_handshake_error_reports_status(serve: Serve, body: bytes) -> None:
     address = ServiceAddress(serve(503, body), "")
     with pytest.raises(ConnectionLost, match="HTTP 503"):
+        await open_connection(address, "lookup", TOPIC, hello=Hello(protocol=PROTOCOL_VERSION))
+
+
+@pytest.mark.parametrize(
+    ("status", "error"), [(200, ConnectionLost), (400, ConnectionLost), (403, Forbidden)]
+)
+async def test_proxy_that_refuses_the_upgrade_is_named(
+    serve: Serve, status: int, error: type[Exception]
+) -> None:
+    address = ServiceAddress(serve(status, b"<html>"), "")
+    with pytest.raises(error, match=f"HTTP {status}.* proxy forwards WebSockets"):
         await open_connection(address, "lookup", TOPIC, hello=Hello(protocol=PROTOCOL_VERSION))

@@ -166,6 +166,7 @@ function watch(name) {
   params.set({ topic: name });
   field.setError("");
   reset(name);
+  let lastReason;
   stopWatching = watchTopic(name, {
     onFrame(frame) {
       const entry = { id: ++lastId, receivedAtMs: Date.now(), frame };
@@ -176,10 +177,10 @@ function watch(name) {
     onState: (latest) => (state = latest),
     onStatus(status, reason) {
       live.report(form, status);
-      if (status === "gone") {
-        state = null;
-        field.setError(reason);
-      }
+      if (status === "gone") state = null;
+      // Frames keep arriving, and must not clear an error about what the user has typed since.
+      if (reason !== lastReason) field.setError(reason ?? "");
+      lastReason = reason;
       if (!live.paused) show();
     },
   });

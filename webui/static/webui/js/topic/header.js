@@ -2,10 +2,12 @@
 
 import {
   api,
+  banner,
   button,
   byId,
   config,
   emptyState,
+  loadingState,
   menu,
   pageUrl,
   params,
@@ -82,6 +84,15 @@ function decorate(element, resource, content) {
   topic.gone.then(stop);
 }
 
+/** Show the reason in place of the graph that waits for the watch, or else above the tab. */
+function showBlocked(reason) {
+  const message = { tone: "warning", title: "WebSockets are blocked", text: reason };
+  const graph = document.getElementById("graph");
+  if (graph && !topic.state)
+    render(graph, reason ? emptyState({ icon: "unplug", ...message }) : loadingState());
+  else render(byId("watch-notice"), reason && banner(message));
+}
+
 showActions();
 if (config.attached) mountAttachment();
 params.subscribe(["range", "tz"], showActions);
@@ -93,6 +104,7 @@ decorate(
 );
 
 topic.subscribe((state) => render(byId("topic-status"), statusPill(state)));
+topic.onBlocked(showBlocked);
 
 topic.gone.then((reason) => {
   // The controls address the topic by name, so they could change a new topic with the same name.

@@ -7,6 +7,7 @@ const changes = new EventTarget();
 const ready = Promise.withResolvers();
 const gone = Promise.withResolvers();
 let latest = null;
+let blockedReason;
 
 export const topic = {
   /** "tenant/namespace/topic" */
@@ -45,6 +46,15 @@ export const topic = {
     if (topic.state) notify();
     return () => changes.removeEventListener("change", notify);
   },
+
+  /**
+   * Call `listener` with the reason when the watch's WebSocket is blocked, and without one when that ends.
+   * @param {(reason?: string) => void} listener
+   */
+  onBlocked(listener) {
+    changes.addEventListener("blocked", () => listener(blockedReason));
+    if (blockedReason) listener(blockedReason);
+  },
 };
 
 function publish() {
@@ -62,6 +72,11 @@ watchTopic(topic.name, {
   },
   onStatus(status, reason) {
     live.report(topic, status);
-    if (status === "gone") gone.resolve(reason);
+    if (status === "gone") {
+      gone.resolve(reason);
+    } else if (reason !== blockedReason) {
+      blockedReason = reason;
+      changes.dispatchEvent(new Event("blocked"));
+    }
   },
 });

@@ -18,6 +18,11 @@ const MIN_BACKOFF_MS = 250;
 const MAX_BACKOFF_MS = 8000;
 const SNAPSHOT_TIMEOUT_MS = 20_000;
 const FINAL_CLOSE_CODES = new Set([4400, 4403, 4404, 4410]);
+/** One handshake can also fail because the node was restarting. */
+const BLOCKED_AFTER_ATTEMPTS = 2;
+const BLOCKED_REASON =
+  "The server answers requests, but its WebSocket does not open. A proxy is the usual cause. " +
+  "Configure the proxy to use HTTP/1.1 and to forward the Upgrade, Connection and Host headers.";
 
 /**
  * Return the state after a snapshot or delta, or null if a delta was missed.
@@ -54,7 +59,7 @@ export function reduce(state, frame) {
  * @param {string} name
  * @param {object} callbacks
  * @param {(status: "connecting"|"live"|"reconnecting"|"gone", reason?: string) => void} callbacks.onStatus
- *   "gone" is final.
+ *   "gone" is final. "reconnecting" has a reason while REST works but the socket does not open.
  * @param {(state: TopicState) => void} [callbacks.onState]
  * @param {(frame: object) => void} [callbacks.onFrame] Receives every frame.
  */
@@ -63,13 +68,19 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
   let state = null;
   let stopped = false;
   let backoffMs = MIN_BACKOFF_MS;
+  let hasOpened = false;
+  let blockedAttempts = 0;
 
   function connect() {
+    hasOpened = false;
     socket = new WebSocket(rootUrl(`ws/v2/scalable/lookup/${encodeName(name)}`).replace(/^http/, "ws"), [
       "scalable.v1",
     ]);
-    socket.onopen = () =>
+    socket.onopen = () => {
+      hasOpened = true;
+      blockedAttempts = 0;
       socket.send(JSON.stringify({ type: "hello", protocol: 3, client: "console", detail: "full" }));
+    };
     socket.onmessage = ({ data }) => receive(JSON.parse(data));
     socket.onclose = ({ code }) => (FINAL_CLOSE_CODES.has(code) ? end(lastError) : reconnect());
     timer = setTimeout(reconnect, SNAPSHOT_TIMEOUT_MS);
@@ -99,7 +110,7 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
 
   async function reconnect() {
     disconnect();
-    onStatus("reconnecting");
+    reportReconnecting();
     // Browsers hide why a handshake failed.
     // A REST request reveals an expired session or a revoked permission.
     const error = await api.get(api.path("scalable", name, "properties")).then(
@@ -108,8 +119,15 @@ export function watchTopic(name, { onStatus, onState, onFrame }) {
     );
     if (stopped) return;
     if (error?.code && !error.isTransient) return end(error.reason);
+
+    blockedAttempts = hasOpened || error ? 0 : blockedAttempts + 1;
+    reportReconnecting();
     timer = setTimeout(connect, backoffMs * (0.5 + Math.random()));
     backoffMs = Math.min(backoffMs * 2, MAX_BACKOFF_MS);
+  }
+
+  function reportReconnecting() {
+    onStatus("reconnecting", blockedAttempts >= BLOCKED_AFTER_ATTEMPTS ? BLOCKED_REASON : undefined);
   }
 
   function end(reason = "The server closed the connection.") {
