@@ -75,7 +75,7 @@ class UsageSums(msgspec.Struct, kw_only=True):
         for url, usage in nodes.items():
             self.node_ratios[url] = self.node_ratios.get(url, 0) + usage.limit_ratio
 
-        # Every node measures the same database, but a node of an older version may lack a rate.
+        # Every node measures the same database, but a node may lack a rate.
         database = [usage.database for usage in nodes.values() if usage.database]
         for rates in database:
             self.commit_rate.add(rates.commit_rate)

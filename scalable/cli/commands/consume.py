@@ -187,7 +187,7 @@ def _find_active_peers(admin: Admin, topic: TopicName | None, namespace: str, su
         return peers
 
     try:
-        peer = admin.get_subscription_replication(topic, subscription).get("activePeer")
+        peer = admin.get_subscription_replication(topic, subscription)["activePeer"]
     except (TopicNotFound, SubscriptionNotFound):
         return set()
     return {peer} if peer else set()

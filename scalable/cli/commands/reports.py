@@ -104,8 +104,8 @@ def recommendations(invocation: Invocation, admin: Admin, target: Target | None,
 
 
 def _describe_replay(recommendation: rest.Recommendation) -> dict[str, str]:
-    before = recommendation.get("before")
-    after = recommendation.get("after")
+    before = recommendation["before"]
+    after = recommendation["after"]
     if not (before and after):
         return {}
 

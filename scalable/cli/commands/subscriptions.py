@@ -637,7 +637,7 @@ def _confirm_redrive(
             f"If the dead-letter topic is replicated, the dead letters also count as redriven on {peers}."
         )
 
-    peer = status.get("activePeer")
+    peer = status["activePeer"]
     if ask and peer:
         question = f"The consumers on {peer} get them only if this topic is replicated to it. Redrive here?"
         click.confirm(question, abort=True, err=True)

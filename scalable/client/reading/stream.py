@@ -173,7 +173,7 @@ class Stream:
 
 def _apply_marks(progress: Progress, unread: OldestUnread) -> Progress:
     """Move the watermark to the marks that are due. All are, if nothing more can arrive."""
-    is_load_complete = unread["storedAtMs"] is None and unread.get("producersClosed")
+    is_load_complete = unread["storedAtMs"] is None and unread["producersClosed"]
     read_until_ms = unread["storedAtMs"] or unread["nowMs"]
 
     while progress.marks and (is_load_complete or progress.marks[0].due_at_ms <= read_until_ms):

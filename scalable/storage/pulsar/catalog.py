@@ -73,7 +73,7 @@ _LEAST_RECENTLY_VISITED = f"""
 SELECT name FROM segment_pulsar_topic t LEFT JOIN segment_pulsar_check c USING (name)
 WHERE {_IS_OWN} AND (t.is_created OR t.log_id IS NULL) ORDER BY c.visited_at NULLS FIRST LIMIT %(limit)s
 """
-# If no floor waits, the topic's own has passed the window. Version 0.4 does not record which one has.
+# If no floor waits, the topic's own has passed the window. An old topic can lack the record of that.
 _START_VISIT = """
 WITH topic AS (
     SELECT name FROM segment_pulsar_topic WHERE name = %(topic)s FOR KEY SHARE

@@ -247,15 +247,15 @@ def test_report_from_the_future_is_a_problem_and_so_is_the_step() -> None:
 
 def test_heartbeat_reveals_a_step_that_no_node_has_recorded() -> None:
     cluster.record_heartbeat("worker", "dead")
-    Heartbeat.objects.update(version="0.4.1")
+    Heartbeat.objects.update(version="0.5.1")
     set_clock_back(HOUR)
 
     for _ in range(2):
         check_clock()
 
-    assert versions.list_older_processes("0.5.0")
+    assert versions.list_older_processes("0.6.0")
     Heartbeat.objects.update(seen_at=F("seen_at") - timedelta(seconds=versions.RUNNING_SECONDS))
-    assert not versions.list_older_processes("0.5.0")
+    assert not versions.list_older_processes("0.6.0")
 
 
 def test_passes_end_a_minute_after_the_step() -> None:

@@ -8,6 +8,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION
 from scalable.management.commands import migrate
 from scalable.metadata import schema
@@ -44,6 +45,15 @@ def test_process_needs_a_migrated_database() -> None:
     execute(f"DELETE FROM django_migrations WHERE name = '{version_metadata.find_last_migration()}'")
     with pytest.raises(CommandError, match="migrate` first"):
         versions.require_usable_database()
+
+
+def test_new_feature_waits_until_no_older_process_runs() -> None:
+    cluster.record_heartbeat("worker", "old")
+    versions.require_upgraded(VERSION, feature="A feature")
+
+    Heartbeat.objects.update(version="0.5.1")
+    with pytest.raises(UpgradeIncomplete, match=r"old \(0.5.1\)"):
+        versions.require_upgraded(VERSION, feature="A feature")
 
 
 def test_earlier_version_leaves_a_newer_database_as_it_is(extra_sql: Path) -> None:

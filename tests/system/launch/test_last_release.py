@@ -7,10 +7,9 @@ import json
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from uuid import uuid4
 
@@ -21,9 +20,9 @@ from launch.embedded import embedded_valkey, valkey_url
 from launch.ports import free_port
 from launch.processes.process import ROOT, LaunchError, ManagedProcess
 from launch.services import beat_spec, is_healthy, replicator_spec, web_spec, worker_spec
-from scalable.client import Admin, ScalableError, StreamConsumer, UpgradeIncomplete
+from scalable.client import Admin, StreamConsumer
 from scalable.metadata.versions import BUILD, LAST_RELEASE
-from tests.support.client.steady_traffic import SUBSCRIPTIONS, list_keys
+from tests.support.client.steady_traffic import list_keys
 from tests.support.databases import MigratedSandbox
 from tests.support.upgrades import STOP_TIMEOUT_SECONDS, Applications, run_command, with_code
 from tests.support.waiting import wait_until
@@ -96,6 +95,10 @@ class Installation:
 
     def migrate(self, code: Path) -> None:
         status, output = run_command("migrate", directory=code, environment=self._environment)
+        assert status == 0, output
+
+    def run_script(self, script: str, code: Path) -> None:
+        status, output = run_command("shell", "-c", script, directory=code, environment=self._environment)
         assert status == 0, output
 
     def restart(self, process_name: str, code: Path) -> None:
@@ -187,6 +190,8 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     check_replicated_subscriptions()
     east.wait_for_version(east.released_version)
     split(east, 0)
+    cause_problems(east, release)
+    problem_ids = wait_for_problems(east, node=0, outlook_kind="quota")
 
     # The steps of docs/how-to/upgrade.md. The old worker and the new one both get to change the layout.
     east.migrate(ROOT)
@@ -202,7 +207,9 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     split(east, 2)
     split(west, 0)
     check_traffic()
-    check_new_features_are_refused(east, new_node=0, old_node=1)
+    assert wait_for_problems(east, node=0, outlook_kind="capacity") == problem_ids
+    wait_for_problems(east, node=1, outlook_kind=None)
+    check_alerts_are_carried_over(east)
     check_new_sdk(east, old_node=1)
 
     east.restart("node-1", ROOT)
@@ -212,14 +219,15 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
 
     check_pause(east, east_applications)
     check_traffic()
-    check_new_features_work(east, west)
+    check_old_peer(east, west)
 
-    # One node goes back. It is the one to which west sends.
+    # The worker and one node go back. It is the node to which west sends.
     east.migrate(release)
+    east.restart("worker", release)
     east.restart("node-0", release)
     split(east, 3)
     check_traffic()
-    check_new_features_are_refused(east, new_node=1, old_node=0)
+    wait_for_problems(east, node=0, outlook_kind="quota")
 
     east_applications.stop_producers()
     west_applications.stop_producers()
@@ -308,75 +316,69 @@ def check_health(installation: Installation) -> None:
             assert link["gaps"] == [], link
 
 
-# The features that the last release lacks. Replace these checks after each release.
+# What has changed since the last release. Replace these checks after each release.
+
+CAUSE_PROBLEMS = """
+from scalable.models import Subscription
+from tests.support.capacity import list_days, running_out, store_capacity
+
+store_capacity(list_days(14), outlooks=[running_out("node_cpu")])
+Subscription.objects.filter(name="forgotten").update(paused_at="2020-01-01T00:00Z")
+"""
 
 
-def pause(admin: Admin) -> None:
-    admin.pause_subscription(REDRIVEN_TOPIC, "runners")
-    admin.resume_subscription(REDRIVEN_TOPIC, "runners")
+def cause_problems(installation: Installation, release: Path) -> None:
+    """Cause two problems that the last release stores in another form: an outlook and a forgotten pause."""
+    with installation.admin() as admin:
+        admin.create_subscription(REDRIVEN_TOPIC, "forgotten")
+        admin.pause_subscription(REDRIVEN_TOPIC, "forgotten")
+        admin.create_webhook("quotas", url="http://127.0.0.1:1", kinds=["quota"])
+        admin.create_silences("/", kind="quota", seconds=3600, note="More nodes are ordered")
+    installation.run_script(CAUSE_PROBLEMS, release)
 
 
-def silence(admin: Admin) -> None:
-    admin.create_silences(TOPIC, kind="lag", seconds=3600, note="Upgrade")
+def wait_for_problems(installation: Installation, *, node: int, outlook_kind: str | None) -> set[int | None]:
+    """Wait until a node shows the pause, and the outlook as this kind or not at all. Return their ids."""
+    expected_kinds = {"lag", outlook_kind} - {None}
+
+    def find_ids(admin: Admin) -> set[int | None]:
+        ids_by_kind = {
+            problem["kind"]: problem["id"]
+            for problem in admin.get_diagnosis()["problems"]
+            if problem["details"]["cause"] in {"paused", "runs_out"}
+        }
+        return set(ids_by_kind.values()) if ids_by_kind.keys() == expected_kinds else set()
+
+    with installation.admin(node) as admin:
+        return wait_until(lambda: find_ids(admin), f"problems of the kinds {expected_kinds}")
 
 
-def scale_on_one_date(admin: Admin) -> None:
-    starts_at = datetime.now(UTC) + timedelta(days=7)
-    window = {"startsAt": f"{starts_at:%Y-%m-%dT%H:%M}", "durationSeconds": 3600, "minSegments": 2}
-    admin.set_policy(REDRIVEN_TOPIC, {"oneTimeSchedules": [window]})
-    # The guide says to remove such windows before going back.
-    admin.remove_policy(REDRIVEN_TOPIC)
+def check_alerts_are_carried_over(installation: Installation) -> None:
+    with installation.admin(0) as admin:
+        (problem,) = admin.get_diagnosis(kind="capacity")["problems"]
+        assert problem["silencedUntilMs"] is not None
+
+    for node in range(len(installation.urls)):
+        with installation.admin(node) as admin:
+            (webhook,) = admin.list_webhooks()
+            assert set(webhook["kinds"]) == {"quota", "capacity", "storage"}
+            assert {silence["kind"] for silence in admin.list_silences()} == {"quota", "capacity"}
 
 
-def redrive_to_one_subscription(admin: Admin) -> None:
-    admin.redrive(REDRIVEN_TOPIC, "runners")
+def check_old_peer(east: Installation, west: Installation) -> None:
+    for installation, peer in ((east, west), (west, east)):
+        with installation.admin() as admin:
+            (topic,) = admin.check_failover(TOPIC)["topics"]
+            assert (topic["source"], topic["completeUpToMs"] is not None) == (peer.name, True)
+            assert admin.get_subscription_replication(TOPIC, f"{peer.name}-shared")["standby"]
 
-
-NEW_FEATURES: dict[Callable[[Admin], None], str] = {
-    pause: "unknown_path",
-    silence: "unknown_path",
-    scale_on_one_date: "unknown_field",
-    redrive_to_one_subscription: "upgrade_incomplete",
-}
-"""Each feature, and the code of the error when the request reaches an old node."""
-
-
-def check_new_features_are_refused(installation: Installation, *, new_node: int, old_node: int) -> None:
-    old_process = f"{installation.urls[old_node]} ({installation.released_version})"
-
-    with installation.admin(new_node) as new_admin, installation.admin(old_node) as old_admin:
-        for use_feature, old_code in NEW_FEATURES.items():
-            with pytest.raises(UpgradeIncomplete) as refusal:
-                use_feature(new_admin)
-            assert old_process in str(refusal.value)
-
-            with pytest.raises(ScalableError) as old_refusal:
-                use_feature(old_admin)
-            assert old_refusal.value.code == old_code
-
-        # The old node reads the problems that the new worker has stored.
-        assert old_admin.get_diagnosis()["checkedAtMs"] is not None
-
-
-def check_new_features_work(east: Installation, west: Installation) -> None:
     with east.admin() as admin:
-        for use_feature in NEW_FEATURES:
-            use_feature(admin)
+        assert admin.redrive(REDRIVEN_TOPIC, "runners")["redriven"] == 1
+        admin.publish_messages(REDRIVEN_TOPIC, [{"key": "failed", "value": "next"}])
 
-        application_names = {application["name"] for application in admin.list_applications()["applications"]}
-        assert application_names >= {f"east-{subscription}" for subscription in SUBSCRIPTIONS}
-
-        wait_until(lambda: not admin.get_diagnosis()["stale"], "a diagnosis")
-        assert admin.get_diagnosis(topic=TOPIC, kind="replication")["problems"] == []
-
-        # The old peer does not say up to which time it has sent everything.
-        failover = admin.check_failover(TOPIC)
-        assert [(topic["source"], topic["status"]) for topic in failover["topics"]] == [("west", "unknown")]
-        assert admin.get_subscription_replication(TOPIC, "west-shared")["standby"] is None
-
-    # The old peer cannot keep a redriven message for one subscription, so it delivers the message to all.
+    # The peer keeps the redriven message for its own subscription.
     with StreamConsumer(west.urls, REDRIVEN_TOPIC, "other", TOKEN) as consumer:
-        assert consumer.receive(timeout_seconds=60).key == "failed"
+        assert consumer.receive(timeout_seconds=60).value == b"next"
 
 
 def check_pause(east: Installation, applications: Applications) -> None:

@@ -43,7 +43,7 @@ def key(pulsar_storage: UploadingStorage) -> SegmentKey:
 
 def find_details() -> list[Any]:
     diagnose()
-    return [row.problem.details for row in problem_metadata.read_stored(["loss", "quota"]) if row.is_open]
+    return [row.problem.details for row in problem_metadata.read_stored(["loss", "storage"]) if row.is_open]
 
 
 def test_only_missing_batches_are_skipped_a_page_at_a_time(
