@@ -85,6 +85,7 @@ nav:
       - Run in production:
           - how-to/deployment.md
           - how-to/upgrade.md
+          - how-to/certificates.md
           - how-to/kubernetes.md
           - how-to/nginx.md
           - how-to/pgbouncer.md
@@ -183,6 +184,7 @@ nav:
           - design/websockets.md
           - design/access-control.md
           - design/identity.md
+          - design/certificates.md
           - design/isolation.md
           - design/console.md
       - Failures:

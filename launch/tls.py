@@ -3,14 +3,14 @@
 import ssl
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import cached_property
 from pathlib import Path
 
 from cryptography import x509
 
 from launch.ports import HOST
 from launch.processes.process import LaunchError
-from scalable.wire.transport import client_context
+from scalable.wire.certificates import TlsFiles
+from scalable.wire.transport import shared_context
 
 LOCAL_NAME = "localhost"
 LOOPBACK = {HOST, "::1"}
@@ -79,10 +79,12 @@ class Tls:
             "SCALABLE_BINARY_TLS_CLIENT_CA": str(self.client_ca or ""),
         }
 
-    @cached_property
+    @property
     def context(self) -> ssl.SSLContext:
         """A client context for connecting to the nodes."""
-        return client_context(ca_file=str(self.cert), cert_file=str(self.cert), key_file=str(self.key))
+        return shared_context(
+            TlsFiles(ca_file=str(self.cert), cert_file=str(self.cert), key_file=str(self.key))
+        )
 
     def environment(self) -> dict[str, str]:
         """Return the environment variables that configure the SDK to connect to the nodes."""

@@ -63,6 +63,7 @@ from scalable.services.replication.subscriptions import ProgressExchange
 from scalable.services.timelines import run_on_timeline
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
+from scalable.wire.certificates import RenewingContext, TlsFiles
 from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceState
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
@@ -150,7 +151,7 @@ def _http_client(peer: PeerConnection) -> httpx.Client:
         base_url=peer.url,
         headers={"Authorization": f"Bearer {peer.token}"},
         transport=httpx.HTTPTransport(
-            verify=peer.ssl_context(),
+            verify=RenewingContext(TlsFiles().with_system_trust(), peer.ssl_context),
             # A node with many idle connections closes one after five seconds.
             limits=httpx.Limits(keepalive_expiry=2),
             socket_options=[(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)],

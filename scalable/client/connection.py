@@ -137,7 +137,7 @@ class ServiceAddress:
             then to the file `SCALABLE_TOKEN_FILE`.
         tls: The context for HTTPS nodes. By default it is built from `SCALABLE_TLS_CA` (which replaces the
             system trust store), `SCALABLE_TLS_CERT` and `SCALABLE_TLS_KEY`. All clients share that
-            context, so pass your own instead of changing it.
+            context, which follows changes of the files. To set other options, pass your own.
 
     Raises:
         ValueError: A URL or the token is malformed.

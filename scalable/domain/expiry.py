@@ -1,4 +1,4 @@
-"""When to warn that a certificate or token expires, and in which words. See docs/design/diagnosis.md."""
+"""When to warn that a certificate or token expires, and in which words. See docs/design/certificates.md."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -30,6 +30,9 @@ class Validity:
         """Return whether the last tenth of the lifetime is running. Regular renewals come before that."""
         warning_ms = min(self.lifetime_ms // 10, MAX_WARNING_MS)
         return self.expires_at_ms - warning_ms <= now_ms < self.expires_at_ms
+
+    def needs_renewal(self, now_ms: int) -> bool:
+        return self.is_expiring(now_ms) or self.has_expired(now_ms)
 
     def has_expired(self, now_ms: int) -> bool:
         return now_ms >= self.expires_at_ms

@@ -13,6 +13,7 @@ class Node(models.Model):
 
     `limit_use` has its rates and connections, by tenant or namespace and by the name of their limit.
     `usage` is its latest `NodeUsage`. It has applied all pauses up to `pause_version`.
+    `tls_statuses` has a `TlsStatus` for each use of TLS.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -23,6 +24,7 @@ class Node(models.Model):
     heartbeat_at = models.DateTimeField(db_index=True)
     limit_use = models.JSONField(null=True)
     usage = models.JSONField(null=True)
+    tls_statuses = models.JSONField(null=True)
     version = models.TextField(db_default="", blank=True)
     pause_version = models.BigIntegerField(db_default=0)
 

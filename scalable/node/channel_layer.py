@@ -26,6 +26,7 @@ async def send(keys: Sequence[str], *, origin: str) -> None:
         try:
             await layer.group_send(GROUP, message)
         except redis.ConnectionError:  # The pooled connection is stale after a Redis restart.
+            await layer.flush()  # Only a new connection object reads the TLS files again.
             await layer.group_send(GROUP, message)
 
 

@@ -17,11 +17,12 @@ from scalable.metadata.replication import links as link_metadata
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.progress import list_stalest
 from scalable.node.limits import throttled
-from scalable.services import audit, capacity, cluster, limits, quotas, transactions
+from scalable.services import audit, capacity, certificates, cluster, limits, quotas, transactions
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.replication.failover import measure_source_lags
+from scalable.services.replication.remote import read_token_validity
 from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics
 from scalable.services.webhooks.lifecycle import list_webhooks
 from scalable.storage.pulsar import cluster as pulsar_cluster
@@ -161,6 +162,31 @@ def webhook_metrics() -> Iterator[Metric]:
         failing.add_metric([webhook.name], webhook.last_error is not None)
         muted.add_metric([webhook.name], webhook.muted_until_ms is not None)
     yield from (finished, pending, failing, muted)
+
+
+# Certificates and the tokens for peers
+
+
+def expiry_metrics() -> Iterator[Metric]:
+    certificate_expiry = GaugeMetricFamily(
+        "scalable_certificate_expiry_timestamp_seconds",
+        "Expiry of a certificate that a node has in service.",
+        labels=["node_url", "use"],
+    )
+    for url, statuses in certificates.list_statuses().items():
+        for status in statuses:
+            if status.certificate:
+                expires_at_ms = status.certificate.validity.expires_at_ms
+                certificate_expiry.add_metric([url, status.use], expires_at_ms / 1000)
+
+    token_expiry = GaugeMetricFamily(
+        "scalable_peer_token_expiry_timestamp_seconds", "Expiry of the token for a peer.", labels=["peer"]
+    )
+    for peer in peers.read_all():
+        if validity := read_token_validity(peer):
+            token_expiry.add_metric([peer.name], validity.expires_at_ms / 1000)
+
+    yield from (certificate_expiry, token_expiry)
 
 
 # Consumer lag

@@ -1,19 +1,17 @@
 """Forward REST reads to a topic's leader, the only node that knows which consumers are connected."""
 
 import logging
-import ssl
-from functools import cache
 from typing import Any
 from urllib.parse import quote
 
 import httpx
-from django.conf import settings
 from rest_framework.request import Request
 
+from scalable.node.certificates import forwarding_files
 from scalable.node.runtime import node
 from scalable.services.access.authorization import mint_token
 from scalable.utils.threads import release_before_waiting
-from scalable.wire.transport import client_context
+from scalable.wire.transport import shared_context
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +49,7 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
             timeout=TIMEOUT_SECONDS,
             trust_env=False,
             # Given True, httpx would load the CA bundle for every plain HTTP request.
-            verify=_tls() if str(url).startswith("https:") else False,
+            verify=shared_context(forwarding_files()) if str(url).startswith("https:") else False,
         )
         body: Any = response.json()
     except (httpx.HTTPError, ValueError) as error:
@@ -59,13 +57,3 @@ def forward_to_leader(request: Request, url: str | None) -> Any:
         return None
 
     return body if response.is_success else None
-
-
-@cache
-def _tls() -> ssl.SSLContext:
-    """Build the TLS context for calls to other nodes, with this node's certificate if it has one."""
-    return client_context(
-        ca_file=settings.SCALABLE_TLS_CA,
-        cert_file=settings.SCALABLE_TLS_CERT,
-        key_file=settings.SCALABLE_TLS_KEY,
-    )

@@ -168,6 +168,7 @@ class ClusterCollector(Collector):
                 *cluster_metrics.webhook_metrics(),
                 *cluster_metrics.replicated_subscription_metrics(),
                 *cluster_metrics.replication_metrics(),
+                *cluster_metrics.expiry_metrics(),
                 *cluster_metrics.health_metrics(),
                 *cluster_metrics.lag_metrics(),
             ]

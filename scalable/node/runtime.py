@@ -24,9 +24,10 @@ from scalable.domain.errors import Unavailable
 from scalable.domain.usage import WINDOW_SECONDS
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import pauses as pause_metadata
+from scalable.metadata.certificates import write_statuses
 from scalable.metadata.controller import BinaryUrls
 from scalable.metadata.timelines import current_timeline
-from scalable.node import fairness, limits, poll, pubsub
+from scalable.node import certificates, fairness, limits, poll, pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import (
@@ -189,6 +190,7 @@ class Node:
         self._start_task(
             "clock", partial(self.call, clock_steps.check_clock), every_seconds=clock_steps.CHECK_SECONDS
         )
+        self._start_task("certificates", self._report_certificates, every_seconds=certificates.REPORT_SECONDS)
         self._start_task("pauses", partial(self.paused.run, self.id))
 
         self._start_task("node_usage", self.usage.measure_node, every_seconds=0)
@@ -343,6 +345,10 @@ class Node:
         # The database has recorded a time after `started_at`, so the node never overrates its heartbeat.
         self._heartbeat_at = started_at
         self._not_ready_reason = None
+
+    async def _report_certificates(self) -> None:
+        if statuses := await asyncio.to_thread(certificates.read_statuses):
+            await self.call(write_statuses, self.id, statuses)
 
     async def _sweep_sessions(self) -> None:
         alive_until = self._heartbeat_at + settings.SCALABLE_NODE_TIMEOUT_SECONDS

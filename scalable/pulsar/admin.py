@@ -12,7 +12,8 @@ from django.http.request import split_domain_port, validate_host
 
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.pulsar.client import PulsarConfig
-from scalable.wire.transport import MIN_BYTES_PER_SECOND
+from scalable.wire.certificates import TlsFiles
+from scalable.wire.transport import MIN_BYTES_PER_SECOND, shared_context
 
 MAX_REDIRECTS = 5
 MAX_CONNECTIONS = 16
@@ -193,9 +194,8 @@ def _tls_context(config: PulsarConfig) -> ssl.SSLContext:
 
 def create_tls_context(config: PulsarConfig) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=config.tls_ca or None, cadata=config.tls_ca_pem or None)
-        if config.tls_cert:
-            context.load_cert_chain(config.tls_cert, config.tls_key or None)
+        if config.tls_ca_pem:
+            return ssl.create_default_context(cadata=config.tls_ca_pem)
+        return shared_context(TlsFiles(config.tls_ca, config.tls_cert, config.tls_key))
     except (OSError, TypeError) as error:  # TypeError means that the PEM text is not ASCII.
         raise PulsarNotConfigured(problem=f"a TLS certificate or key cannot be loaded ({error})") from None
-    return context

@@ -4,9 +4,11 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import Hashable, Mapping
-from functools import lru_cache
+from collections.abc import Mapping
+from functools import lru_cache, partial
 from pathlib import Path
+
+from scalable.wire.certificates import RenewingContext, TlsFiles
 
 # TCP
 #
@@ -74,36 +76,32 @@ def client_context(*, ca_file: str = "", cert_file: str = "", key_file: str = ""
     return context
 
 
-def environment_context(environment: Mapping[str, str]) -> ssl.SSLContext:
-    """Return the TLS context for the SCALABLE_TLS_* variables. Callers share it until a file changes.
+def shared_context(files: TlsFiles) -> RenewingContext:
+    """Return the process's `client_context` for these files, which follows their changes.
 
-    Raises OSError, naming the variable, if a file is unreadable or invalid.
+    Raises OSError if the files have never been usable.
     """
-    files = {part: environment.get(name, "") for part, name in TLS_SETTINGS.items()}
-    for part, path in files.items():
-        if path:
-            _check_readable(TLS_SETTINGS[part], path)
-
-    system = ssl.get_default_verify_paths()
-    versions = tuple(_read_version(path) for path in (*files.values(), system.cafile, system.capath) if path)
-
-    try:
-        return _shared_context(versions, **files)
-    except ssl.SSLError as error:
-        configured = ", ".join(f"{TLS_SETTINGS[part]}={path}" for part, path in files.items() if path)
-        raise OSError(f"{configured} cannot be used: {error}") from error
+    return _create_shared_context(files, watched=files.with_system_trust())
 
 
 @lru_cache(maxsize=8)
-def _shared_context(_versions: Hashable, **files: str) -> ssl.SSLContext:
+def _create_shared_context(files: TlsFiles, *, watched: TlsFiles) -> RenewingContext:
     """Loading the system trust store takes about 60 ms."""
-    return client_context(**files)
+    load = partial(client_context, ca_file=files.ca_file, cert_file=files.cert_file, key_file=files.key_file)
+    return RenewingContext(watched, load)
 
 
-def _read_version(path: str) -> Hashable:
-    """Follow links, because Kubernetes rotates a secret by replacing one."""
-    status = Path(path).stat()
-    return path, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+def environment_context(environment: Mapping[str, str]) -> RenewingContext:
+    """Return the `shared_context` for the SCALABLE_TLS_* variables. Its OSError names the variable."""
+    paths = {part: environment[name] for part, name in TLS_SETTINGS.items() if environment.get(name)}
+    try:
+        return shared_context(TlsFiles(**paths))
+    except OSError as error:
+        for part, path in paths.items():
+            _check_readable(TLS_SETTINGS[part], path)
+
+        configured = ", ".join(f"{TLS_SETTINGS[part]}={path}" for part, path in paths.items())
+        raise OSError(f"{configured} cannot be used: {error}") from error
 
 
 def _check_readable(name: str, path: str) -> None:

@@ -34,7 +34,11 @@ class RawClient:
             self.socket = tls.wrap_socket(self.socket, server_hostname=address.hostname)
         self._file = self.socket.makefile("rb")
         if role is not None:
-            self.request(connect_command(token(role), version), commands.Connected)
+            try:
+                self.request(connect_command(token(role), version), commands.Connected)
+            except OSError:
+                self.close()
+                raise
 
     def __enter__(self) -> Self:
         return self

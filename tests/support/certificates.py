@@ -2,14 +2,18 @@
 
 import datetime
 import ipaddress
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
+from uuid import uuid4
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
+
+from scalable.wire.certificates import TlsFiles
 
 LOCAL = (x509.DNSName("localhost"), x509.IPAddress(ipaddress.ip_address("127.0.0.1")))
 VALIDITY = datetime.timedelta(days=1)
@@ -75,3 +79,21 @@ class Authority:
         file.write_bytes(content)
         file.chmod(0o600)
         return file
+
+
+def mount_secret(folder: Path, issued: Issued, *authorities: Authority) -> TlsFiles:
+    """Create or update a volume as Kubernetes does: only the link `..data` changes."""
+    version = folder / f"..{uuid4().hex}"
+    version.mkdir(parents=True)
+    (version / "ca.crt").write_text("".join(authority.file.read_text() for authority in authorities))
+    shutil.copy(issued.cert, version / "tls.crt")
+    shutil.copy(issued.key, version / "tls.key")
+
+    (folder / "..data_tmp").symlink_to(version.name)
+    (folder / "..data_tmp").replace(folder / "..data")
+
+    links = [folder / name for name in ("ca.crt", "tls.crt", "tls.key")]
+    for link in links:
+        if not link.is_symlink():
+            link.symlink_to(f"..data/{link.name}")
+    return TlsFiles(*map(str, links))

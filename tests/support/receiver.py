@@ -1,12 +1,15 @@
 """An HTTP server that records the requests of webhooks."""
 
 import json
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+
+from tests.support.certificates import Issued
 
 SECRET_PATH = "/services/T0PS3CRET"
 
@@ -27,7 +30,7 @@ class Receiver:
 
 
 @contextmanager
-def receive_webhooks() -> Iterator[Receiver]:
+def receive_webhooks(certificate: Issued | None = None) -> Iterator[Receiver]:
     receiver = Receiver()
     receiver.responding.set()
 
@@ -48,6 +51,12 @@ def receive_webhooks() -> Iterator[Receiver]:
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         receiver.url = f"http://127.0.0.1:{server.server_port}{SECRET_PATH}"
+        if certificate:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(certificate.cert, certificate.key)
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+            receiver.url = receiver.url.replace("http", "https", 1)
+
         threading.Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
         try:
             yield receiver

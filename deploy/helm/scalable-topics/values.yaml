@@ -15,6 +15,7 @@ secretName: scalable-topics
 settings: {}
 
 # An existing kubernetes.io/tls Secret that also has ca.crt. With it, the nodes accept only TLS.
+# The pods use a renewed certificate without a restart.
 tlsSecretName: ""
 
 # The console's load reports and other batch jobs need storage that the pods share. Scaling by load does not.

@@ -3,12 +3,14 @@
 import asyncio
 import contextvars
 import ssl
+from functools import partial
 from importlib import import_module
 
 from django.conf import settings
 
 from scalable.api.binary.connection import Connection
-from scalable.node import metrics
+from scalable.node import certificates, metrics
+from scalable.wire.certificates import TlsFiles
 
 SUBJECTS = (
     "lookups",
@@ -49,6 +51,7 @@ class Listener:
         """Disconnect all clients, and wait until their resources are released."""
         while self._servers:
             self._servers.pop().close()
+        certificates.stop_serving("binary")
 
         while self._connections:
             for connection in self._connections:
@@ -79,10 +82,19 @@ class Listener:
 
 
 def _tls_context() -> ssl.SSLContext:
+    files = TlsFiles(
+        settings.SCALABLE_BINARY_TLS_CLIENT_CA,
+        settings.SCALABLE_BINARY_TLS_CERT,
+        settings.SCALABLE_BINARY_TLS_KEY,
+    )
+    return certificates.serve("binary", files, partial(_load_context, files))
+
+
+def _load_context(files: TlsFiles) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(settings.SCALABLE_BINARY_TLS_CERT, settings.SCALABLE_BINARY_TLS_KEY or None)
-    if settings.SCALABLE_BINARY_TLS_CLIENT_CA:
-        context.load_verify_locations(settings.SCALABLE_BINARY_TLS_CLIENT_CA)
+    context.load_cert_chain(files.cert_file, files.key_file or None, password="")  # OpenSSL must not prompt.
+    if files.ca_file:
+        context.load_verify_locations(files.ca_file)
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 

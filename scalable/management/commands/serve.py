@@ -14,7 +14,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-import uvicorn
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from environs import ValidationError
@@ -60,14 +59,13 @@ def run_node(*, host: str, port: int, options: Sequence[str], environment: Mappi
         )
 
     _prepare_process()
+    from scalable.api.server.command_line import run_uvicorn  # It needs django.setup() too.
 
     arguments = uvicorn_arguments("scalable.asgi:application", host=host, port=port)
     arguments += ("--app-dir", str(settings.BASE_DIR))  # The default imports from the working directory.
     arguments += ("--timeout-keep-alive", str(settings.SCALABLE_KEEP_ALIVE_SECONDS))
     # This HTTP protocol times out slow requests.
-    uvicorn.main(
-        [*arguments, *options, "--http", "scalable.api.server.http:BoundedHttp"], prog_name="uvicorn"
-    )
+    run_uvicorn([*arguments, *options, "--http", "scalable.api.server.http:BoundedHttp"])
 
 
 def _prepare_process() -> None:

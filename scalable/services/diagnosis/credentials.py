@@ -2,39 +2,61 @@
 
 from collections.abc import Iterator
 
+from scalable.domain.certificates import describe_expiring, describe_unusable
 from scalable.domain.diagnosis import Finding
 from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS, describe_expiry
 from scalable.domain.replication import LinkState
 from scalable.metadata.replication import links, peers
+from scalable.metadata.replication.peers import PeerRecord
+from scalable.services import certificates
 from scalable.services.replication.remote import read_token_validity
 
 
 def find_credential_problems(*, now_ms: int) -> Iterator[Finding]:
-    yield from _find_peer_token_problems(now_ms)
+    statuses = certificates.list_statuses()
+    yield from describe_expiring(statuses, now_ms=now_ms)
+    yield from describe_unusable(statuses)
+
+    for peer in peers.read_all():
+        yield from _check_peer_token(peer, now_ms)
+        yield from _check_peer_certificate(peer, now_ms)
 
 
 # Peers
 
 
-def _find_peer_token_problems(now_ms: int) -> Iterator[Finding]:
-    for peer in peers.read_all():
-        validity = read_token_validity(peer)
-        if validity is None or not (validity.is_expiring(now_ms) or validity.has_expired(now_ms)):
-            continue
+def _check_peer_token(peer: PeerRecord, now_ms: int) -> Iterator[Finding]:
+    validity = read_token_validity(peer)
+    if validity is None or not validity.needs_renewal(now_ms):
+        return
 
-        finding = describe_expiry(
-            "peer_token",
-            peer.name,
-            validity,
-            name=f"The token for the peer {peer.name}",
-            fix=f"Issue a new token on {peer.name}, and save the peer here with that token.",
+    finding = describe_expiry(
+        "peer_token",
+        peer.name,
+        validity,
+        name=f"The token for the peer {peer.name}",
+        fix=f"Issue a new token on {peer.name}, and save the peer here with that token.",
+        details={"peer": peer.name},
+        now_ms=now_ms,
+    )
+    if validity.has_expired(now_ms) and _has_stopped_links(peer.peer_id):
+        yield finding
+    elif validity.lifetime_ms >= MIN_TOKEN_LIFETIME_MS:
+        yield finding._replace(severity="warning")
+
+
+def _check_peer_certificate(peer: PeerRecord, now_ms: int) -> Iterator[Finding]:
+    certificate = certificates.find_first_to_expire(peer.client_certificate.encode())
+    if certificate and certificate.validity.needs_renewal(now_ms):
+        yield describe_expiry(
+            "certificate",
+            f"peers/{peer.name}",
+            certificate.validity,
+            name=f"The client certificate for the peer {peer.name}",
+            fix="Renew the certificate, and save the peer with it.",
             details={"peer": peer.name},
             now_ms=now_ms,
         )
-        if validity.has_expired(now_ms) and _has_stopped_links(peer.peer_id):
-            yield finding
-        elif validity.lifetime_ms >= MIN_TOKEN_LIFETIME_MS:
-            yield finding._replace(severity="warning")
 
 
 def _has_stopped_links(peer_id: int) -> bool:

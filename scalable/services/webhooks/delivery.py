@@ -18,6 +18,7 @@ from scalable.domain.errors import CredentialUnreadable, LeaseLost, WebhookNotFo
 from scalable.domain.webhooks import Retry, are_alike, build_payload, parse_retry_after, plan_retry, sign
 from scalable.metadata import webhooks
 from scalable.metadata.webhooks import DeliveryRecord, WebhookLease, WebhookRecord
+from scalable.wire.certificates import RenewingContext, TlsFiles
 
 logger = logging.getLogger(__name__)
 
@@ -196,4 +197,4 @@ async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
 
 @cache
 def _load_certificates() -> ssl.SSLContext:
-    return httpx.create_ssl_context()
+    return RenewingContext(TlsFiles().with_system_trust(), httpx.create_ssl_context)

@@ -9,6 +9,8 @@ from uuid import uuid4
 import httpx
 import pytest
 import redis
+from channels.layers import get_channel_layer
+from pytest_django.fixtures import Settings
 
 from launch.embedded.valkey import PACKAGE
 from launch.ports import HOST, free_port
@@ -16,9 +18,10 @@ from launch.processes.logs import VALKEY_OUTAGE
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.programs import install
 from scalable.client import Admin
-from scalable.node import pubsub
+from scalable.node import channel_layer, pubsub
 from scalable.utils.servers import ServerUnusable, check_valkey
 from scalable.utils.valkey import ValkeyUrl
+from tests.support.certificates import LOCAL, Authority, mount_secret
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import wait_until
 from tests.system.deploy.programs import is_listening
@@ -120,6 +123,34 @@ def test_unix_socket(processes: ProcessFactory, servers: Servers) -> None:
     check_every_user(processes.node(REDIS_URL=url), url)
     with ValkeyUrl.parse(url).connect(timeout_seconds=30, retries=20) as valkey:
         assert list(valkey.info("keyspace")) == ["db2"]
+
+
+async def test_clients_reconnect_with_renewed_certificates(
+    servers: Servers, settings: Settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channel_layer, "TIMEOUT_SECONDS", WAIT_SECONDS)
+    port = free_port()
+    secret = servers.folder / "secret"
+    options = f"ssl_ca_certs={secret}/ca.crt&ssl_certfile={secret}/tls.crt&ssl_keyfile={secret}/tls.key"
+    url = ValkeyUrl.parse(f"rediss://:{QUOTED_PASSWORD}@{HOST}:{port}/0?{options}")
+    layer = {**settings.CHANNEL_LAYERS[channel_layer.ALIAS], "CONFIG": {"hosts": [url.channels_host()]}}
+    settings.CHANNEL_LAYERS = {channel_layer.ALIAS: layer}
+
+    with url.connect(timeout_seconds=30, retries=1) as client:
+        for name in ("first", "second"):
+            authority = Authority(servers.folder, name)
+            files = mount_secret(secret, authority.issue("valkey", *LOCAL), authority)
+            server = servers.start_server(
+                port,
+                *("port 0", f"tls-port {port}", f"tls-ca-cert-file {files.ca_file}"),
+                *(f"tls-cert-file {files.cert_file}", f"tls-key-file {files.key_file}"),
+            )
+
+            assert client.ping()
+            await channel_layer.send(["key"], origin="test")
+            server.stop()
+
+    await get_channel_layer(channel_layer.ALIAS).flush()
 
 
 @pytest.mark.expected_errors(VALKEY_OUTAGE, "No master found", "TimeoutError")

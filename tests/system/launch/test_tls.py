@@ -3,9 +3,11 @@
 import asyncio
 import datetime
 import os
+import shutil
 import ssl
 import subprocess
 import sys
+from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
 from urllib.parse import quote
@@ -13,6 +15,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 from cryptography import x509
+from pytest_django.fixtures import Settings
 from rest_framework.request import Request
 from websockets.asyncio.client import connect
 from websockets.exceptions import InvalidStatus
@@ -22,7 +25,7 @@ from launch import commands
 from launch.addresses import LOCAL_ONLY
 from launch.ports import free_port
 from launch.processes.process import LaunchError
-from launch.services import web_spec
+from launch.services import is_healthy, web_spec
 from launch.tls import Tls
 from scalable.api.core.authentication import CERTIFICATE_KEY, CertificateAuthentication
 from scalable.api.core.request import NodeRequest
@@ -32,6 +35,8 @@ from scalable.domain.errors import PeerInvalid, Unauthenticated
 from scalable.domain.identity import MappingKind
 from scalable.domain.names import NamespaceName
 from scalable.node.forwarding import forward_to_leader
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.client import PulsarConfig
 from scalable.pulsar.protocol import commands as binary
 from scalable.services.access import mappings
 from scalable.services.access.identity import read_certificate
@@ -40,7 +45,7 @@ from scalable.spark.options import source_options
 from scalable.spark.source import TopicReader
 from scalable.wire.transport import client_context, environment_context
 from tests.support.binary import RawClient
-from tests.support.certificates import LOCAL, Authority, Issued
+from tests.support.certificates import LOCAL, Authority, Issued, mount_secret
 from tests.support.waiting import wait_until
 from tools.sandbox import LiveNode, ProcessFactory, token
 
@@ -254,3 +259,67 @@ def test_pulsar_client_is_identified_by_its_certificate(
         )
         mappings.remove_mapping(kind=MappingKind.CERTIFICATE, name="CN=orders", actor="test")
         mapped.read_to_end()
+
+
+def test_ports_and_clients_move_to_another_authority_without_a_restart(
+    processes: ProcessFactory,
+    service_environment: dict[str, str],
+    authority: Authority,
+    tmp_path: Path,
+    settings: Settings,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    old = authority.issue("node", *LOCAL)
+    files = mount_secret(tmp_path / "secret", old, authority)
+    tls = Tls(Path(files.cert_file), Path(files.key_file), Path(files.ca_file))
+    binary_url = f"pulsar+ssl://localhost:{free_port()}"
+    listener = {"SCALABLE_BINARY_TLS_URL": binary_url, **tls.listener_settings}
+    url = start(processes, service_environment | listener, tls)
+
+    for name, path in {"CA": files.ca_file, "CERT": files.cert_file, "KEY": files.key_file}.items():
+        monkeypatch.setenv(f"SCALABLE_TLS_{name}", path)
+        setattr(settings, f"SCALABLE_TLS_{name}", path)
+    admin_token = token("admin")
+    headers = [(b"authorization", f"Bearer {admin_token}".encode())]
+    scope = {"method": "GET", "path": "/admin/v2/identity", "headers": headers}
+    request = Request(NodeRequest(scope, BytesIO()), authenticators=[])
+    pulsar = PulsarConfig(
+        admin_url=url,
+        token=admin_token,
+        tls_ca=files.ca_file,
+        tls_cert=files.cert_file,
+        tls_key=files.key_file,
+    )
+
+    def count_accepting_ports(trusted: Authority, client: Issued) -> int:
+        context = client_context(
+            ca_file=str(trusted.file), cert_file=str(client.cert), key_file=str(client.key)
+        )
+        ports = 0
+        with suppress(httpx.TransportError, OSError):
+            ports += httpx.get(f"{url}/livez", verify=context, trust_env=False, timeout=25).is_success
+        with suppress(OSError), RawClient(binary_url, tls=context):
+            ports += 1
+        return ports
+
+    with (
+        Admin(url, admin_token) as admin,
+        PulsarAdmin(pulsar, timeout_seconds=60) as pulsar_admin,
+        RawClient(binary_url, tls=tls.context) as connected,
+    ):
+        wait_until(lambda: forward_to_leader(request, url))
+        successor = Authority(tmp_path, "successor")
+        new = successor.issue("node", *LOCAL)
+
+        shutil.copy(new.cert, files.cert_file)  # Its key is still missing.
+        assert count_accepting_ports(authority, old) == 2
+        wait_until(lambda: forward_to_leader(request, url))
+
+        mount_secret(tmp_path / "secret", new, successor)
+        assert count_accepting_ports(successor, new) == 2
+        assert count_accepting_ports(successor, old) == 0
+
+        wait_until(lambda: forward_to_leader(request, url))
+        wait_until(lambda: is_healthy(f"{url}/livez", tls))
+        assert admin.get_identity()["role"] == pulsar_admin.get("identity")["role"] == "admin"
+        connected.request(binary.Ping(), binary.Pong)

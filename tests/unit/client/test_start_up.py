@@ -1,5 +1,6 @@
 """A short-lived client repeats no expensive set-up."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -8,8 +9,8 @@ import pytest
 
 from scalable import client
 from scalable.client import ServiceAddress
+from scalable.wire.transport import environment_context
 from tests.support.certificates import Authority
-from tests.support.values import non_null
 
 URL = "https://127.0.0.1"
 
@@ -26,27 +27,33 @@ def test_only_public_names_load_on_demand() -> None:
 
 
 @pytest.mark.parametrize("variable", ["SCALABLE_TLS_CA", "SSL_CERT_FILE"])
-def test_clients_share_a_trust_store_until_it_is_rotated(
+def test_clients_share_a_trust_store_that_follows_its_file(
     variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(variable, str(link := tmp_path / "trusted.pem"))
     for name in ("old-ca", "new-ca"):
         link.unlink(missing_ok=True)
         link.symlink_to(Authority(tmp_path, name).file)
-        context = non_null(ServiceAddress(URL).tls)
-        assert name in str(context.get_ca_certs())
+        context = environment_context(os.environ)
+        assert name in str(context.refresh().context.get_ca_certs())
         assert ServiceAddress(URL).tls is context
 
 
 @pytest.mark.parametrize("variable", ["SCALABLE_TLS_CERT", "SCALABLE_TLS_KEY"])
-def test_new_client_reads_an_overwritten_certificate_or_key(
+def test_invalid_certificate_or_key_fails_only_without_an_earlier_version(
     variable: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     issued = Authority(tmp_path, "ca").issue("orders")
     files = {"SCALABLE_TLS_CERT": issued.cert, "SCALABLE_TLS_KEY": issued.key}
     for name, path in files.items():
         monkeypatch.setenv(name, str(path))
-    ServiceAddress(URL)
+    valid = files[variable].read_text()
+
     files[variable].write_text("invalid")
     with pytest.raises(OSError, match="cannot be used"):
         ServiceAddress(URL)
+
+    files[variable].write_text(valid)
+    context = ServiceAddress(URL).tls
+    files[variable].write_text("invalid")
+    assert ServiceAddress(URL).tls is context
