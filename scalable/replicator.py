@@ -247,7 +247,7 @@ ACTIVE_DELAY_SECONDS = 1.0
 CHECK_SECONDS = 15.0
 """How often an idle link reports that the peer is complete, and checks that it has lost nothing."""
 DESCRIBE_SECONDS = 10.0
-"""How long a link waits before it looks for changes to the topic's settings, subscriptions and gaps."""
+"""How long a link waits before it describes the topic's settings, subscriptions and gaps again."""
 EXCHANGE_SECONDS = 1.0
 """How often a link exchanges the progress of replicated subscriptions."""
 SHIPMENT_SECONDS = 2.0
@@ -277,10 +277,8 @@ class PeerState:
     """The factor by which a shipment may exceed the smallest size."""
     checked_at: float | None = None
     """When the link last shipped the result of a read, even an empty one."""
-    description: TopicDescription | None = None
-    """The description of the topic that the peer has."""
     describe_at: float | None = None
-    """When to look for changes to the description, or None to look at once."""
+    """When to describe the topic again, or None to do so at once."""
 
     @property
     def seconds_until_check(self) -> float:
@@ -305,7 +303,6 @@ class PeerState:
         version = self.peer.ship(shipment)
         self.replica = replace(self.replica, version=version, source=source)
         self.source = source
-        self.description = description or self.description
 
     def resize(self, shipped: Outbound, seconds: float) -> None:
         """Choose the size of the next shipment from the `seconds` that the last one took."""
@@ -348,7 +345,6 @@ class LinkReplicator:
                 state = self._open()
             if time.monotonic() >= self._exchange_at:
                 self._exchange_progress(state)
-            self._describe(state)
             delay_seconds = self._send(state)
         except (LeaseLost, DatabaseError):
             raise
@@ -399,22 +395,17 @@ class LinkReplicator:
         # The peer creates its subscriptions, and drops progress from before a restore, ahead of any shipment.
         self._exchange_progress(state)
         # This changes the version, which fences every request from before that is still in flight.
-        state.ship(Outbound(source.progress), self._find_new_description(state))
+        state.ship(Outbound(source.progress), self._describe_if_due(state))
         self._rejected.clear()
         return state
 
-    def _describe(self, state: PeerState) -> None:
-        if description := self._find_new_description(state):
-            state.ship(Outbound(state.source.progress), description)
-
-    def _find_new_description(self, state: PeerState) -> TopicDescription | None:
-        """Return the topic's description if it is due for a check, and the peer has another one."""
+    def _describe_if_due(self, state: PeerState) -> TopicDescription | None:
+        """An unchanged description is sent too, because an older peer drops the fields that it lacks."""
         if state.describe_at is not None and time.monotonic() < state.describe_at:
             return None
 
         state.describe_at = time.monotonic() + DESCRIBE_SECONDS
-        description = describe_topic(self.lease)
-        return None if description == state.description else description
+        return describe_topic(state.peer.name, self.lease)
 
     def _exchange_progress(self, state: PeerState) -> None:
         self._exchange.run(
@@ -434,10 +425,14 @@ class LinkReplicator:
             if outbound.has_gap_after(state.source.progress):
                 # The peer must learn of the gap before it counts as complete.
                 state.describe_at = None
-                self._describe(state)
 
-            if has_advanced or not state.seconds_until_check:
-                state.ship(outbound)
+            description = self._describe_if_due(state)
+            if description and outbound.batches:  # The batches may fill a request by themselves.
+                state.ship(Outbound(state.source.progress), description)
+                description = None
+
+            if has_advanced or description or not state.seconds_until_check:
+                state.ship(outbound, description)
                 state.checked_at = time.monotonic()
         except ReplicationRejected as error:
             # Nothing was stored. The next shipment ends this stream just before the rejected message.

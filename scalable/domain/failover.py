@@ -6,24 +6,30 @@ says up to which time it has sent everything. Both facts are stored here, so the
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import shlex
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta, Struct
 
+from scalable.domain.access import EVERY_ROLE, MAX_SUBSCRIPTION_ROLES, Permission, find_username, workers_role
+from scalable.domain.names import TopicName
+from scalable.domain.quotas import QuotaLimit
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, is_past_retention
 from scalable.domain.schemas import Strategy
 
 # What a source says about its topic
 
 MAX_DESCRIBED_SUBSCRIPTIONS = 500
+MAX_DEAD_LETTER_TOPICS = 500
 MAX_GAP_DETAIL_CHARACTERS = 500
 MAX_WAITING_TOPICS = 20
 
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Positive = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Line = Annotated[str, Meta(max_length=MAX_GAP_DETAIL_CHARACTERS, pattern=r"^[^\x00]*$")]
+Role = Annotated[Line, Meta(min_length=1)]
 
 
 class TopicSettings(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -42,12 +48,30 @@ class TopicSettings(Struct, frozen=True, kw_only=True, rename="camel"):
 
 
 class SubscriptionDescription(Struct, frozen=True, rename="camel"):
-    """A subscription, and whether it shares its acknowledgements with the peers."""
+    """A subscription, and whether it shares its acknowledgements with the peers.
+
+    Only a replicated subscription lists its `roles`.
+    """
 
     name: Line
     type: Literal["STREAM", "QUEUE", "CHECKPOINT"]
     is_replicated: bool
     has_conflict: bool
+    is_paused: bool = False
+    roles: Annotated[tuple[Role, ...], Meta(max_length=MAX_SUBSCRIPTION_ROLES)] = ()
+
+
+class DeadLetterTopic(Struct, frozen=True, rename="camel"):
+    """A dead-letter or retry topic in the namespace of the described topic.
+
+    `subscription` is null if the application chose the name, which then does not tell whose failures it has.
+    A topic `is_sent` if its link to the peer has started, and is neither paused nor stopped.
+    """
+
+    name: Line
+    subscription: Line | None
+    has_rule: bool
+    is_sent: bool
 
 
 class TopicDescription(Struct, frozen=True, kw_only=True, rename="camel"):
@@ -56,6 +80,9 @@ class TopicDescription(Struct, frozen=True, kw_only=True, rename="camel"):
     `is_replica` says that replication created the topic there. Its `settings` are null until it has received
     those of the original. `gaps` has the details of the link's unacknowledged gaps. `waiting_topics` names
     other topics of the namespace whose links do not run, so the peer may never have heard of them.
+
+    `peer_name` is what the source calls the receiver. Version 0.5 leaves it out, together with the
+    dead-letter topics and the pauses and roles of subscriptions.
     """
 
     is_replica: bool
@@ -65,6 +92,8 @@ class TopicDescription(Struct, frozen=True, kw_only=True, rename="camel"):
     ]
     gaps: Annotated[tuple[Line, ...], Meta(max_length=32)]
     waiting_topics: Annotated[tuple[Line, ...], Meta(max_length=MAX_WAITING_TOPICS)] = ()
+    peer_name: Line | None = None
+    dead_letter_topics: Annotated[tuple[DeadLetterTopic, ...], Meta(max_length=MAX_DEAD_LETTER_TOPICS)] = ()
 
 
 # Settings
@@ -150,6 +179,21 @@ SETTINGS_FIX = (
     " because the other choice deletes or refuses messages. Change it on the topic itself: a replica has"
     " values of its own, which override those of its namespace."
 )
+NOT_CHECKED = (
+    "Whether the applications can reach this installation, and have tokens or certificates for it.",
+    "The permissions of producers, of users, and of consumers whose role no subscription names.",
+    "Topics without a replication rule, except for dead-letter topics in a replicated topic's namespace.",
+    "Whether the nodes, rate limits and autoscaling policies here allow the applications' load.",
+    "What has changed on a source since its last shipment.",
+)
+"""What can still stop an application although its topics are ready."""
+QUOTA_NAMES: Mapping[QuotaLimit, str] = {
+    "storage": "topic's storage quota",
+    "backlog": "topic's backlog quota",
+    "total_storage": "namespace's storage quota",
+    "tenant_storage": "tenant's storage limit",
+    "disk": "database's disk",
+}
 
 Readiness = Literal["not_ready", "unknown", "ready"]
 READINESS_BY_URGENCY: tuple[Readiness, ...] = ("not_ready", "unknown", "ready")
@@ -161,12 +205,28 @@ RiskCause = Literal[
     "setting",
     "missing_subscription",
     "conflict",
+    "unreplicated_subscription",
+    "paused_on_source",
+    "dead_letters",
+    "permission",
+    "quota",
+    "separate_consumers",
+    "possible_dead_letters",
     "checkpoint_group",
     "properties",
     "replay_deleted",
     "paused",
 ]
-NOTES: frozenset[RiskCause] = frozenset({"checkpoint_group", "properties", "replay_deleted", "paused"})
+NOTES: frozenset[RiskCause] = frozenset(
+    {
+        "separate_consumers",
+        "possible_dead_letters",
+        "checkpoint_group",
+        "properties",
+        "replay_deleted",
+        "paused",
+    }
+)
 """These can be present in a correct set-up, so they do not change a topic's readiness."""
 
 
@@ -182,27 +242,37 @@ class Replica(NamedTuple):
     """This installation's side of a topic, and what one source has said about its own.
 
     Every message that the source confirmed before `complete_at_ms` is here, unless it is in a gap.
-    That time and the `description` are None until the link has sent them.
+    That time and the `description` are None until the source has sent them.
+
+    `consumed_subscriptions` have consumers here, and the `reached_limits` reject producers here.
+    The two functions take the name of a topic in the same namespace. `is_allowed` tells whether a role has a
+    permission on that topic here, and `is_visible` whether the caller of the check may learn of the topic.
     """
 
+    topic: TopicName
     source: str
     complete_at_ms: int | None
     description: TopicDescription | None
     settings: TopicSettings
     subscriptions: Mapping[str, SubscriptionDescription]
-    paused_subscriptions: Sequence[str] = ()
+    consumed_subscriptions: Collection[str]
+    reached_limits: Sequence[QuotaLimit]
+    is_allowed: Callable[[str, Permission, str], bool]
+    is_visible: Callable[[str], bool]
+
+    def path_of(self, topic_name: str) -> str:
+        return f"{self.topic.tenant}/{self.topic.namespace}/{topic_name}"
 
 
 def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
     """Return what stands against moving a topic's applications here from its source."""
     source = replica.source
     description = replica.description
-    risks = list(_check_completeness(replica, now_ms))
-    for name in replica.paused_subscriptions:
-        summary = f"Subscription {name} is paused here, so its consumers would receive nothing."
-        risks.append(Risk("paused", summary, "Resume it when its consumers have moved here."))
+    risks = [*_check_completeness(replica, now_ms), *_check_local_state(replica)]
     if description is None:
         return risks
+
+    risks += _check_omissions(source, description)
 
     gap_fix = f"Review the gap on {source}. Let the consumers finish its messages where they are stored."
     risks += [Risk("gap", f"The link from {source} has a gap. {gap}", gap_fix) for gap in description.gaps]
@@ -214,8 +284,16 @@ def find_risks(replica: Replica, *, now_ms: int) -> list[Risk]:
         risks.append(Risk("properties", f"The topic has other properties on {source}.", fix))
 
     for subscription in description.subscriptions:
-        if risk := _check_subscription(source, subscription, replica.subscriptions.get(subscription.name)):
+        if risk := _check_subscription(replica, subscription):
             risks.append(risk)
+        else:
+            risks += _check_copy(replica, subscription)
+
+    for dead_letter_topic in description.dead_letter_topics:
+        if dead_letter_topic.is_sent:
+            risks += _check_dead_letter_access(replica, dead_letter_topic)
+        elif dead_letter_topic.subscription or replica.is_visible(dead_letter_topic.name):
+            risks.append(_describe_left_behind(replica, dead_letter_topic, description.peer_name or "PEER"))
     return risks
 
 
@@ -249,15 +327,39 @@ def _check_completeness(replica: Replica, now_ms: int) -> Iterator[Risk]:
         yield Risk("behind", f"The latest messages of {source} may be missing.", fix)
 
 
-def _check_subscription(
-    source: str, there: SubscriptionDescription, here: SubscriptionDescription | None
-) -> Risk | None:
+def _check_local_state(replica: Replica) -> Iterator[Risk]:
+    for limit in replica.reached_limits:
+        summary = f"The {QUOTA_NAMES[limit]} is full here, so producers would be rejected."
+        command = _command("problems", f"{replica.topic.tenant}/{replica.topic.namespace}")
+        yield Risk("quota", summary, f"Raise the limit or free some space. See {command}.")
+
+    for name, subscription in replica.subscriptions.items():
+        if subscription.is_paused:
+            summary = f"Subscription {name} is paused here, so its consumers would receive nothing."
+            yield Risk("paused", summary, "Resume it when its consumers have moved here.")
+
+
+def _check_omissions(source: str, description: TopicDescription) -> Iterator[Risk]:
+    if description.peer_name is None:
+        summary = (
+            f"It is unknown whether {source} has paused subscriptions, has changed their roles,"
+            " or has dead-letter topics that stay behind."
+        )
+        yield Risk("unknown", summary, f"Check these on {source}, or upgrade both installations to 0.6.")
+
+    if len(description.subscriptions) == MAX_DESCRIBED_SUBSCRIPTIONS:
+        summary = f"{source} describes only the first {MAX_DESCRIBED_SUBSCRIPTIONS} subscriptions."
+        yield Risk("unknown", summary, f"Check on {source} that no application needs the others here.")
+
+
+def _check_subscription(replica: Replica, there: SubscriptionDescription) -> Risk | None:
+    """Return why no subscription here follows the one on the source, or None if one does."""
+    source = replica.source
     name = there.name
-    if not there.is_replicated and here is not None and not here.is_replicated:
-        return None  # Each side has consumers of its own.
+    here = replica.subscriptions.get(name)
 
     if there.type == "CHECKPOINT":
-        summary = f"Checkpoint group {name} exists only on {source}."
+        summary = f"The position of checkpoint group {name} on {source} is not replicated."
         return Risk("checkpoint_group", summary, "Export its checkpoint regularly, and import it here.")
 
     if there.has_conflict or (here is not None and here.has_conflict):
@@ -274,7 +376,90 @@ def _check_subscription(
         # Enabling it on the second side would count whatever either has acknowledged for both.
         fix = "Delete the one that no consumer needs, and enable the replication of the other."
         return Risk("conflict", summary, fix)
-    return None
+
+    if here.is_replicated:
+        return None
+
+    outcome = f"Consumers that move from {source} would repeat or skip messages."
+    fix = f"If they are to move, delete the subscription here, and then enable its replication on {source}."
+    if name in replica.consumed_subscriptions:
+        summary = f"Subscription {name} is not replicated, and has consumers of its own here. {outcome}"
+        return Risk("separate_consumers", summary, fix)
+
+    summary = f"Subscription {name} exists on both sides, but is not replicated. {outcome}"
+    return Risk("unreplicated_subscription", summary, f"{fix} Otherwise start its own consumers here.")
+
+
+def _check_copy(replica: Replica, there: SubscriptionDescription) -> Iterator[Risk]:
+    """Check what a replicated subscription does not share with its peers: its pause and who may use it."""
+    source = replica.source
+    topic = replica.topic
+    name = there.name
+    here = replica.subscriptions[name]
+
+    if there.is_paused and not here.is_paused:
+        summary = f"Subscription {name} is paused on {source}, but would deliver its messages here."
+        command = _command("subscriptions", "pause", topic.path, "-s", name)
+        yield Risk("paused_on_source", summary, f"Run {command} here, or resume it on {source}.")
+
+    for role in _list_service_roles(here.roles):
+        if not replica.is_allowed(role, Permission.CONSUME, topic.name):
+            summary = f"Role {role} of subscription {name} may not consume the topic here."
+            # A grant replaces the role's previous one on the topic.
+            kept = ["produce"] if replica.is_allowed(role, Permission.PRODUCE, topic.name) else []
+            command = _command("permissions", "grant", topic.path, role, *kept, "consume")
+            yield Risk("permission", summary, f"Run {command} here, or remove the role on both sides.")
+
+    missing_roles = [
+        role
+        for role in there.roles
+        if role not in here.roles and not replica.is_allowed(role, Permission.ADMIN, topic.name)
+    ]
+    if missing_roles and EVERY_ROLE not in here.roles:
+        summary = f"Subscription {name} has roles on {source} that it lacks here: {', '.join(missing_roles)}."
+        command = _command("subscriptions", "set-roles", topic.path, "-s", name, *here.roles, *missing_roles)
+        yield Risk("permission", summary, f"Run {command} here.")
+
+
+def _describe_left_behind(replica: Replica, topic: DeadLetterTopic, peer_name: str) -> Risk:
+    source = replica.source
+    path = replica.path_of(topic.name)
+    if topic.has_rule:
+        fix = f"Its link does not run. See {_command('replication', 'status', path)} on {source}."
+    else:
+        fix = f"Run {_command('replication', 'enable', path, peer_name)} on {source}."
+
+    if topic.subscription is None:
+        summary = f"Dead-letter topic {path} stays on {source}. It may have failed messages of this topic."
+        return Risk("possible_dead_letters", summary, fix)
+
+    summary = f"The failed messages of subscription {topic.subscription} stay on {source}, in {path}."
+    return Risk("dead_letters", summary, fix)
+
+
+def _check_dead_letter_access(replica: Replica, topic: DeadLetterTopic) -> Iterator[Risk]:
+    """Workers get access to a dead-letter topic by creating it, so they have none to its replica."""
+    subscription = replica.subscriptions.get(topic.subscription or "")
+    if subscription is None:
+        return
+
+    for role in _list_service_roles(subscription.roles):
+        is_worker = replica.is_allowed(role, Permission.PRODUCE, replica.topic.name)
+        if is_worker and not replica.is_allowed(role, Permission.PRODUCE, topic.name):
+            path = replica.path_of(topic.name)
+            summary = f"Role {role} may not publish its failed messages to {path} here."
+            command = _command("permissions", "grant", path, workers_role(replica.topic.name), "produce")
+            yield Risk("permission", summary, f"Run {command} here.")
+
+
+def _list_service_roles(roles: Iterable[str]) -> list[str]:
+    """Leave out the users, whose permissions also depend on the groups with which they log in."""
+    return [role for role in roles if role != EVERY_ROLE and not find_username(role)]
+
+
+def _command(*arguments: str) -> str:
+    """Quote the arguments, because tenants and sources choose the names that an operator will paste."""
+    return f"`scalable-topics {shlex.join(arguments)}`"
 
 
 # Where to replay from

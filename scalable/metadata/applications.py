@@ -35,14 +35,14 @@ _SORT_COLUMNS = {
     "lag": "lag_ms",
     "deadLetters": "dead_letters",
 }
-_DEAD_LETTER_TOPIC = Concat(
-    OuterRef("topic__name"),
-    Value("-"),
-    Replace(OuterRef("name"), Value("/"), Value("_"), output_field=TextField()),
-    Value(TOPIC_SUFFIX),
-    output_field=TextField(),
-)
-"""`dead_letters.default_topic` of the outer subscription."""
+
+
+def name_dead_letter_topic(column: type[F]) -> Concat:
+    """Return a subscription's `dead_letters.default_topic` in SQL. Pass `OuterRef` in a subquery."""
+    subscription = Replace(column("name"), Value("/"), Value("_"), output_field=TextField())
+    return Concat(
+        column("topic__name"), Value("-"), subscription, Value(TOPIC_SUFFIX), output_field=TextField()
+    )
 
 
 class ApplicationFilter(NamedTuple):
@@ -115,7 +115,9 @@ def count_applications(topics: QuerySet[Topic], criteria: ApplicationFilter) -> 
 
 def read_surroundings(topics: QuerySet[Topic], subscription_ids: Collection[int]) -> dict[int, Surroundings]:
     """Return the surroundings by subscription id. A dead-letter topic counts only if it is among `topics`."""
-    default_topic = topics.filter(namespace=OuterRef("topic__namespace"), name=_DEAD_LETTER_TOPIC)
+    default_topic = topics.filter(
+        namespace=OuterRef("topic__namespace"), name=name_dead_letter_topic(OuterRef)
+    )
     rows = Subscription.objects.filter(pk__in=subscription_ids).values_list(
         "pk", "topic__properties", Subquery(default_topic.values("name")), _count_dead_letters(topics)
     )
@@ -148,7 +150,7 @@ def _count_dead_letters(topics: QuerySet[Topic]) -> Subquery:
         is_open=True,
         tenant=OuterRef("topic__namespace__tenant"),
         namespace=OuterRef("topic__namespace__name"),
-        topic=_DEAD_LETTER_TOPIC,
+        topic=name_dead_letter_topic(OuterRef),
     )
     return Subquery(problems.values_list(Cast(KeyTextTransform("messages", "details"), BigIntegerField())))
 

@@ -1,8 +1,6 @@
 """Queries for the pauses of subscriptions, and for the nodes that have applied them."""
 
 import uuid
-from collections import defaultdict
-from collections.abc import Collection
 from typing import NamedTuple
 
 from django.db.models.functions import Coalesce
@@ -62,15 +60,6 @@ def clear(subscription_id: int) -> None:
     Subscription.objects.filter(pk=subscription_id).update(
         paused_at=None, paused_until=None, paused_by="", idle_since=None
     )
-
-
-def list_names(incarnations: Collection[int]) -> defaultdict[int, list[str]]:
-    """Return the names of the paused subscriptions, by topic."""
-    rows = Subscription.objects.filter(topic_id__in=incarnations, paused_at__isnull=False).order_by("name")
-    names = defaultdict(list)
-    for incarnation, name in rows.values_list("topic_id", "name"):
-        names[incarnation].append(name)
-    return names
 
 
 def lock_ended(*, limit: int) -> list[EndedPause]:

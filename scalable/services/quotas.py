@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from sys import maxsize
 from typing import Any, NamedTuple
 
@@ -183,14 +183,35 @@ def get_quota(*, name: TopicName) -> TopicReport:
     topic = quota_metadata.read(get_incarnation(name))
     usage = measure_topic(topic.incarnation)
 
-    limits = usage.compare(topic.quota) if topic.quota.action == "reject" else []
-    if (total_bytes := topic.namespace_limit_bytes) is not None:
-        used_bytes = sum(measure_namespace(topic.namespace_id).values())
-        limits.append(QuotaUsage("total_storage", used_bytes, total_bytes))
-    limits += _compare_tenant(name.tenant, topic.tenant_limit_bytes)
-
     missed_messages = quota_metadata.read_missed(topic.incarnation)
-    return TopicReport(topic, usage, missed_messages, _blocked_by(name.tenant, limits))
+    blocked_by = _compare_limits([topic], {topic.incarnation: usage})[topic.incarnation]
+    return TopicReport(topic, usage, missed_messages, blocked_by)
+
+
+def find_reached_limits(incarnations: Collection[int]) -> dict[int, list[QuotaLimit]]:
+    """Return the limits that reject the producers of each existing topic, without a query per topic."""
+    records = quota_metadata.read_many(incarnations)
+    limited = [topic.incarnation for topic in records if topic.quota.limits_topic_size]
+    return _compare_limits(records, measure_topics(limited))
+
+
+def _compare_limits(
+    records: Iterable[QuotaRecord], usages: Mapping[int, TopicUsage]
+) -> dict[int, list[QuotaLimit]]:
+    # The topics of a namespace or tenant share these measurements.
+    namespace_bytes = cache(lambda namespace_id: sum(measure_namespace(namespace_id).values()))
+    compare_tenant = cache(_compare_tenant)
+    check_disk = cache(_check_disk)
+
+    reached = {}
+    for topic in records:
+        usage = usages.get(topic.incarnation)
+        limits = usage.compare(topic.quota) if usage and topic.quota.action == "reject" else []
+        if (total_bytes := topic.namespace_limit_bytes) is not None:
+            limits.append(QuotaUsage("total_storage", namespace_bytes(topic.namespace_id), total_bytes))
+        limits += compare_tenant(topic.name.tenant, topic.tenant_limit_bytes)
+        reached[topic.incarnation] = _list_reached(limits) + check_disk(topic.name.tenant)
+    return reached
 
 
 def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
@@ -207,7 +228,7 @@ def get_namespace_quota(*, tenant: str, namespace: str) -> NamespaceReport:
     largest = quota_metadata.read_many(list(sizes)[:LARGEST_TOPICS])
     largest.sort(key=lambda topic: -sizes[topic.incarnation])
     by_name = {str(topic.name): sizes[topic.incarnation] for topic in largest}
-    return NamespaceReport(override, used_bytes, by_name, _blocked_by(tenant, limits))
+    return NamespaceReport(override, used_bytes, by_name, _list_reached(limits) + _check_disk(tenant))
 
 
 def _compare_tenant(tenant: str, limit_bytes: int | None, *, staged_bytes: int = 0) -> list[QuotaUsage]:
@@ -242,15 +263,18 @@ def to_json(values: Mapping[str, Any]) -> dict[str, Any]:
     return {name[0] + name.title().replace("_", "")[1:]: value for name, value in values.items()}
 
 
-def _blocked_by(tenant: str, limits: list[QuotaUsage]) -> list[QuotaLimit]:
-    reached: list[QuotaLimit] = [limit.quota for limit in limits if limit.is_reached]
+def _list_reached(limits: Iterable[QuotaUsage]) -> list[QuotaLimit]:
+    return [limit.quota for limit in limits if limit.is_reached]
+
+
+def _check_disk(tenant: str) -> list[QuotaLimit]:
     if disk.is_monitored():
         space = disk.measure()
         available_bytes = space.available_bytes()
         is_in_last_space = available_bytes < space.shared_bytes
         if not available_bytes or (is_in_last_space and tenant in _find_largest_tenant()):
-            reached.append("disk")
-    return reached
+            return ["disk"]
+    return []
 
 
 def find_tenants_off_disk() -> Iterable[str]:

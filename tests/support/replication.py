@@ -15,7 +15,7 @@ from django.test import Client
 from django.urls import get_resolver
 
 from scalable.domain.access import Scope
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, SettingScope
 from scalable.metadata import limits, topics
 from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.metadata.replication import links
@@ -84,13 +84,13 @@ class Site:
             )
         return httpx.Response(response.status_code, content=response.content)
 
-    def replicate_to(self, peer: Site) -> Link:
-        """Register the peer with a token that may only replicate, and replicate the default namespace."""
+    def replicate_to(self, peer: Site, scope: SettingScope = NAMESPACE) -> Link:
+        """Register the peer with a token that may only replicate, and replicate the scope."""
         with peer:
             grants.grant(scope=Scope("public", "default"), role=PEER_ROLE, actions=["replicate"], actor=ACTOR)
         with self:
             peers.set_peer(name=peer.name, connection=PeerConnection(peer.url, mint_token(role=PEER_ROLE)))
-            rules.enable(scope=NAMESPACE, peer=peer.name)
+            rules.enable(scope=scope, peer=peer.name)
         return Link(self, peer.name)
 
     @property
@@ -169,14 +169,14 @@ def by_key(messages: list[Message]) -> list[Message]:
 class Link:
     """Runs the link of a site to one peer, step by step."""
 
-    def __init__(self, site: Site, peer: str) -> None:
-        self._site, self._peer = site, peer
+    def __init__(self, site: Site, peer: str, topic: str = TOPIC.name) -> None:
+        self._site, self._peer, self._topic = site, peer, topic
         self._replicator: LinkReplicator | None = None
 
     @property
     def row(self) -> ReplicationLink:
         with self._site:
-            return ReplicationLink.objects.get(peer__name=self._peer)
+            return ReplicationLink.objects.get(peer__name=self._peer, topic__name=self._topic)
 
     @property
     def gaps(self) -> dict[str, int]:
@@ -186,9 +186,10 @@ class Link:
     def take_over(self) -> LinkReplicator:
         """Let the lease expire, and continue with a new replicator."""
         with self._site:
-            ReplicationLink.objects.filter(pk=self.row.pk).update(lease_expires_at=None)
+            row = self.row
+            ReplicationLink.objects.filter(pk=row.pk).update(lease_expires_at=None)
             owned = links.acquire_leases(f"{uuid4().hex}@{BUILD}", lease_seconds=3600)
-        self._replicator = LinkReplicator(next(lease for lease in owned if lease.peer == self._peer))
+        self._replicator = LinkReplicator(next(lease for lease in owned if lease.row_id == row.pk))
         return self._replicator
 
     def step(self) -> float:

@@ -41,7 +41,7 @@ from scalable.domain.errors import (
     TopicLeased,
     TopicNotFound,
 )
-from scalable.domain.failover import NOTES
+from scalable.domain.failover import NOT_CHECKED, NOTES
 from scalable.domain.names import SettingScope, TopicName, validate_part
 from scalable.domain.replication import validate_peer_name
 from scalable.domain.subscriptions.standby import PeerReport
@@ -319,6 +319,7 @@ def check_failover(query: TopicSelectorQuery, subject: Subject) -> rest.Failover
     return {
         "status": check.readiness,
         "checkedAtMs": check.checked_at_ms,
+        "notChecked": list(NOT_CHECKED),
         "sources": [serialize_failover_source(source) for source in check.sources],
         "topics": query.page(check.topics, serialize_failover_topic),
         "nextOffset": query.next_offset(check.topics),

@@ -248,6 +248,10 @@ VERDICTS: Mapping[rest.Readiness, str] = {
     "not_ready": "Not ready to take over.",
     "unknown": "It is not known whether this installation can take over.",
 }
+NOT_CHECKED_BY_OLD_SERVER = (
+    "Tokens, permissions, full quotas, dead-letter topics, pauses on a source, and subscriptions that exist"
+    " on both sides without replication. This server runs a version before 0.6."
+)
 WAIT_POLL_SECONDS = 1
 
 
@@ -279,12 +283,18 @@ def check_failover(
     topics = fetch_all(fetch_page, limit)
     status = pages[0]["status"] if has_all_messages else "not_ready"
     sources = pages[0]["sources"]
+    not_checked = pages[0].get("notChecked", [NOT_CHECKED_BY_OLD_SERVER])
 
     if invocation.output.as_json:
-        invocation.output.document({"status": status, "sources": sources, "topics": topics})
+        invocation.output.document(
+            {"status": status, "sources": sources, "topics": topics, "notChecked": not_checked}
+        )
     else:
         _show_failover(invocation, sources, topics)
-        invocation.output.note(VERDICTS[status])
+        invocation.output.note("\nThis check cannot see:")
+        for omission in not_checked:
+            invocation.output.note(f"* {omission}")
+        invocation.output.note(f"\n{VERDICTS[status]}")
     return 0 if status == "ready" else FAILED
 
 

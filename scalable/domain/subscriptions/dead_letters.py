@@ -44,6 +44,7 @@ REDRIVE_PREFIX = "dlq-redrive-"
 REDRIVEN = f"{REDRIVE_PREFIX}all"
 """The subscription that acknowledges only what was redriven. The first skip creates it."""
 TOPIC_SUFFIX = "-DLQ"
+RETRY_SUFFIX = "-RETRY"
 TOPIC_PROPERTY = "dead-letter-topic"
 """A topic created with this property set to "true" gets the dead-letter retention, whatever its name."""
 RETENTION_SECONDS = 14 * 86_400
@@ -75,6 +76,11 @@ def default_topic(topic: TopicName, subscription: str) -> TopicName:
 
 def is_default_topic(candidate: TopicName, topic: TopicName, subscription: str) -> bool:
     return candidate.path == f"{topic.tenant}/{topic.namespace}/{_default_name(topic, subscription)}"
+
+
+def list_default_names(topic: TopicName, subscription: str) -> tuple[str, str]:
+    """Return the names of a subscription's default dead-letter topic and of Pulsar's retry topic."""
+    return _default_name(topic, subscription), f"{topic.name}-{subscription}{RETRY_SUFFIX}"
 
 
 def possible_sources(topic: TopicName) -> list[TopicName]:
@@ -119,7 +125,7 @@ def names_origin(properties: Mapping[str, str], topic: TopicName, subscription: 
         return stated_topic == topic and properties.get(ORIGINAL_SUBSCRIPTION) == subscription
 
     # A Pulsar client may name its retry topic, and may leave out the subscription.
-    is_same_topic = stated_topic.path in {topic.path, f"{topic.path}-{subscription}-RETRY"}
+    is_same_topic = stated_topic.path in {topic.path, f"{topic.path}-{subscription}{RETRY_SUFFIX}"}
     return is_same_topic and properties.get(PULSAR_SUBSCRIPTION, subscription) == subscription
 
 

@@ -7,11 +7,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.conf import settings
-from django.db.models import Exists, Min, OuterRef, Q, QuerySet, Subquery
+from django.db.models import Exists, F, Min, OuterRef, Q, QuerySet, Subquery, Value
 from django.db.models.functions import Coalesce
 
 from scalable.domain.failover import (
     Advance,
+    DeadLetterTopic,
     SubscriptionDescription,
     TopicDescription,
     TopicSettings,
@@ -19,11 +20,27 @@ from scalable.domain.failover import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import Quota
-from scalable.domain.replication import SUBSCRIPTION_PREFIX, name_sender
+from scalable.domain.replication import SUBSCRIPTION_PREFIX, LinkState, name_sender
 from scalable.domain.retention import SettingSource, resolve
 from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.models import Peer, ReplicationSource, Subscription, SubscriptionReplication, Topic
+from scalable.domain.subscriptions.dead_letters import (
+    REDRIVE_PREFIX,
+    TOPIC_PROPERTY,
+    TOPIC_SUFFIX,
+    list_default_names,
+)
+from scalable.metadata.applications import name_dead_letter_topic
+from scalable.metadata.stats import count_consumers
+from scalable.models import (
+    Namespace,
+    Peer,
+    ReplicationLink,
+    ReplicationRule,
+    ReplicationSource,
+    Subscription,
+    SubscriptionReplication,
+    Topic,
+)
 
 # Settings
 
@@ -77,13 +94,32 @@ def describe_subscriptions(incarnations: Collection[int]) -> defaultdict[int, li
     rows: Any = (
         Subscription.objects.filter(~is_internal, topic_id__in=incarnations)
         .order_by("-replicated", "name")
-        .values_list("topic_id", "name", "type", "replicated", Exists(conflicts))
+        .values_list("topic_id", "name", "type", "replicated", Exists(conflicts), "paused_at", "roles")
     )
 
     by_topic = defaultdict(list)
-    for incarnation, *fields in rows:
-        by_topic[incarnation].append(SubscriptionDescription(*fields))
+    for incarnation, name, kind, is_replicated, has_conflict, paused_at, roles in rows:
+        description = SubscriptionDescription(
+            name=name,
+            type=kind,
+            is_replicated=is_replicated,
+            has_conflict=has_conflict,
+            is_paused=paused_at is not None,
+            roles=tuple(roles) if is_replicated else (),
+        )
+        by_topic[incarnation].append(description)
     return by_topic
+
+
+def list_consumed(incarnations: Collection[int]) -> defaultdict[int, set[str]]:
+    """Return the names of the subscriptions that have consumers, by topic."""
+    rows = Subscription.objects.filter(topic_id__in=incarnations)
+    consumers = count_consumers(rows.values_list("pk", flat=True), incarnations)
+
+    names = defaultdict(set)
+    for incarnation, name in rows.filter(pk__in=list(consumers)).values_list("topic_id", "name"):
+        names[incarnation].add(name)
+    return names
 
 
 def record_advance(subscription_id: int, advance: Advance) -> None:
@@ -112,6 +148,46 @@ def read_advances(incarnations: Collection[int]) -> defaultdict[int, dict[str, H
 
 def _to_advances(stored: Any) -> list[Advance]:
     return [Advance(*pair) for pair in stored or ()]
+
+
+# Dead letters
+
+
+def describe_dead_letter_topics(
+    topic: TopicName, subscriptions: Collection[str], *, peer: str, limit: int
+) -> list[DeadLetterTopic]:
+    """Return the topics that have or may have these subscriptions' failures, with the unsent ones first."""
+    if not subscriptions:
+        return []
+
+    namespace = Namespace.objects.filter(tenant=topic.tenant, name=topic.namespace).values("pk")[:1]
+    link = ReplicationLink.objects.filter(topic=OuterRef("pk"), peer__name=peer)
+    running_link = link.filter(paused=False, confirmed__isnull=False).exclude(state=LinkState.STOPPED)
+    topics: Any = Topic.objects.filter(namespace=namespace).annotate(
+        has_rule=Exists(link), is_sent=Exists(running_link)
+    )
+
+    owners = {name: owner for owner in subscriptions for name in list_default_names(topic, owner)}
+    owned = topics.filter(name__in=list(owners)).annotate(is_owned=Value(True))
+
+    # A namespace's rule leaves no topic behind. Testing for it spares each link a scan of the namespace.
+    namespace_rule = ReplicationRule.objects.filter(namespace=namespace, topic=None, peer__name=peer)
+    has_dead_letters = Q(properties__contains={TOPIC_PROPERTY: "true"}) | Q(name__endswith=TOPIC_SUFFIX)
+    default_names = Subscription.objects.filter(topic__namespace=namespace).values_list(
+        name_dead_letter_topic(F)
+    )
+    unowned = (
+        topics.filter(~Exists(namespace_rule), has_dead_letters, has_rule=False)
+        .exclude(name__in=default_names)
+        .annotate(is_owned=Value(False))
+    )
+
+    columns = ("name", "has_rule", "is_sent", "is_owned")
+    rows = owned.values_list(*columns).union(unowned.values_list(*columns))
+    return [
+        DeadLetterTopic(name, owners.get(name), has_rule, is_sent)
+        for name, has_rule, is_sent, _ in rows.order_by("is_sent", "-is_owned", "name")[:limit]
+    ]
 
 
 # Sources

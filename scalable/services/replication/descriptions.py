@@ -4,6 +4,7 @@ from django.db import transaction
 
 from scalable.domain.access import Subject
 from scalable.domain.failover import (
+    MAX_DEAD_LETTER_TOPICS,
     MAX_DESCRIBED_SUBSCRIPTIONS,
     MAX_GAP_DETAIL_CHARACTERS,
     MAX_WAITING_TOPICS,
@@ -21,20 +22,29 @@ from scalable.services import policies, quotas, schemas
 from scalable.storage.registry import get_storage
 
 
-def describe_topic(lease: LinkLease) -> TopicDescription:
+def describe_topic(name: TopicName, lease: LinkLease) -> TopicDescription:
     """Return what the peer needs in order to judge a failover to it."""
     incarnation = lease.incarnation
     topic_sources = sources.read_all(incarnation).values()
     awaits_settings = any(source.awaits_settings for source in topic_sources)
 
-    subscriptions = facts.describe_subscriptions([incarnation])[incarnation]
+    subscriptions = facts.describe_subscriptions([incarnation])[incarnation][:MAX_DESCRIBED_SUBSCRIPTIONS]
+    dead_letter_topics = facts.describe_dead_letter_topics(
+        name,
+        [subscription.name for subscription in subscriptions if subscription.type != "CHECKPOINT"],
+        peer=lease.peer,
+        limit=MAX_DEAD_LETTER_TOPICS,
+    )
+
     gaps = links.list_gap_details(lease.row_id)
     return TopicDescription(
         is_replica=any(source.has_created_topic for source in topic_sources),
         settings=None if awaits_settings else facts.read_settings([incarnation]).get(incarnation),
-        subscriptions=tuple(subscriptions[:MAX_DESCRIBED_SUBSCRIPTIONS]),
+        subscriptions=tuple(subscriptions),
         gaps=tuple(detail[:MAX_GAP_DETAIL_CHARACTERS] for detail in gaps),
         waiting_topics=tuple(sorted(links.list_waiting_topics(lease, limit=MAX_WAITING_TOPICS))),
+        peer_name=lease.peer,
+        dead_letter_topics=tuple(dead_letter_topics),
     )
 
 

@@ -7,11 +7,12 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from django.db import transaction
 
-from scalable.domain.access import Scope, Subject
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.errors import InvalidName, InvalidParameter
 from scalable.domain.failover import (
     READINESS_BY_URGENCY,
@@ -27,14 +28,15 @@ from scalable.domain.failover import (
     judge,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.metadata import pauses
-from scalable.metadata.access import TopicSelector
+from scalable.metadata.access import AccessRules, TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import failover as facts
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.failover import SourceStatus
-from scalable.services import audit
+from scalable.services import audit, quotas
+from scalable.services.access import authorization
 from scalable.services.access.authorization import visible_scopes
+from scalable.services.access.identity import Claims
 from scalable.services.replication import standby
 from scalable.storage.registry import get_storage
 
@@ -95,7 +97,7 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
         raise InvalidParameter(parameter="namespace", value=str(selector.namespace or ""), problem=problem)
 
     now_ms = milliseconds(database_now())
-    checks = list(_check_topics(statuses, now_ms))
+    checks = list(_check_topics(statuses, scopes, now_ms))
     if selector.topic is None and not selector.search:
         checks += _find_missing_topics(statuses, scopes)
     checks.sort(key=lambda check: (READINESS_BY_URGENCY.index(check.readiness), check.status.topic.path))
@@ -110,24 +112,47 @@ def check_failover(*, subject: Subject, selector: TopicSelector, limit: int, off
     return FailoverCheck(now_ms, _summarize(checks), page)
 
 
-def _check_topics(statuses: Sequence[SourceStatus], now_ms: int) -> Iterator[TopicCheck]:
+def _check_topics(
+    statuses: Sequence[SourceStatus], scopes: Collection[Scope] | None, now_ms: int
+) -> Iterator[TopicCheck]:
     incarnations = {status.incarnation for status in statuses}
     settings = facts.read_settings(incarnations)
     subscriptions = facts.describe_subscriptions(incarnations)
-    paused = pauses.list_names(incarnations)
+    consumed = facts.list_consumed(incarnations)
+    reached_limits = quotas.find_reached_limits(incarnations)
+    rules = authorization.rules.refresh()
 
     for status in statuses:
         if status.incarnation not in settings:  # The topic has just been deleted.
             continue
         replica = Replica(
+            topic=status.topic,
             source=status.source,
             complete_at_ms=status.complete_at_ms,
             description=status.description,
             settings=settings[status.incarnation],
             subscriptions={local.name: local for local in subscriptions[status.incarnation]},
-            paused_subscriptions=paused[status.incarnation],
+            consumed_subscriptions=consumed[status.incarnation],
+            reached_limits=reached_limits.get(status.incarnation, ()),
+            is_allowed=partial(_is_allowed, rules, status.topic),
+            is_visible=partial(_is_visible, scopes, status.topic),
         )
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
+
+
+def _is_allowed(
+    rules: AccessRules, neighbour: TopicName, role: str, permission: Permission, name: str
+) -> bool:
+    """Return whether a role has a permission on the topic `name` in the namespace of `neighbour`."""
+    subject = authorization.build_subject(Claims(role), known=rules)
+    scope = Scope(neighbour.tenant, neighbour.namespace, name)
+    return authorization.has_permission(subject=subject, permission=permission, scope=scope, known=rules)
+
+
+def _is_visible(scopes: Collection[Scope] | None, neighbour: TopicName, name: str) -> bool:
+    """Return whether the scopes include the topic `name` in the namespace of `neighbour`."""
+    enclosing = Scope(neighbour.tenant, neighbour.namespace, name).enclosing
+    return scopes is None or any(scope in scopes for scope in enclosing)
 
 
 def _find_missing_topics(
@@ -146,15 +171,12 @@ def _find_missing_topics(
         waiting_names = set(latest.description.waiting_topics) if latest.description else set()
 
         for name in waiting_names - {status.topic.name for status in namespace_statuses}:
-            is_visible = scopes is None or any(
-                scope in scopes for scope in Scope(tenant, namespace, name).enclosing
-            )
             with suppress(InvalidName):  # The source is not trusted.
                 topic = TopicName(tenant, namespace, name)
                 missing = latest._replace(
                     topic=topic, incarnation=NO_TOPIC, complete_at_ms=None, description=None
                 )
-                if is_visible:
+                if _is_visible(scopes, latest.topic, name):
                     yield TopicCheck(missing, [describe_missing_topic(latest.source)])
 
 

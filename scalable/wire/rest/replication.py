@@ -1,6 +1,6 @@
 """Peers and geo-replication."""
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from scalable.wire.rest.common import Page
 from scalable.wire.rest.messages import Checkpoint
@@ -130,9 +130,10 @@ Readiness = Literal["ready", "not_ready", "unknown"]
 class FailoverRisk(TypedDict):
     """Something that a failover would lose, repeat or refuse.
 
-    `cause` is `behind`, `missing_topic`, `gap`, `setting`, `missing_subscription`, `conflict` or `unknown`.
-    A `note` has the cause `checkpoint_group`, `properties`, `replay_deleted` or `paused`.
-    It changes no status.
+    `cause` is `behind`, `missing_topic`, `gap`, `setting`, `missing_subscription`, `conflict`,
+    `unreplicated_subscription`, `paused_on_source`, `dead_letters`, `permission`, `quota` or `unknown`.
+    A `note` changes no status. Its cause is `separate_consumers`, `possible_dead_letters`,
+    `checkpoint_group`, `properties`, `replay_deleted` or `paused`.
     """
 
     cause: str
@@ -182,9 +183,11 @@ class Failover(Page):
     """Whether applications can move to this installation. `status` and `sources` cover all pages.
 
     The topics that are least ready come first. Without any, the status is `not_ready`.
+    `notChecked` says what the check cannot see. A server before 0.6 leaves it out.
     """
 
     status: Readiness
     checkedAtMs: int
+    notChecked: NotRequired[list[str]]
     sources: list[FailoverSource]
     topics: list[FailoverTopic]

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from scalable.models import Namespace, ReplicationSource, Topic
 from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import NAMESPACE, ROOT, Rest
@@ -14,6 +15,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 FEW_TOPICS, MANY_TOPICS = 2, 20
 LISTS = {
     "/admin/v2/scalable-applications": "applications",
+    "/admin/v2/scalable-failover": "topics",
     PROBLEMS: "problems",
     f"{PROBLEMS}/history": "problems",
     f"{PROBLEMS}/changes": "changes",
@@ -29,6 +31,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
     rest, runs = Rest(), Runs(monkeypatch, seconds_ago=1_800)
     topics: list[str] = []
     counts: list[dict[str, int]] = []
+    Namespace.objects.update(quota={"total_storage_bytes": 2**30, "backlog_bytes": 2**30})
 
     for round_number, size in enumerate((FEW_TOPICS, MANY_TOPICS)):
         for number in range(len(topics), size):
@@ -36,6 +39,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             rest.call("PUT", f"{ROOT}/{topic}")
             rest.call("PUT", f"{ROOT}/{topic}/subscriptions/s{number}")
             rest.call("POST", f"{ROOT}/{topic}/retentionPolicy", {"retentionSeconds": 60})
+            ReplicationSource.objects.create(topic=Topic.objects.get(name=f"t{number}"), lineage_id="east")
         silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
         rest.call("POST", f"{PROBLEMS}/silences", silence)
 

@@ -1,17 +1,21 @@
 """The receiving side knows what a failover would lose, and following its advice loses nothing."""
 
-from collections.abc import Iterator
+import shlex
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import httpx
+import msgspec
 import pytest
 from django.db import connection
 from django.db.models import F
 
 from scalable.client import Admin
 from scalable.domain.access import Scope
+from scalable.domain.errors import QuotaExceeded
+from scalable.domain.failover import NOT_CHECKED
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import Heartbeat, ReplicationSource
+from scalable.models import ConsumerRegistration, Heartbeat, ReplicationSource, Subscription
 from scalable.services import cluster
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
@@ -54,6 +58,26 @@ def primary(east: Site) -> Iterator[Admin]:
 def standby(west: Site) -> Iterator[Admin]:
     with connect(west) as admin:
         yield admin
+
+
+Follow = Callable[[rest.FailoverRisk, Site], None]
+
+
+@pytest.fixture
+def follow(offline_command: Command) -> Follow:
+    """Run the command in a risk's fix on a site."""
+
+    def run(risk: rest.FailoverRisk, site: Site) -> None:
+        _, *arguments = shlex.split(risk["fix"].split("`")[1])
+        result = offline_command("--url", site.url, "--token", mint_token(role="admin"), *arguments)
+        assert result.status == 0, result
+
+    return run
+
+
+def find_obstacle(admin: Admin, cause: str) -> rest.FailoverRisk:
+    assert (check(admin)["status"], list_risks(admin)) == ("not_ready", [cause])
+    return check(admin)["risks"][0]
 
 
 def check(admin: Admin) -> rest.FailoverTopic:
@@ -347,6 +371,151 @@ def test_seek_to_the_replay_time_delivers_the_inputs_whose_results_may_be_missin
     assert list_risks(standby) == ["setting", "replay_deleted"]
 
 
+def test_trying_an_unreplicated_subscription_does_not_make_it_ready(
+    west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    primary.create_subscription(TOPIC, "billing")
+    link.drain()
+    standby.create_subscription(TOPIC, "billing")
+    with west:
+        subscription = Subscription.objects.get(name="billing")
+        ConsumerRegistration.objects.create(subscription=subscription, name="try", created_at=database_now())
+    assert (check(standby)["status"], list_risks(standby)) == ("ready", ["separate_consumers"])
+
+    with west:
+        ConsumerRegistration.objects.all().delete()
+    find_obstacle(standby, "unreplicated_subscription")
+
+    standby.delete_subscription(TOPIC, "billing")
+    primary.enable_subscription_replication(TOPIC, "billing")
+    link.drain()
+    assert list_risks(standby) == []
+
+
+def test_copy_needs_the_grants_roles_and_pause_of_its_original(
+    west: Site, link: Link, primary: Admin, standby: Admin, follow: Follow
+) -> None:
+    name = "bill; $(ing)"
+    primary.create_subscription(TOPIC, name, replicated=True, roles=["admin", "app", "user:ada"])
+    link.drain()
+    follow(find_obstacle(standby, "permission"), west)
+    assert list_risks(standby) == []
+
+    primary.set_subscription_roles(TOPIC, name, ["app", "successor"])
+    standby.grant_on_topic(TOPIC, "successor", ["consume"])
+    link.drain()
+    follow(find_obstacle(standby, "permission"), west)
+    for role in ("app", "successor"):
+        with Admin(west.url, mint_token(role=role)) as application:
+            application.seek(TOPIC, name, 0)
+
+    primary.pause_subscription(TOPIC, name)
+    link.drain()
+    follow(find_obstacle(standby, "paused_on_source"), west)
+    assert (check(standby)["status"], list_risks(standby)) == ("ready", ["paused"])
+
+
+def test_what_version_0_5_leaves_out_is_unknown_until_the_upgrade(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drop_new_fields(request: httpx.Request) -> httpx.Response:
+        if request.url.path.endswith("/messages"):
+            shipment = msgspec.msgpack.decode(request.read())
+            if description := shipment.get("description"):
+                del description["peerName"], description["deadLetterTopics"]
+                for subscription in description["subscriptions"]:
+                    del subscription["isPaused"], subscription["roles"]
+            content = msgspec.msgpack.encode(shipment)
+            request = httpx.Request("POST", request.url, headers=request.headers, content=content)
+        return west.serve(request)
+
+    primary.create_subscription(TOPIC, "billing", replicated=True)
+    sent = east.produce(3)
+    west.handle = drop_new_fields
+    link.drain()
+    assert (check(standby)["status"], list_risks(standby), west.messages()) == ("unknown", ["unknown"], sent)
+    assert check(standby)["completeUpToMs"] is not None
+
+    west.handle = west.serve
+    link.drain()
+    assert check(standby)["status"] == "ready"
+
+    monkeypatch.setattr("scalable.domain.failover.MAX_DESCRIBED_SUBSCRIPTIONS", 1)
+    assert check(standby)["status"] == "unknown"
+
+
+# Dead letters and quotas
+
+
+def test_dead_letters_are_a_risk_until_they_arrive_and_workers_can_add_more(
+    east: Site, west: Site, primary: Admin, standby: Admin, follow: Follow
+) -> None:
+    dead_letters = f"{TOPIC.path}-billing-DLQ"
+    east.create_topic()
+    link = east.replicate_to(west, TOPIC)
+    primary.create_subscription(TOPIC, "billing", kind="QUEUE", replicated=True, roles=["app"])
+    standby.grant_on_topic(TOPIC, "app", ["produce", "consume"])
+    link.drain()
+    assert list_risks(standby) == []
+
+    primary.create_topic(dead_letters)
+    primary.publish_messages(dead_letters, [{"value": "failed"}])
+    link.drain()
+    follow(find_obstacle(standby, "dead_letters"), east)
+    link.drain()
+    assert "Its link does not run" in find_obstacle(standby, "dead_letters")["fix"]
+
+    Link(east, "west", "orders-billing-DLQ").drain()
+    link.drain()
+    follow(find_obstacle(standby, "permission"), west)
+    with Admin(west.url, mint_token(role="app")) as worker:
+        worker.publish_messages(dead_letters, [{"value": "failed again"}])
+    assert (list_risks(standby), len(standby.browse_messages(dead_letters)["messages"])) == ([], 2)
+
+    primary.pause_replication(dead_letters, "west")
+    primary.create_topic(f"{TOPIC.path}-billing-RETRY")
+    link.drain()
+    assert list_risks(standby) == ["dead_letters", "dead_letters"]
+
+
+def test_dead_letter_topic_of_unknown_origin_is_a_note_for_those_who_may_see_it(
+    east: Site, west: Site, primary: Admin, standby: Admin
+) -> None:
+    east.create_topic()
+    primary.create_subscription(TOPIC, "billing", replicated=True)
+    primary.create_topic("public/default/failures", properties={"dead-letter-topic": "true"})
+    primary.create_topic("public/default/mail")
+    primary.create_subscription("public/default/mail", "send")
+    primary.create_topic("public/default/mail-send-DLQ")
+    east.replicate_to(west, TOPIC).drain()
+
+    assert (check(standby)["status"], list_risks(standby)) == ("ready", ["possible_dead_letters"])
+    assert "replication enable public/default/failures west" in check(standby)["risks"][0]["fix"]
+
+    standby.grant_on_topic(TOPIC, "bob", ["lookup"])
+    with Admin(west.url, mint_token(role="bob")) as limited:
+        assert list_risks(limited) == []
+
+
+def test_full_quota_is_a_risk_while_it_rejects_producers(
+    east: Site, west: Site, link: Link, primary: Admin, standby: Admin
+) -> None:
+    primary.create_subscription(TOPIC, "billing", replicated=True)
+    east.produce(10)
+    link.drain()
+
+    for limit in ("total_storage_bytes", "storage_bytes", "backlog_bytes"):
+        full: dict[str, Any] = {limit: 1}
+        standby.set_quota(NAMESPACE, **full)
+        assert (check(standby)["status"], list_risks(standby)[0]) == ("not_ready", "quota")
+        with pytest.raises(QuotaExceeded):
+            west.produce(1)
+
+        raised: dict[str, Any] = {limit: 2**30}
+        standby.set_quota(NAMESPACE, **raised)
+        assert "quota" not in list_risks(standby)
+
+
 # Rebuilt regions
 
 
@@ -414,6 +583,7 @@ def test_command_fails_unless_all_confirmed_messages_arrive(
     east.produce(1)
     link.drain()
     assert (run().status, run("--wait", "0").status) == (0, 1)
+    assert all(omission in run().err for omission in NOT_CHECKED)
 
     let_time_pass(west, 60)
     result = run(TOPIC.path)

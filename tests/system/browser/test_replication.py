@@ -5,7 +5,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 from playwright.async_api import Locator, expect
 
-from scalable.domain.failover import SubscriptionDescription, TopicDescription
+from scalable.domain.failover import DeadLetterTopic, SubscriptionDescription, TopicDescription
 from scalable.domain.replication import GapCause
 from scalable.domain.subscriptions.standby import Activity, PeerReport
 from scalable.metadata.clock import database_now, milliseconds, seconds_from_now
@@ -38,7 +38,14 @@ def receive_from_a_lost_source() -> None:
     incarnation = read_topic(topic_name("orders")).incarnation
     forever = replace(read_settings([incarnation])[incarnation], retention_seconds=-1)
     subscription = SubscriptionDescription("mail", "QUEUE", is_replicated=False, has_conflict=False)
-    description = TopicDescription(is_replica=False, settings=forever, subscriptions=(subscription,), gaps=())
+    description = TopicDescription(
+        is_replica=False,
+        settings=forever,
+        subscriptions=(subscription,),
+        gaps=(),
+        peer_name="east",
+        dead_letter_topics=(DeadLetterTopic("orders-mail-DLQ", "mail", has_rule=False, is_sent=False),),
+    )
     ReplicationSource.objects.create(
         topic_id=incarnation,
         lineage_id="west",
@@ -64,6 +71,8 @@ async def test_manage_replication(console: Console) -> None:
     await console.open("/replication")
     await expect(page.locator("#failover-verdicts")).to_contain_text("Not ready to take over from west")
     await expect(page.locator("#failover")).to_contain_text("here and unlimited on west")
+    await expect(page.locator("#failover code")).to_contain_text("enable public/default/orders-mail-DLQ east")
+    await expect(page.locator("#failover-verdicts")).to_contain_text("The permissions of producers")
     await expect(peers).to_contain_text("250/s")
     await expect(topics).to_contain_text("Gap of up to 40 messages")
     await console.check_accessibility()

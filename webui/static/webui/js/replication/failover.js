@@ -37,9 +37,22 @@ function sourceBanner({ name, status, completeUpToMs, topics, readyTopics }) {
   });
 }
 
-/** @param {Api.FailoverSource[]} sources */
-function verdicts(sources) {
-  if (sources.length > 0) return sources.map(sourceBanner);
+/** @param {string[]} omissions */
+function notCheckedList(omissions) {
+  const items = omissions.map((omission) => h("li", {}, omission));
+  return h("div", { class: "muted small" }, h("b", {}, "This check cannot see:"), h("ul", {}, items));
+}
+
+/**
+ * Show the commands of a fix, which stand between backticks, as code.
+ * @param {string} fix
+ */
+const withCommands = (fix) =>
+  fix.split(/`(scalable-topics .*)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
+/** @param {Api.Failover} check */
+function verdicts({ sources, notChecked }) {
+  if (sources.length > 0) return [sources.map(sourceBanner), notChecked && notCheckedList(notChecked)];
   return note("No installation replicates to this one. Open this page on the side that would take over.");
 }
 
@@ -54,7 +67,12 @@ function topicCell({ scope, source, status, risks }) {
   );
   /** @param {Api.FailoverRisk} risk */
   const describe = (risk) =>
-    h("div", {}, h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary), note(risk.fix));
+    h(
+      "div",
+      {},
+      h("p", { class: "small" }, risk.note && h("b", {}, "Note: "), risk.summary),
+      note(withCommands(risk.fix)),
+    );
 
   return h("div", { class: "stack", style: { "min-width": "16rem" } }, heading, risks.map(describe));
 }
@@ -77,7 +95,9 @@ const replayCell = ({ scope, replays }) =>
 
 /** @param {Api.FailoverTopic & {scope: string}} row */
 function forgetButton(row) {
-  const isSilent = row.risks.some((risk) => ["behind", "unknown"].includes(risk.cause));
+  const isSilent = row.risks.some(
+    ({ cause }) => cause === "behind" || (cause === "unknown" && row.completeUpToMs === null),
+  );
   return (
     isSilent && button("Forget…", { permission: "admin", scope: row.scope, onclick: () => openForget(row) })
   );
@@ -104,7 +124,7 @@ function openForget({ scope, source, lineageId }) {
 export function mountFailover(summary, table) {
   async function load({ limit, offset }) {
     const page = await api.get("scalable-failover", { namespace: config.namespace, limit, offset });
-    render(summary, verdicts(page.sources));
+    render(summary, verdicts(page));
     const rows = page.topics.map((row) => ({ scope: row.topic.replace("topic://", ""), ...row }));
     return { rows, nextOffset: page.nextOffset };
   }
