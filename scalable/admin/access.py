@@ -21,8 +21,10 @@ from scalable.admin.site import get_actor, site
 from scalable.domain.access import Scope, find_username, user_role
 from scalable.domain.errors import ScalableError
 from scalable.domain.identity import is_external_user
+from scalable.domain.tokens import TokenRecord
 from scalable.metadata.access import find_user, lock_user
 from scalable.metadata.audit import IndexedColumn, distinct_values
+from scalable.metadata.clock import to_datetime
 from scalable.models.access import ACTIONS, Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
 from scalable.services import audit
@@ -36,6 +38,7 @@ else:
     BaseUserAdmin = UserAdmin
 
 MAX_FILTER_VALUES = 200
+MAX_NAMED_TOKENS = 100
 
 
 class MergingForm(ModelForm):
@@ -68,7 +71,50 @@ class MergingForm(ModelForm):
 
 
 class UserForm(MergingForm, themed_forms.UserChangeForm):  # type: ignore[misc]
-    pass
+    """Names the tokens that a change would revoke, and saves it only after a confirmation."""
+
+    revoke_tokens = forms.BooleanField(
+        required=False,
+        widget=widgets.UnfoldBooleanSwitchWidget,
+        label="Confirm that tokens end",
+        help_text="Leave this off at first. If the change would revoke tokens, saving then only lists them.",
+    )
+
+    def clean(self) -> dict[str, Any]:
+        cleaned = super().clean() or {}
+        if self.errors or cleaned["revoke_tokens"]:
+            return cleaned
+
+        if ending_tokens := self._list_ending_tokens(cleaned):
+            advice = (
+                "This change revokes the following tokens, and stops the applications that use them."
+                " Confirm that under Status, or use the console, which can keep the tokens issued for others."
+            )
+            raise forms.ValidationError([advice, *_describe_tokens(ending_tokens)])
+        return cleaned
+
+    def _list_ending_tokens(self, cleaned: dict[str, Any]) -> list[TokenRecord]:
+        username = self.initial["username"]
+        ending_tokens: list[TokenRecord] = []
+        if not cleaned["is_active"]:
+            ending_tokens += users.list_ending_tokens(username=username, change="deactivate")
+        if not cleaned["is_superuser"]:
+            ending_tokens += users.list_ending_tokens(username=username, change="demote")
+        if cleaned["username"] != username:
+            ending_tokens += users.list_tokens_ended_by_renaming(role=user_role(username))
+        return tokens.select_valid(ending_tokens)
+
+
+def _describe_tokens(records: list[TokenRecord]) -> list[str]:
+    lines = []
+    for record in records[:MAX_NAMED_TOKENS]:
+        used_at_ms = record.last_used_at_ms
+        last_use = f"{to_datetime(used_at_ms):%Y-%m-%d %H:%M} UTC" if used_at_ms else "none recorded"
+        lines.append(f"Token {record.token_id} of {record.role} (last use: {last_use})")
+
+    if len(records) > MAX_NAMED_TOKENS:
+        lines.append(f"And {len(records) - MAX_NAMED_TOKENS:,} more")
+    return lines
 
 
 class AuditedAdmin(StrictModelAdmin):
@@ -121,7 +167,7 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
     fieldsets = (
         (None, {"fields": ("username", "password")}),
         ("Personal info", {"fields": ("first_name", "last_name", "email")}),
-        ("Status", {"fields": ("is_active", "is_staff", "is_superuser")}),
+        ("Status", {"fields": ("is_active", "is_staff", "is_superuser", "revoke_tokens")}),
         ("Important dates", {"fields": ("last_login", "date_joined")}),
     )
     list_filter = ("is_staff", "is_superuser", "is_active")
@@ -148,6 +194,15 @@ class AuditedUserAdmin(AuditedAdmin, BaseUserAdmin):
         if after.username != before.username:
             users.rename_role(role=previous_role, to=user_role(after.username), actor=get_actor(request))
         users.apply_status(before=before, after=after, actor=get_actor(request))
+
+    def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
+        """Add the tokens that end with the users to the confirmation page."""
+        deleted, *others = super().get_deleted_objects(objs, request)
+
+        ending_tokens: list[TokenRecord] = []
+        for user in objs:
+            ending_tokens += users.list_ending_tokens(username=user.get_username(), change="delete")
+        return [*deleted, *_describe_tokens(tokens.select_valid(ending_tokens))], *others
 
     def delete_model(self, request: HttpRequest, obj: User) -> None:
         self.delete_queryset(request, User.objects.filter(pk=obj.pk))
@@ -268,7 +323,15 @@ class TenantAdmin(NoAddAdmin):
 @admin.register(ServiceToken, site=site)
 class ServiceTokenAdmin(ReadOnlyAdmin):
     creation_hint = "Create tokens in the console or with `scalable-topics tokens issue ROLE`."
-    list_display = ("token_id", "role", "created_by", "created_at", "expires_at", "revoked_at")
+    list_display = (
+        "token_id",
+        "role",
+        "created_by",
+        "created_at",
+        "last_used_at",
+        "expires_at",
+        "revoked_at",
+    )
     list_filter = ("role",)
     search_fields = ("token_id", "role", "created_by")
     actions = ("revoke",)

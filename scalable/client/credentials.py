@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import time
+from base64 import urlsafe_b64decode
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from scalable.domain.errors import Unauthenticated
+from scalable.domain.strict_json import load_json
 
 RENEWAL_TIMEOUT_SECONDS = 60.0
 """How long a running client waits for its supplier to return a token that the server accepts."""
@@ -79,3 +82,21 @@ def validate_token(token: object) -> str:
     if isinstance(token, str) and token.isascii() and token.isprintable() and " " not in token:
         return token
     raise ValueError("The token must be a string with only printable ASCII characters and no spaces.")
+
+
+def read_claims(token: str) -> dict[str, Any]:
+    """Return a JWT's claims without verifying them. Any other text has none."""
+    try:
+        _, payload, _ = token.split(".")
+        padding = "=" * (-len(payload) % 4)
+        claims = load_json(urlsafe_b64decode(payload + padding))
+    except ValueError:
+        return {}
+    return claims if isinstance(claims, dict) else {}
+
+
+def has_expired(headers: dict[str, str]) -> bool:
+    """Return whether the token in a result of `Credentials.headers` is past its expiry."""
+    token = headers.get("Authorization", "").removeprefix("Bearer ")
+    expiry = read_claims(token).get("exp")
+    return isinstance(expiry, int | float) and expiry <= time.time()

@@ -10,7 +10,7 @@ from django.contrib.auth import SESSION_KEY, get_user_model
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
 from django.db import connection
-from django.db.models import Exists, OuterRef, Q, QuerySet, Value
+from django.db.models import Exists, F, OuterRef, Q, QuerySet, Value
 from django.db.models.functions import Concat
 
 from scalable.domain.access import (
@@ -25,6 +25,7 @@ from scalable.domain.access import (
 from scalable.domain.errors import TenantNotFound, TokenNotFound, UserExists, UserNotFound
 from scalable.domain.identity import EXTERNAL_USER_PREFIX, ExternalName, RoleMapping, is_external_user
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.tokens import TokenFilter, TokenRecord
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.clock_steps import read_last_step
 from scalable.metadata.identity import read_mappings
@@ -331,20 +332,6 @@ def _filter_scope(scope: Scope) -> QuerySet[Grant]:
 # The tokens themselves are never stored.
 
 
-@dataclass(frozen=True, slots=True)
-class TokenRecord:
-    """Metadata of a token. `token_id` is its `jti` claim."""
-
-    token_id: str
-    role: str
-    created_by: str
-    created_at_ms: int
-    expires_at_ms: int | None
-    revoked_at_ms: int | None
-    issuer: str
-    issuer_mappings: tuple[str, ...]
-
-
 def insert_token(
     token_id: str,
     *,
@@ -383,9 +370,44 @@ def count_tokens() -> int:
     return ServiceToken.objects.count()
 
 
-def list_tokens(*, limit: int, offset: int) -> list[TokenRecord]:
-    """Return a page of tokens, newest first."""
-    return [_token_record(row) for row in ServiceToken.objects.order_by("-pk")[offset : offset + limit]]
+def list_tokens(criteria: TokenFilter, *, limit: int, offset: int) -> tuple[list[TokenRecord], int]:
+    """Return a page of the matching tokens, and their total."""
+    has_expired = Q(expires_at__lte=ClockTimestamp())
+    statuses = {
+        None: Q(),
+        "active": Q(revoked_at=None) & ~has_expired,
+        "expired": Q(revoked_at=None) & has_expired,
+        "revoked": Q(revoked_at__isnull=False),
+    }
+    rows = ServiceToken.objects.filter(statuses[criteria.status])
+    if text := criteria.search:
+        rows = rows.filter(
+            Q(role__icontains=text) | Q(token_id__icontains=text) | Q(created_by__icontains=text)
+        )
+
+    orders = {
+        "created": F("pk").asc(),
+        "role": F("role").asc(),
+        "expires": F("expires_at").asc(nulls_last=True),
+        "lastUsed": F("last_used_at").asc(nulls_first=True),
+    }
+    rows = rows.order_by(orders[criteria.sort], "pk")
+    if criteria.descending:
+        rows = rows.reverse()
+    return [_token_record(row) for row in rows[offset : offset + limit]], rows.count()
+
+
+def list_latest_used_tokens(*, since: datetime) -> list[TokenRecord]:
+    """Of each role's unrevoked tokens that were used since then, return the one that expires last."""
+    rows = ServiceToken.objects.filter(last_used_at__gte=since, revoked_at=None)
+    latest = rows.order_by("role", F("expires_at").desc(nulls_first=True), "-pk").distinct("role")
+    return [_token_record(row) for row in latest]
+
+
+def list_refused_tokens(*, since: datetime, limit: int) -> list[TokenRecord]:
+    """Return the unrevoked tokens that were refused since then, with the longest series first."""
+    rows = ServiceToken.objects.filter(last_refused_at__gte=since, revoked_at=None)
+    return [_token_record(row) for row in rows.order_by("refused_since", "pk")[:limit]]
 
 
 def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:
@@ -517,6 +539,9 @@ def _token_record(row: ServiceToken) -> TokenRecord:
         optional_milliseconds(row.revoked_at),
         row.issuer,
         tuple(row.issuer_mappings),
+        optional_milliseconds(row.last_used_at),
+        optional_milliseconds(row.refused_since),
+        optional_milliseconds(row.last_refused_at),
     )
 
 

@@ -78,6 +78,7 @@ class ServiceToken(models.Model):
 
     `issuer` is the token id or the user's role whose revocation also revokes this token, or else empty.
     `issuer_mappings` has the role mappings that made the issuer a superuser, each as `KIND/NAME`.
+    From `refused_since` to `last_refused_at`, the token kept being presented although it had expired.
     """
 
     token_id = models.CharField(max_length=64, unique=True)
@@ -88,6 +89,9 @@ class ServiceToken(models.Model):
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField(null=True)
     revoked_at = models.DateTimeField(null=True)
+    last_used_at = models.DateTimeField(null=True)
+    refused_since = models.DateTimeField(null=True)
+    last_refused_at = models.DateTimeField(null=True)
 
     class Meta:
         constraints = [
@@ -100,6 +104,8 @@ class ServiceToken(models.Model):
         indexes = [
             models.Index(fields=["token_id"], condition=Q(revoked_at__isnull=False), name="revoked_tokens"),
             models.Index(fields=["issuer"], name="token_by_issuer"),
+            models.Index(fields=["last_used_at"], name="token_by_use"),
+            models.Index(fields=["last_refused_at"], name="token_by_refusal"),
         ]
 
     def __str__(self) -> str:
@@ -119,8 +125,8 @@ class TokenCutoff(models.Model):
 class AccessStamp(models.Model):
     """The version of the access rules, which nodes compare to invalidate their caches.
 
-    Triggers update this single row whenever a tenant, grant or existing token changes, or a subscription
-    loses a role. The services update it when a user's status changes.
+    Triggers update this single row whenever a tenant or grant changes, a token is revoked or deleted, or a
+    subscription loses a role. The services update it when a user's status changes.
     """
 
     stamp = models.UUIDField()

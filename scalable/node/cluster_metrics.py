@@ -8,16 +8,19 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from scalable.domain.capacity import HORIZON_DAYS
 from scalable.domain.capacity_views import owner_path
 from scalable.domain.diagnosis import KINDS, Severity
+from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS
 from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
 from scalable.domain.transactions import AbortReason
 from scalable.metadata import capacity as capacity_metadata
 from scalable.metadata.attached import ClusterRecord
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import links as link_metadata
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.progress import list_stalest
 from scalable.node.limits import throttled
 from scalable.services import audit, capacity, certificates, cluster, limits, quotas, transactions
+from scalable.services.access import tokens
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
@@ -454,6 +457,27 @@ def replicated_subscription_metrics() -> Iterator[Metric]:
         exchanged.add_metric([str(topic), name], (exchanged_at_ms or 0) / 1000)
         conflict.add_metric([str(topic), name], has_conflict)
     yield from (exchanged, conflict)
+
+
+# Service tokens
+
+MAX_TOKEN_SERIES = 200
+
+
+def token_metrics() -> Iterator[Metric]:
+    expiry = GaugeMetricFamily(
+        "scalable_token_expiry_timestamp_seconds",
+        "Expiry of the latest token that a role uses.",
+        labels=["token"],
+    )
+
+    for token in tokens.list_latest_in_use(now_ms=milliseconds(database_now())):
+        validity = token.validity
+        if validity and validity.lifetime_ms >= MIN_TOKEN_LIFETIME_MS:
+            expiry.add_metric([token.token_id], validity.expires_at_ms / 1000)
+        if len(expiry.samples) == MAX_TOKEN_SERIES:
+            break
+    yield expiry
 
 
 # Migrations

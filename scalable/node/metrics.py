@@ -163,6 +163,7 @@ class ClusterCollector(Collector):
                 *cluster_metrics.capacity_metrics(),
                 *cluster_metrics.limit_metrics(),
                 *cluster_metrics.transaction_metrics(),
+                *cluster_metrics.token_metrics(),
                 *cluster_metrics.migration_metrics(),
                 *cluster_metrics.attached_metrics(),
                 *cluster_metrics.webhook_metrics(),

@@ -45,7 +45,7 @@ from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.node.usage import UsageMeter
 from scalable.services import clock_steps, cluster, quotas, timelines
-from scalable.services.access import provider
+from scalable.services.access import provider, token_use
 from scalable.services.access.authorization import rules
 from scalable.services.controller import balancer
 from scalable.services.controller import sessions as session_service
@@ -199,6 +199,9 @@ class Node:
         )
         limit_sync = limits.LimitSync(self.id, connection_registry.counts, self.call)
         self._start_task("limits", limit_sync.run_once, every_seconds=limits.SYNC_SECONDS)
+        self._start_task(
+            "token_use", partial(self.call, token_use.store), every_seconds=token_use.STORE_SECONDS
+        )
 
         if settings.SCALABLE_OIDC_ISSUER:
             self._start_task("provider_keys", refresh_provider_keys, every_seconds=provider.REFRESH_SECONDS)
@@ -297,6 +300,7 @@ class Node:
                 async with asyncio.timeout(FINISH_SECONDS):
                     await sampler.traffic.report(executor.call)
             await executor.call(session_service.remove_node, node_id=self.id)
+            await executor.call(token_use.store)
         except Exception:
             logger.warning("Could not deregister the node. Its leases will expire", exc_info=True)
 

@@ -369,7 +369,7 @@ class Connection(Lifetime):
     async def _admit(self, subject: Subject) -> None:
         await self.load_and_admit(Credentials(subject, Permission.AUTHENTICATED, Scope()))
         if not self.is_released:
-            self.watch_expiry()
+            self.watch_token()
             self._plan_challenge()
 
     def _plan_challenge(self) -> None:

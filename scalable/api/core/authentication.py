@@ -17,7 +17,7 @@ from scalable.api.core.errors import AUTHENTICATE_HEADER
 from scalable.api.core.throttling import address_key, request_limiter
 from scalable.domain.access import Scope, Subject, user_role
 from scalable.domain.errors import ProviderUnavailable, Unauthenticated
-from scalable.services.access import authorization, identity
+from scalable.services.access import authorization, identity, token_use
 from scalable.services.access.authorization import rules
 from scalable.utils import log_context
 
@@ -82,8 +82,11 @@ class BearerAuthentication(BaseAuthentication):
 def _authenticate_header(header: list[bytes]) -> tuple[TokenUser, str]:
     if len(header) != 2:
         raise Unauthenticated(problem="the header must have the form 'Bearer <token>'")
+
     token = header[1].decode("latin-1")
-    return TokenUser(authorization.authenticate(token=token)), token
+    subject = authorization.authenticate(token=token)
+    token_use.used.note(subject.token_id, subject.role)
+    return TokenUser(subject), token
 
 
 class CertificateAuthentication(BaseAuthentication):

@@ -1,5 +1,6 @@
 """The caller's identity, grants, tokens and console users."""
 
+import time
 from collections.abc import Collection, Mapping
 from dataclasses import astuple
 from typing import Annotated, cast
@@ -36,7 +37,8 @@ from scalable.domain.errors import (
 )
 from scalable.domain.identity import is_external_user
 from scalable.domain.names import NamespaceName, TopicName, validate_part
-from scalable.metadata.access import GrantRecord, TokenRecord, UserRecord
+from scalable.domain.tokens import TokenFilter, TokenRecord, TokenSort, TokenStatus, UserChange
+from scalable.metadata.access import GrantRecord, UserRecord
 from scalable.services.access import grants, tokens, users
 from scalable.services.access.tokens import IssuedToken
 from scalable.wire import rest
@@ -297,10 +299,28 @@ def serialize_issued_token(issued: IssuedToken) -> rest.IssuedToken:
     }
 
 
+class ListTokensQuery(PageQuery):
+    """`search` matches part of the role, the id or the creator, ignoring case.
+
+    Without `sort`, the newest token comes first.
+    """
+
+    search: FilterText = ""
+    status: TokenStatus | None = None
+    sort: TokenSort | None = None
+    descending: bool = False
+
+
 @api.get("admin/v2/tokens", Permission.SUPERUSER)
-def list_tokens(query: PageQuery) -> rest.TokenPage:
+def list_tokens(query: ListTokensQuery) -> rest.TokenPage:
     """List the metadata of issued tokens."""
-    records, total = tokens.list_tokens(limit=query.fetch_limit, offset=query.offset)
+    is_descending = query.descending or query.sort is None
+    criteria = TokenFilter(query.search, query.status, query.sort or "created", is_descending)
+    records, total = tokens.list_tokens(criteria=criteria, limit=query.fetch_limit, offset=query.offset)
+    return serialize_token_page(query, records, total)
+
+
+def serialize_token_page(query: PageQuery, records: list[TokenRecord], total: int) -> rest.TokenPage:
     return {
         "tokens": query.page(records, serialize_token),
         "nextOffset": query.next_offset(records),
@@ -318,6 +338,10 @@ def serialize_token(record: TokenRecord) -> rest.TokenInfo:
         "revokedAtMs": record.revoked_at_ms,
         "issuer": record.issuer,
         "issuerMappings": list(record.issuer_mappings),
+        "ttlSeconds": record.lifetime_seconds,
+        "expiresSoon": record.is_expiring(round(time.time() * 1000)),
+        "lastUsedAtMs": record.last_used_at_ms,
+        "lastRefusedAtMs": record.last_refused_at_ms,
     }
 
 
@@ -418,6 +442,20 @@ class UpdateUserBody(Body):
 def update_user(username: str, body: UpdateUserBody, subject: Subject) -> None:
     """Change a user's password or status."""
     users.update_user(username=username, actor=subject.role, **structs.asdict(body))
+
+
+class UserChangeQuery(PageQuery):
+    """`change` is what would happen to the user. `keepIssued` has no effect on a deletion."""
+
+    change: UserChange = "deactivate"
+    keep_issued: bool = False
+
+
+@api.get(f"{USER}/endingTokens", Permission.SUPERUSER, errors=[UserNotFound])
+def preview_user_change(username: str, query: UserChangeQuery) -> rest.TokenPage:
+    """List the valid tokens that a change of a user would revoke, most recently used first."""
+    records = users.list_ending_tokens(username=username, change=query.change, keep_issued=query.keep_issued)
+    return serialize_token_page(query, records[query.offset :], len(records))
 
 
 @api.delete(USER, Permission.SUPERUSER, errors=[UserNotFound, UserProtected], audit="user.delete")

@@ -10,7 +10,7 @@ from rest_framework.request import Request
 
 from scalable.api.core.logins import count_attempt
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.access import Password
+from scalable.api.rest.access import Password, serialize_token_page
 from scalable.api.rest.common import FilterText, PageQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
@@ -77,6 +77,23 @@ class RemoveMappingQuery(Query):
 def remove_role_mapping(query: RemoveMappingQuery, subject: Subject) -> None:
     """Remove a mapping and close the WebSockets that got a role through it."""
     mappings.remove_mapping(kind=MappingKind(query.kind), name=query.name, actor=subject.role)
+
+
+class MappingChangeQuery(PageQuery):
+    """`role` is the role that the name would get. Without it, the mapping would be removed."""
+
+    kind: rest.MappingKind = "group"
+    name: FilterText = ""
+    role: FilterText = ""
+
+
+@api.get(f"{MAPPINGS}/endingTokens", Permission.SUPERUSER)
+def preview_mapping_change(query: MappingChangeQuery) -> rest.TokenPage:
+    """List the valid tokens that a change of a mapping would revoke, most recently used first."""
+    records = mappings.list_ending_tokens(
+        kind=MappingKind(query.kind), name=query.name, new_role=query.role or None
+    )
+    return serialize_token_page(query, records[query.offset :], len(records))
 
 
 class ChangePasswordBody(Body):

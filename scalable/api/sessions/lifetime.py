@@ -25,8 +25,9 @@ from scalable.node.connections import Credentials, connection_registry, load_rul
 from scalable.node.fairness import Metered
 from scalable.node.limits import SegmentConnection
 from scalable.node.runtime import node
+from scalable.services.access import token_use
 
-EXPIRY_RECHECK_SECONDS = 60.0
+TOKEN_RECHECK_SECONDS = 30.0
 
 
 class Lifetime:
@@ -89,15 +90,18 @@ class Lifetime:
         if not self.is_released:
             self.admit(credentials)
 
-    def watch_expiry(self) -> None:
-        """Evict the client when its token expires. Recheck periodically in case the clock is adjusted."""
-        expires_at = self.subject.expires_at_seconds
-        if expires_at is None:
-            return
+    def watch_token(self) -> None:
+        """Count the open connection as a use of its token, and evict the client when the token expires.
 
-        remaining_seconds = expires_at - time.time()
-        if remaining_seconds > 0:
-            self.call_later("expiry", min(remaining_seconds, EXPIRY_RECHECK_SECONDS), self.watch_expiry)
+        This repeats periodically, so it also notices if the clock is adjusted.
+        """
+        wait_seconds = TOKEN_RECHECK_SECONDS
+        if (expires_at := self.subject.expires_at_seconds) is not None:
+            wait_seconds = min(wait_seconds, expires_at - time.time())
+
+        if wait_seconds > 0:
+            token_use.used.note(self.subject.token_id, self.subject.role)
+            self.call_later("token", wait_seconds, self.watch_token)
         else:
             self.evict(Unauthenticated(problem="the token has expired"))
 

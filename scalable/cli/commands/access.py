@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from base64 import urlsafe_b64decode
+import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, TextIO, get_args
 
@@ -20,9 +22,10 @@ from scalable.cli.params import (
 )
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
-from scalable.domain.errors import TokenNotFound
+from scalable.client.credentials import read_claims
+from scalable.domain.errors import TokenNotFound, UnknownField, UnknownPath
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.strict_json import load_json
+from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
 
 # The `tenants` commands
@@ -200,10 +203,11 @@ def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role:
 
 # The `tokens` commands
 
-TOKEN_COLUMNS = ("id", "role", "created by", "origin", "created", "expires", "revoked")
+TOKEN_COLUMNS = ("id", "role", "created by", "origin", "created", "last used", "expires", "revoked")
 keep_issued_option = click.option(
     "--keep-issued", is_flag=True, help="Keep the tokens that it issued for others, instead of revoking them."
 )
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only list the tokens that would be revoked.")
 
 
 @click.group()
@@ -248,11 +252,15 @@ def _show(invocation: Invocation, issued: rest.IssuedToken) -> None:
 
 
 @tokens.command("list")
+@click.option("--search", default="", help="Filter by part of the role, the id or the creator.")
+@click.option("--status", type=click.Choice(get_args(TokenStatus)), help="Filter by status.")
+@click.option("--sort", type=click.Choice(get_args(TokenSort)), help="By default the newest comes first.")
+@click.option("--descending", is_flag=True, help="Reverse the order of --sort.")
 @limit_option
 @with_admin
-def list_tokens(invocation: Invocation, admin: Admin, limit: int | None) -> None:
-    """List issued tokens without their secrets, newest first."""
-    rows = fetch_all(lambda size, offset: admin.list_tokens(limit=size, offset=offset), limit)
+def list_tokens(invocation: Invocation, admin: Admin, limit: int | None, **criteria: Any) -> None:
+    """List issued tokens and their last use, without their secrets."""
+    rows = fetch_all(lambda size, offset: admin.list_tokens(**criteria, limit=size, offset=offset), limit)
     invocation.output.rows([_row(token) for token in rows], TOKEN_COLUMNS, empty="No tokens.")
 
 
@@ -263,6 +271,7 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
         "created by": token["createdBy"],
         "origin": ", ".join(origin for origin in origins if origin),
         "created": format_timestamp(token["createdAtMs"]),
+        "last used": format_timestamp(token.get("lastUsedAtMs")),
         "expires": format_timestamp(token["expiresAtMs"]),
         "revoked": format_timestamp(token["revokedAtMs"]),
     }
@@ -270,39 +279,48 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
 
 @tokens.command("rotate")
 @click.argument("path", type=click.Path(exists=True, dir_okay=False), metavar="FILE")
-@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the new token does not expire.")
+@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default that of the old token.")
+@click.option(
+    "--keep-old", is_flag=True, help="Leave the old token valid, for applications that still have it."
+)
 @with_admin
-def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | None) -> None:
+def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | None, keep_old: bool) -> None:
     """Replace the token in a file and revoke the old one.
 
     Tokens that the old one issued remain valid, and inherit its issuer.
     """
     old_claims = _read_claims(path)
-    issued = admin.mint_token(old_claims["sub"], ttl_seconds=ttl)
+    role = str(old_claims["sub"])
+    old_id = str(old_claims.get("jti", ""))
+    if ttl is None and "exp" in old_claims:
+        ttl = _find_lifetime_seconds(admin, old_id)
+
+    issued = admin.mint_token(role, ttl_seconds=ttl)
     replace_private_file(path, issued["token"] + "\n")
 
-    if "jti" in old_claims:
+    message = f"Rotated {path} to token {issued['id']} for {role}"
+    if old_id and keep_old:
+        message += f". The old token {old_id} is not revoked"
+    elif old_id:
         with suppress(TokenNotFound):  # An external token's id may be too long to store.
-            admin.revoke_token(old_claims["jti"], role=old_claims["sub"], keep_issued=True)
-
-    invocation.output.done(
-        f"Rotated {path} to token {issued['id']} for {issued['role']}", **_without_secret(issued), file=path
-    )
+            admin.revoke_token(old_id, role=role, keep_issued=True)
+    invocation.output.done(message, **_without_secret(issued), file=path, oldId=old_id or None)
 
 
-def _read_claims(path: str) -> dict[str, str]:
-    """Read `sub` and `jti` from a token file without verifying the signature."""
-    try:
-        payload = Path(path).read_text().strip().split(".")[1]
-        padding = "=" * (-len(payload) % 4)
-        all_claims = load_json(urlsafe_b64decode(payload + padding))
+def _read_claims(path: str) -> dict[str, Any]:
+    with suppress(OSError, UnicodeError):
+        claims = read_claims(Path(path).read_text().strip())
+        if "sub" in claims:
+            return claims
+    raise click.UsageError(f"{path} does not contain a valid token.")
 
-        claims = {"sub": str(all_claims["sub"])}
-        if "jti" in all_claims:
-            claims["jti"] = str(all_claims["jti"])
-        return claims
-    except (OSError, ValueError, LookupError, TypeError) as error:
-        raise click.UsageError(f"{path} does not contain a valid token.") from error
+
+def _find_lifetime_seconds(admin: Admin, token_id: str) -> int:
+    with suppress(UnknownField):  # A node before 0.6 cannot search.
+        for token in admin.list_tokens(token_id):
+            if token["id"] == token_id and (lifetime_seconds := token.get("ttlSeconds")):
+                return lifetime_seconds
+    raise click.UsageError("The old token expires, but the server cannot tell its lifetime. Pass --ttl.")
 
 
 @tokens.command("revoke")
@@ -316,6 +334,33 @@ def revoke_token(
     """Revoke a token and those issued with it, and end their work."""
     admin.revoke_token(token_id, role=role, keep_issued=keep_issued)
     invocation.output.done(f"Revoked {token_id}", id=token_id)
+
+
+def _announce_ending(
+    invocation: Invocation, preview: Callable[..., list[rest.TokenInfo]], *, ask: bool, dry_run: bool
+) -> None:
+    """Name the tokens that a command is about to revoke. With `dry_run`, end the command there."""
+    try:
+        ending_tokens = fetch_all(lambda size, offset: preview(limit=size, offset=offset), None)
+    except UnknownPath:
+        if dry_run:
+            raise
+        # Taking access away must also work during an upgrade.
+        invocation.output.warn("A node before 0.6 cannot name the tokens that this revokes.")
+        return
+
+    rows = [_row(token) for token in ending_tokens]
+    if dry_run:
+        invocation.output.rows(rows, TOKEN_COLUMNS, empty="No token would be revoked.")
+        click.get_current_context().exit()
+
+    for row in rows:
+        last_use = row["last used"] or "none recorded"
+        invocation.output.warn(f"This revokes token {row['id']} of {row['role']} (last use: {last_use}).")
+
+    # A script that takes access away must not stop at a question.
+    if rows and ask and sys.stdin.isatty():
+        click.confirm("The applications that use these tokens will stop. Continue?", abort=True, err=True)
 
 
 # The `users` commands
@@ -365,6 +410,8 @@ def create_user(
 @click.option("--superuser/--no-superuser", default=None, help="Give or remove superuser status.")
 @click.option("--active/--inactive", default=None, help="Allow or end all access.")
 @keep_issued_option
+@dry_run_option
+@yes_option
 @with_admin
 def update_user(
     invocation: Invocation,
@@ -373,10 +420,23 @@ def update_user(
     superuser: bool | None,
     active: bool | None,
     keep_issued: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
-    """Change a user's status."""
+    """Change a user's status.
+
+    First names the tokens that this revokes. On a terminal, it then asks for confirmation.
+    """
     if superuser is None and active is None:
         raise click.UsageError("Pass --superuser, --no-superuser, --active or --inactive.")
+
+    if active is False or superuser is False:
+        change: UserChange = "deactivate" if active is False else "demote"
+        preview = partial(admin.preview_user_change, username, change, keep_issued=keep_issued)
+        _announce_ending(invocation, preview, ask=not yes, dry_run=dry_run)
+    elif dry_run:
+        raise click.UsageError("--dry-run needs --inactive or --no-superuser.")
+
     admin.update_user(username, superuser=superuser, active=active, keep_issued=keep_issued)
     invocation.output.done(f"Updated {username}", username=username)
 
@@ -406,12 +466,16 @@ def change_password(invocation: Invocation, admin: Admin) -> None:
 
 @users.command("delete")
 @username_argument
+@dry_run_option
 @yes_option
 @with_admin
-def delete_user(invocation: Invocation, admin: Admin, username: str, yes: bool) -> None:
+def delete_user(invocation: Invocation, admin: Admin, username: str, dry_run: bool, yes: bool) -> None:
     """Delete a user and revoke the user's grants and tokens."""
+    preview = partial(admin.preview_user_change, username, "delete")
+    _announce_ending(invocation, preview, ask=False, dry_run=dry_run)
     if not yes:
         click.confirm(f"Delete {username}?", abort=True, err=True)
+
     admin.delete_user(username)
     invocation.output.done(f"Deleted {username}", username=username)
 
@@ -453,9 +517,22 @@ def list_mappings(invocation: Invocation, admin: Admin, search: str, limit: int 
 @kind_argument
 @click.argument("name")
 @click.argument("role")
+@dry_run_option
+@yes_option
 @with_admin
-def set_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str, role: str) -> None:
+def set_mapping(
+    invocation: Invocation,
+    admin: Admin,
+    kind: rest.MappingKind,
+    name: str,
+    role: str,
+    dry_run: bool,
+    yes: bool,
+) -> None:
     """Map a name to a role, replacing its previous role."""
+    preview = partial(admin.preview_mapping_change, kind, name, role)
+    _announce_ending(invocation, preview, ask=not yes, dry_run=dry_run)
+
     admin.set_role_mapping(kind, name, role)
     invocation.output.done(f"Mapped the {kind} {name} to {role}", kind=kind, name=name, role=role)
 
@@ -463,8 +540,15 @@ def set_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, na
 @mappings.command("remove")
 @kind_argument
 @click.argument("name")
+@dry_run_option
+@yes_option
 @with_admin
-def remove_mapping(invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str) -> None:
+def remove_mapping(
+    invocation: Invocation, admin: Admin, kind: rest.MappingKind, name: str, dry_run: bool, yes: bool
+) -> None:
     """Remove a mapping, close its connections and revoke the tokens issued through it."""
+    preview = partial(admin.preview_mapping_change, kind, name)
+    _announce_ending(invocation, preview, ask=not yes, dry_run=dry_run)
+
     admin.remove_role_mapping(kind, name)
     invocation.output.done(f"Removed the mapping of the {kind} {name}", kind=kind, name=name)

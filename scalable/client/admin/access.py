@@ -14,6 +14,7 @@ from scalable.client.admin.http import (
     topic_path,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
 
 # Permissions, tokens and the audit log
@@ -130,14 +131,31 @@ class AccessAdmin(RestClient):
             rest.IssuedToken, "POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}
         )
 
-    def list_tokens(self, *, limit: int = 100, offset: int = 0) -> list[rest.TokenInfo]:
-        """Return the metadata of minted tokens, newest first.
+    def list_tokens(
+        self,
+        search: str = "",
+        *,
+        status: TokenStatus | None = None,
+        sort: TokenSort | None = None,
+        descending: bool = False,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> list[rest.TokenInfo]:
+        """Return the metadata of minted tokens. Filters and sorting need a server of 0.6 or later.
 
         Args:
+            search: Filter by part of the role, the id or the creator, ignoring case.
+            status: Return only `active`, `expired` or `revoked` tokens.
+            sort: `created`, `role`, `expires` or `lastUsed`. By default the newest token comes first.
+            descending: Whether to reverse the order of `sort`.
             limit: The page size.
             offset: The number of results to skip.
         """
-        return page_items(self._json("GET", TOKEN_ROOT, params={"limit": limit, "offset": offset}), "tokens")
+        options = {"search": search, "status": status, "sort": sort, "descending": descending}
+        params: Json = {name: value for name, value in options.items() if value}
+        return page_items(
+            self._json("GET", TOKEN_ROOT, params={**params, "limit": limit, "offset": offset}), "tokens"
+        )
 
     def revoke_token(self, token_id: str, *, role: str | None = None, keep_issued: bool = False) -> None:
         """Revoke a token permanently, close its connections, and end its transactions and jobs.
@@ -262,6 +280,30 @@ class UserAdmin(RestClient):
         changes = {"password": password, "superuser": superuser, "active": active, "keepIssued": keep_issued}
         self._call("POST", _user_path(username), json=changes)
 
+    def preview_user_change(
+        self,
+        username: str,
+        change: UserChange,
+        *,
+        keep_issued: bool = False,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> list[rest.TokenInfo]:
+        """Return the valid tokens that a change of a user would revoke, most recently used first.
+
+        Args:
+            username: The user's name.
+            change: `deactivate`, `demote` or `delete`.
+            keep_issued: As in `update_user`.
+            limit: The page size.
+            offset: The number of results to skip.
+
+        Raises:
+            UserNotFound: The user does not exist.
+        """
+        params: Json = {"change": change, "keepIssued": keep_issued, "limit": limit, "offset": offset}
+        return page_items(self._json("GET", f"{_user_path(username)}/endingTokens", params=params), "tokens")
+
     def delete_user(self, username: str) -> None:
         """Delete a user, and revoke the user's grants and tokens, and the tokens that the user issued.
 
@@ -308,6 +350,21 @@ class UserAdmin(RestClient):
             AccessQuotaExceeded: The limit on mappings has been reached.
         """
         self._call("PUT", MAPPINGS_PATH, json={"kind": kind, "name": name, "role": role})
+
+    def preview_mapping_change(
+        self, kind: rest.MappingKind, name: str, role: str = "", *, limit: int = 100, offset: int = 0
+    ) -> list[rest.TokenInfo]:
+        """Return the valid tokens that a change of a mapping would revoke, most recently used first.
+
+        Args:
+            kind: `group`, `certificate` or `token`.
+            name: The mapped name.
+            role: The role that the name would get. Omit it to preview the mapping's removal.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params: Json = {"kind": kind, "name": name, "role": role, "limit": limit, "offset": offset}
+        return page_items(self._json("GET", f"{MAPPINGS_PATH}/endingTokens", params=params), "tokens")
 
     def remove_role_mapping(self, kind: rest.MappingKind, name: str) -> None:
         """Remove a mapping and close the connections that got a role through it.

@@ -16,7 +16,7 @@ import httpx
 
 from scalable.client.admin.liveness import NodeMonitor
 from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls, silent_nodes
-from scalable.client.credentials import Token
+from scalable.client.credentials import Token, has_expired
 from scalable.client.fork import PerProcess
 from scalable.client.names import resolve_topic
 from scalable.client.proxies import find_proxy
@@ -181,8 +181,10 @@ class RestClient:
     def _send_authenticated(self, method: str, url: str, path: str, request: Json) -> httpx.Response:
         """Reuse the last token. If the server rejects it, repeat the request once with a new one."""
         credentials = self._address.credentials
-        if self._authorization is None:
+        # To the server, requests with an expired token look like an application that is locked out.
+        if self._authorization is None or (credentials.renewable and has_expired(self._authorization)):
             self._authorization = credentials.headers()
+
         response = self._send_once(method, url, path, request, self._authorization)
         if response.status_code == httpx.codes.UNAUTHORIZED and credentials.renewable:
             self._authorization = credentials.headers()

@@ -184,7 +184,8 @@ FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 CREATE TRIGGER access_changed AFTER INSERT OR UPDATE OR DELETE ON scalable_mappedrole
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
-CREATE TRIGGER access_changed AFTER UPDATE OR DELETE ON scalable_servicetoken
+-- Recording a token's use must not make every process reload the rules.
+CREATE TRIGGER access_changed AFTER UPDATE OF revoked_at OR DELETE ON scalable_servicetoken
 FOR EACH ROW EXECUTE FUNCTION scalable_update_access_stamp();
 
 CREATE TRIGGER access_changed AFTER UPDATE OF roles ON scalable_subscription

@@ -40,7 +40,7 @@ def log_in(*, username: str, display_name: str, groups: list[str]) -> User:
     with transaction.atomic():
         role = user_role(username)
         lost_tokens = access.lock_tokens_of_lost_names(role, kept=identity.group_names(groups))
-        tokens.revoke_with_issued(lost_tokens, actor=role)
+        tokens.revoke_locked(tokens.lock_with_issued(lost_tokens), actor=role)
 
     if not user.is_active:
         raise LoginRefused(username=username, problem="the account is inactive")

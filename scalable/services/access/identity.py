@@ -28,6 +28,7 @@ from scalable.domain.identity import (
     is_external_name,
 )
 from scalable.domain.names import validate_part
+from scalable.services.access import token_use
 from scalable.services.access.provider import KeySet, provider
 
 LOCAL_ALGORITHM = "HS256"
@@ -51,6 +52,7 @@ class Claims:
 
 def _check_expiry(claims: Claims, credential: str) -> Claims:
     if claims.expires_at_seconds is not None and int(claims.expires_at_seconds) <= time.time():
+        token_use.refused.note(claims.token_id, claims.role)
         raise Unauthenticated(problem=f"the {credential} has expired")
     return claims
 
@@ -142,7 +144,15 @@ def _verify(token: str, trust: _Trust) -> Claims:
 
 def _verify_local(token: str, trust: _Trust) -> Claims:
     def decode(secret: str) -> dict[str, Any]:
-        return jwt.decode(token, secret, [LOCAL_ALGORITHM], {"require": ["sub"]}, leeway=CLOCK_SKEW_SECONDS)
+        try:
+            return jwt.decode(
+                token, secret, [LOCAL_ALGORITHM], {"require": ["sub"]}, leeway=CLOCK_SKEW_SECONDS
+            )
+        except jwt.ExpiredSignatureError:
+            # `_check_expiry` refuses the token, and needs its claims to note which one it was.
+            return jwt.decode(
+                token, secret, [LOCAL_ALGORITHM], {"verify_exp": False}, leeway=CLOCK_SKEW_SECONDS
+            )
 
     try:
         payload = decode(trust.secret)

@@ -6,6 +6,7 @@ from django.db import transaction
 from scalable.domain.access import SYSTEM_ROLE, validate_mapped_role
 from scalable.domain.errors import AccessQuotaExceeded, InvalidName, MappingNotFound
 from scalable.domain.identity import MAX_EXTERNAL_NAME_LENGTH, MappingKind, RoleMapping, is_external_name
+from scalable.domain.tokens import TokenRecord
 from scalable.metadata import access
 from scalable.metadata import identity as identity_metadata
 from scalable.services import audit
@@ -26,8 +27,7 @@ def set_mapping(*, kind: MappingKind, name: str, role: str, actor: str) -> None:
         raise InvalidName(field="role", value=role, problem="it is for the server's own components")
 
     with transaction.atomic():
-        if role not in settings.SCALABLE_SUPERUSER_ROLES:
-            _revoke_issued(kind, mapping.name, actor)
+        tokens.revoke_locked(_lock_ending_tokens(kind, mapping.name, role), actor=actor)
         before = identity_metadata.put_mapping(mapping)
         if before is None and identity_metadata.count_mappings() > MAX_MAPPINGS:
             raise AccessQuotaExceeded(kind="role mappings", limit=MAX_MAPPINGS)
@@ -46,7 +46,7 @@ def remove_mapping(*, kind: MappingKind, name: str, actor: str) -> None:
     """
     name = _normalize(kind, name)
     with transaction.atomic():
-        _revoke_issued(kind, name, actor)
+        tokens.revoke_locked(_lock_ending_tokens(kind, name, None), actor=actor)
         role = identity_metadata.delete_mapping(kind, name)
         if role is None:
             raise MappingNotFound(kind=kind.value, name=name)
@@ -59,10 +59,18 @@ def list_mappings(*, search: str = "", limit: int, offset: int = 0) -> tuple[lis
     return identity_metadata.list_mappings(search=search, limit=limit, offset=offset)
 
 
-def _revoke_issued(kind: MappingKind, name: str, actor: str) -> None:
+def list_ending_tokens(*, kind: MappingKind, name: str, new_role: str | None) -> list[TokenRecord]:
+    """Return the valid tokens that would end if the name got this role, or none. Raises InvalidName."""
+    return tokens.preview(lambda: _lock_ending_tokens(kind, _normalize(kind, name), new_role))
+
+
+def _lock_ending_tokens(kind: MappingKind, name: str, new_role: str | None) -> list[TokenRecord]:
     """Call this before changing the mapping. That locks the version of the rules, which must come last."""
+    if new_role in settings.SCALABLE_SUPERUSER_ROLES:
+        return []
+
     identity_metadata.lock_mapping(kind, name)
-    tokens.revoke_with_issued(access.lock_mapped_tokens((kind, name)), actor=actor)
+    return tokens.lock_with_issued(access.lock_mapped_tokens((kind, name)))
 
 
 def _normalize(kind: MappingKind, name: str) -> str:

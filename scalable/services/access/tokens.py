@@ -2,7 +2,7 @@
 
 import time
 import uuid
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -13,14 +13,13 @@ from scalable.domain.access import Subject, find_username, reject_workers_role, 
 from scalable.domain.errors import AccessQuotaExceeded, TokenNotFound, Unauthenticated
 from scalable.domain.identity import ExternalName
 from scalable.domain.names import validate_part
+from scalable.domain.tokens import IN_USE_MS, MAX_TOKEN_ID_LENGTH, TokenFilter, TokenRecord
 from scalable.metadata import access
 from scalable.metadata import identity as identity_metadata
-from scalable.metadata.access import TokenRecord
-from scalable.metadata.clock import database_now, to_datetime
+from scalable.metadata.clock import MAX_TIME_MS, database_now, milliseconds, to_datetime
 from scalable.services import audit
 from scalable.services.access import authorization
 
-MAX_TOKEN_ID_LENGTH = 64
 KEPT_AFTER_EXPIRY = timedelta(days=30)
 
 
@@ -125,9 +124,33 @@ def find_issued(*, token: str) -> Subject | None:
     return subject if subject.token_id and access.token_exists(subject.token_id) else None
 
 
-def list_tokens(*, limit: int, offset: int = 0) -> tuple[list[TokenRecord], int]:
-    """Return a page of tokens, newest first, and their total."""
-    return access.list_tokens(limit=limit, offset=offset), access.count_tokens()
+def list_tokens(
+    *, criteria: TokenFilter | None = None, limit: int, offset: int = 0
+) -> tuple[list[TokenRecord], int]:
+    """Return a page of the matching tokens, by default newest first, and their total."""
+    return access.list_tokens(criteria or TokenFilter(), limit=limit, offset=offset)
+
+
+def list_latest_in_use(*, now_ms: int) -> list[TokenRecord]:
+    """Return the token in use that each role can rely on for longest. The first to expire comes first."""
+    latest = access.list_latest_used_tokens(since=to_datetime(now_ms - IN_USE_MS))
+    return sorted(latest, key=lambda token: token.expires_at_ms or MAX_TIME_MS)
+
+
+def preview(lock_ending: Callable[[], list[TokenRecord]]) -> list[TokenRecord]:
+    """Return the valid tokens among those that a change would lock and revoke."""
+    with transaction.atomic():
+        records = lock_ending()
+        # Release the locks. An enclosing transaction may go on to lock users and grants, which come first.
+        transaction.set_rollback(True)
+    return select_valid(records)
+
+
+def select_valid(records: Iterable[TokenRecord]) -> list[TokenRecord]:
+    """Return the tokens that still work, each once, with the most recently used first."""
+    now_ms = milliseconds(database_now())
+    valid = {record for record in records if record.revoked_at_ms is None and not record.has_expired(now_ms)}
+    return sorted(valid, key=lambda record: (-(record.last_used_at_ms or 0), record.role, record.token_id))
 
 
 def revoke_token(
@@ -169,9 +192,9 @@ def lock_issued(*, issuers: Collection[str], except_id: str = "") -> list[TokenR
     return list(issued.values())
 
 
-def revoke_with_issued(records: list[TokenRecord], *, actor: str) -> None:
-    """Revoke locked tokens, and those that they have issued."""
-    revoke_locked(records + lock_issued(issuers=[record.token_id for record in records]), actor=actor)
+def lock_with_issued(records: list[TokenRecord]) -> list[TokenRecord]:
+    """Given locked tokens, lock those that they have issued too, and return both."""
+    return records + lock_issued(issuers=[record.token_id for record in records])
 
 
 def revoke_locked(records: Iterable[TokenRecord], *, actor: str) -> None:

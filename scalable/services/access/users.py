@@ -25,6 +25,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.identity import MAX_USERNAME_LENGTH, is_external_user
 from scalable.domain.names import validate_part
+from scalable.domain.tokens import TokenRecord, UserChange
 from scalable.metadata import access, idempotency, identity, subscriptions
 from scalable.metadata.access import UserRecord
 from scalable.services import audit
@@ -112,13 +113,12 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
     is_demoted = before.superuser and not after.superuser
 
     if is_deactivated or is_demoted:
-        own_tokens = access.lock_tokens(roles=[role] if is_deactivated else [])
-        issued_tokens = tokens.lock_issued(issuers=[role, *(token.token_id for token in own_tokens)])
+        ending_tokens = _lock_ending_tokens(role, loses_own=is_deactivated, keep_issued=keep_issued)
         if keep_issued:
             if is_deactivated:
                 access.bypass_role_tokens(role)
             access.replace_issuer(role, "")  # A user has no issuer to inherit.
-        tokens.revoke_locked(own_tokens if keep_issued else own_tokens + issued_tokens, actor=actor)
+        tokens.revoke_locked(ending_tokens, actor=actor)
 
     if before.active != after.active:
         # A reactivation does this too, because a login may have been in progress during the deactivation.
@@ -126,6 +126,31 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
         access.cut_off_tokens(role)
         access.change_rules_version()
         authorization.publish_rules_change()
+
+
+def _lock_ending_tokens(role: str, *, loses_own: bool, keep_issued: bool) -> list[TokenRecord]:
+    own_tokens = access.lock_tokens(roles=[role] if loses_own else [])
+    # Kept tokens need their locks too, because they get another issuer.
+    issued_tokens = tokens.lock_issued(issuers=[role, *(token.token_id for token in own_tokens)])
+    return own_tokens if keep_issued else own_tokens + issued_tokens
+
+
+def list_ending_tokens(*, username: str, change: UserChange, keep_issued: bool = False) -> list[TokenRecord]:
+    """Return the valid tokens that a change of the user would revoke. Raises InvalidName or UserNotFound."""
+    user = access.find_user(validate_part(username, "username"))
+    if user is None and not is_external_user(username):  # A user of the API may never have logged in.
+        raise UserNotFound(username=username)
+
+    if change == "demote" and not (user and user.superuser):
+        return []
+    if change == "deactivate" and user and not user.active:
+        return []
+
+    role = user_role(username)
+    is_kept = keep_issued and change != "delete"
+    return tokens.preview(
+        lambda: _lock_ending_tokens(role, loses_own=change != "demote", keep_issued=is_kept)
+    )
 
 
 def change_password(*, role: str, current: str, new: str) -> str:
@@ -210,6 +235,10 @@ def rename_role(*, role: str, to: str, actor: str) -> None:
     Raises InvalidName.
     """
     _replace_roles({role: validate_part(to, "role")}, actor)
+
+
+def list_tokens_ended_by_renaming(*, role: str) -> list[TokenRecord]:
+    return tokens.preview(lambda: tokens.lock_with_issued(access.lock_tokens(roles=[role])))
 
 
 def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:

@@ -1,6 +1,6 @@
 """Tenants, namespaces, users, grants, tokens and audit events."""
 
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal, NotRequired, TypedDict
 
 from scalable.wire.rest.common import Page
 
@@ -37,6 +37,11 @@ class TokenInfo(TypedDict):
 
     The token is revoked with its `issuer`, which is a token's id, a role or empty, and with each of the
     `issuerMappings`, which have the form `KIND/NAME`.
+
+    `ttlSeconds` is the whole lifetime. `expiresSoon` is true in its last tenth, for at most 14 days.
+    `lastUsedAtMs` is accurate to about a minute, and null if no use has been recorded. An open connection
+    counts as use. `lastRefusedAtMs` is when the token was last presented after its expiry.
+    Nodes before 0.6 omit these four fields, and record no use.
     """
 
     id: str
@@ -47,10 +52,14 @@ class TokenInfo(TypedDict):
     revokedAtMs: int | None
     issuer: str
     issuerMappings: list[str]
+    ttlSeconds: NotRequired[int | None]
+    expiresSoon: NotRequired[bool]
+    lastUsedAtMs: NotRequired[int | None]
+    lastRefusedAtMs: NotRequired[int | None]
 
 
 class TokenPage(Page):
-    """A page of tokens, newest first."""
+    """A page of tokens."""
 
     tokens: list[TokenInfo]
     total: int

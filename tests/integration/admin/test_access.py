@@ -211,6 +211,27 @@ def test_reused_username_inherits_no_grants(ada: Client, leave: Callable[[Client
     assert list(events) == [("user:ada", "public/default/orders/permissions/user:bob")]
 
 
+@pytest.mark.parametrize(
+    ("change", "role"),
+    [({"is_active": []}, "billing"), ({"is_superuser": []}, "billing"), ({"username": "robert"}, "user:bob")],
+)
+def test_tokens_are_named_before_they_end(ada: Client, change: dict[str, Any], role: str) -> None:
+    bob = User.objects.create_superuser("bob")
+    issued = tokens.issue_token(role=role, actor="test", issuer=Subject("user:bob", superuser=True))
+    ServiceToken.objects.update(last_used_at="2026-03-04T05:06Z")
+    named = f"Token {issued.token_id} of {role} (last use: 2026-03-04 05:06 UTC)"
+    address = f"{USERS}{bob.pk}/change/"
+
+    assert named in ada.get(f"{USERS}{bob.pk}/delete/").text
+    assert named in ada.post(USERS, {"action": "delete_selected", "_selected_action": [bob.pk]}).text
+    page = ada.post(address, OpenForm(ada.get(address).text).values | change).text
+    assert named in page
+    assert tokens.find_issued(token=issued.token)
+
+    assert ada.post(address, OpenForm(page).values | {"revoke_tokens": "on"}).status_code == 302
+    assert not tokens.find_issued(token=issued.token)
+
+
 def test_grants_follow_renamed_user(ada: Client) -> None:
     bob = User.objects.create_user("bob")
     grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import stat
 from copy import copy
@@ -11,9 +12,11 @@ import pytest
 from django.contrib.auth.models import User
 from django.utils import timezone
 
+from scalable.domain.access import Subject
 from scalable.models.audit import AuditEvent
-from scalable.services.access import authorization, external_users
+from scalable.services.access import authorization, external_users, tokens
 from tests.support.cli import Command
+from tests.support.tokens import DAY_SECONDS, issue_aged_token
 
 
 def _audited(command: Command, *filters: str) -> list[tuple[str, str]]:
@@ -89,6 +92,42 @@ def test_rotate_token_file(command: Command, tmp_path: Path) -> None:
     assert command("--token", path.read_text().strip(), "tokens", "list").status == 0
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [file.name for file in tmp_path.iterdir()] == [path.name]
+
+
+def test_rotation_keeps_the_lifetime(command: Command, tmp_path: Path) -> None:
+    path = tmp_path / "token"
+    path.write_text(issue_aged_token("app", left_seconds=-1).token)
+
+    for options in ([], ["--keep-old"], ["--keep-old", "--ttl", "1h"]):
+        assert command("tokens", "rotate", str(path), *options).status == 0
+
+    listed = command(
+        "-o", "json", "tokens", "list", "--status", "active", "--sort", "expires", "--descending"
+    )
+    assert [token["ttlSeconds"] for token in listed.body] == [30 * DAY_SECONDS, 30 * DAY_SECONDS, 3_600]
+
+    path.write_text(authorization.mint_token(role="unrecorded", ttl_seconds=60))
+    assert "Pass --ttl" in command("tokens", "rotate", str(path)).err
+
+
+def test_tokens_are_named_before_their_issuer_is_changed(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    User.objects.create_superuser("vera")
+    issued = tokens.issue_token(role="billing", actor="test", issuer=Subject("user:vera", superuser=True))
+    named = f"{issued.token_id} of billing (last use: none recorded)"
+
+    with monkeypatch.context() as terminal:
+        terminal.setattr("sys.stdin", io.StringIO("n\n" * 3))
+        terminal.setattr("sys.stdin.isatty", lambda: True)
+        for verb, *options in (("update", "--inactive"), ("update", "--no-superuser"), ("delete",)):
+            assert named in command("users", verb, "vera", *options).err
+            listed = command("users", verb, "vera", *options, "--dry-run")
+            assert (listed.status, issued.token_id in listed.out) == (0, True)
+    assert command("--token", issued.token, "permissions", "whoami").status == 0
+
+    assert issued.token_id in command("users", "update", "vera", "--inactive").err
+    assert command("--token", issued.token, "permissions", "whoami").status == 4
 
 
 def test_rotate_leaves_invalid_file_unchanged(command: Command, tmp_path: Path) -> None:

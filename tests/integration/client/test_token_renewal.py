@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from scalable.client import Admin, Producer, StreamConsumer, TokenFile, Unauthenticated, credentials
+from scalable.services.access.authorization import mint_token
 from tests.support.processes import LiveNode
 
 
@@ -65,3 +68,12 @@ def test_supplier_that_never_worked_fails_the_start(live_node: LiveNode, topic: 
         Producer(live_node.url, topic, lambda: "wrong")
     with pytest.raises(Unauthenticated, match="supplier failed"):
         Producer(live_node.url, topic, TokenFile(tmp_path / "missing"))
+
+
+def test_admin_does_not_reuse_an_expired_token(live_node: LiveNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    supplied = iter([mint_token(role="first", ttl_seconds=600), mint_token(role="second")])
+    with Admin(live_node.url, lambda: next(supplied)) as admin:
+        assert [admin.get_identity()["role"] for _ in range(2)] == ["first", "first"]
+
+        monkeypatch.setattr(credentials, "time", SimpleNamespace(time=lambda: time.time() + 600))
+        assert admin.get_identity()["role"] == "second"

@@ -11,8 +11,10 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.identity import MappingKind, RoleMapping
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.access import AccessRules, read_rules
+from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.services.access import authorization
+from scalable.services.access import authorization, token_use
+from scalable.services.diagnosis.tokens import find_token_problems
 from scalable.services.messages import streams
 from scalable.services.messages.browse import Filters, browse
 from scalable.services.subscriptions.lifecycle import create_subscription
@@ -177,3 +179,18 @@ def test_audited_request_ignores_other_tokens_and_events() -> None:
     )
 
     assert min(count_work(partial(create_and_list, name))["examined_rows"] for name in "abc") < rows / 2
+
+
+def test_recording_and_diagnosis_ignore_idle_tokens() -> None:
+    def record_and_diagnose() -> None:
+        token_use.used.note("1", "app")
+        token_use.refused.note("2", "app")
+        token_use.store()
+        find_token_problems(now_ms=milliseconds(database_now()))
+
+    execute("""
+        INSERT INTO scalable_servicetoken (token_id, role, created_by, created_at, last_used_at)
+        SELECT n, 'app', 'admin', now(), now() - interval '2 days' FROM generate_series(1, 10000) AS n""")
+    token_use.store()  # Earlier tests may have noted tokens.
+
+    assert count_work(record_and_diagnose)["examined_rows"] < 100

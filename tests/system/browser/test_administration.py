@@ -7,7 +7,10 @@ import pytest
 from playwright.async_api import Locator, Page, Route, expect
 
 from scalable.client import AsyncStreamConsumer
+from scalable.models.access import ServiceToken
 from tests.support.console import PASSWORD, Console
+from tests.support.tokens import DAY_SECONDS, issue_aged_token
+from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
 
@@ -86,6 +89,44 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await click(page, "Delete tenant")
     await submit(page, confirmation="acme")
     await expect(page.locator("#tenants a")).to_have_text(["public", "system"])
+
+
+async def test_replace_token_and_deactivate_its_issuer(console: Console) -> None:
+    def issue_as_vera() -> None:
+        issue_aged_token("billing", left_seconds=3_600, lifetime_seconds=5 * DAY_SECONDS, last_used_at=300)
+        issue_aged_token("archive", left_seconds=-3_600, last_used_at=3_600, last_refused_at=600)
+        ServiceToken.objects.update(issuer="user:vera")
+
+    page, dialog, rows = (
+        console.page,
+        console.page.get_by_role("dialog"),
+        console.page.locator("#list tbody tr"),
+    )
+    console.call("PUT", "users/vera", {"password": PASSWORD, "superuser": True})
+    await run_sync(issue_as_vera)
+
+    await console.open("/access?tab=tokens")
+    await expect(rows).to_contain_text(["Expired", "Expires soon"])
+    await console.screenshot("tokens")
+    await page.get_by_label("Status").select_option("active")
+    await expect(rows).to_have_count(1)
+    await click(rows, "Replace")
+    await expect(dialog.get_by_label("Lifetime")).to_have_value("5 d")
+    await submit(page)
+    await click(dialog, "Done")
+    await expect(rows).to_contain_text(["None recorded", "Expires soon"])
+    await click(page, "Expires")
+    await expect(rows).to_contain_text(["Expires soon", "billing"])
+
+    await console.open("/access?search=vera")
+    await click(rows, "Manage")
+    await click(rows, "Change status")
+    await page.uncheck("dialog[open] [name=active]")
+    await expect(dialog.locator("tbody tr")).to_contain_text(["billing"])
+    await console.check_accessibility()
+    await console.screenshot("ending-tokens")
+    await page.check("dialog[open] [name=keepIssued]")
+    await expect(dialog).not_to_contain_text("billing")
 
 
 async def test_add_user_with_grant_and_mint_token(console: Console) -> None:

@@ -240,7 +240,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         await self.accept(select_subprotocol(self.scope))
         self.spawn(self._write_frames())
         self.call_later("hello", settings.SCALABLE_SOCKET_HELLO_SECONDS, self._check_hello)
-        self.watch_expiry()
+        self.watch_token()
 
     async def receive(self, text_data: str | None = None, bytes_data: bytes | None = None) -> None:
         if self.send_queue.close_request is not None:

@@ -13,8 +13,12 @@ import {
   remoteTable,
 } from "../kit/index.js";
 import { openGrant } from "./grants.js";
+import { previewEndingTokens } from "./tokens.js";
 
 const KINDS = { group: "Group", certificate: "Client certificate", token: "External token" };
+
+const previewChange = (change) =>
+  previewEndingTokens((page) => api.get("roleMappings/endingTokens", { ...change, ...page }));
 
 export function showMappings(element) {
   remoteTable(element, {
@@ -84,6 +88,7 @@ export function openSetMapping(mapping) {
     title: mapping ? `Role of ${mapping.name}` : "Add mapping",
     submitLabel: "Save",
     fields: [...(mapping ? [] : nameFields), roleField],
+    preview: (values) => previewChange({ ...mapping, ...values }),
     isUnchanged: ({ role }) => role === mapping?.role,
     request: (values) => ({ method: "PUT", path: "roleMappings", body: { ...mapping, ...values } }),
     cli: ({ kind = mapping.kind, name = mapping.name, role }) => ["mappings", "set", kind, name, role],
@@ -97,6 +102,7 @@ function openRemoveMapping({ kind, name, role }) {
     title: "Remove mapping",
     description: `This takes the role ${role} from ${name}, closes its connections and revokes the tokens issued through it.`,
     danger: true,
+    preview: () => previewChange({ kind, name }),
     request: () => ({ method: "DELETE", path: "roleMappings", query: { kind, name } }),
     cli: () => ["mappings", "remove", kind, name],
     successMessage: "Removed the mapping.",

@@ -13,12 +13,16 @@ import {
   h,
   openDialog,
   pageUrl,
+  params,
   pill,
   remoteTable,
   timestamp,
 } from "../kit/index.js";
 import { ROLE_FIELD } from "./grants.js";
 import { DURATION } from "./units.js";
+
+const DEFAULT_LIFETIME_SECONDS = 30 * 86_400;
+const NAMED_TOKENS = 50;
 
 /** @param {Api.TokenInfo} token */
 const hasExpired = (token) => token.expiresAtMs !== null && token.expiresAtMs <= Date.now();
@@ -27,36 +31,115 @@ export function showTokens(element) {
   remoteTable(element, {
     label: "Tokens",
     key: (token) => token.id,
+    sort: "-created",
+    dependsOn: ["search", "status"],
     /** @type {import("../kit/table.js").Column<Api.TokenInfo>[]} */
     columns: [
       {
         label: "Role",
-        cell: ({ role }) => h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, role),
+        sort: "role",
+        cell: ({ role, id }) =>
+          h(
+            "div",
+            {},
+            h("a", { href: pageUrl("access", { tab: "grants", search: role }) }, role),
+            h("div", { class: "muted small" }, h("code", { class: "nowrap" }, id)),
+          ),
       },
-      { label: "ID", cell: (token) => h("code", { class: "nowrap" }, token.id) },
       { label: "Status", cell: statusPill },
-      { label: "Created by", cell: origin },
-      { label: "Created", cell: (token) => timestamp(token.createdAtMs) },
-      { label: "Expires", cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never") },
+      { label: "Last use", sort: "lastUsed", cell: lastUse },
       {
-        label: "Actions",
-        numeric: true,
-        cell: (token) =>
-          !token.revokedAtMs &&
-          button("Revoke", { variant: "danger", permission: "superuser", onclick: () => openRevoke(token) }),
+        label: "Expires",
+        sort: "expires",
+        cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never"),
       },
+      { label: "Created", sort: "created", cell: (token) => timestamp(token.createdAtMs) },
+      { label: "Created by", cell: origin },
+      { label: "Actions", numeric: true, cell: (token) => !token.revokedAtMs && tokenButtons(token) },
     ],
     async load(query) {
-      const page = await api.get("tokens", query);
+      const page = await api.get("tokens", {
+        search: params.get("search"),
+        status: params.get("status"),
+        ...query,
+      });
       return { ...page, rows: page.tokens };
     },
     empty: () =>
       emptyState({
         icon: "key-round",
-        title: "No tokens yet",
+        title: params.get("search") || params.get("status") ? "No tokens match this filter" : "No tokens yet",
         text: "Create a token for each application that connects.",
       }),
   });
+}
+
+/** @param {Api.TokenInfo} token */
+function tokenButtons(token) {
+  const permission = "superuser";
+  return h(
+    "span",
+    { class: "nowrap" },
+    button("Replace", { permission, onclick: () => openCreateToken(token) }),
+    " ",
+    button("Revoke", { variant: "danger", permission, onclick: () => openRevoke(token) }),
+  );
+}
+
+/** @param {Api.TokenInfo} token */
+function lastUse({ lastUsedAtMs, lastRefusedAtMs }) {
+  return [
+    lastUsedAtMs ? timestamp(lastUsedAtMs) : h("span", { class: "muted" }, "None recorded"),
+    lastRefusedAtMs && h("div", { class: "muted small" }, "Refused ", timestamp(lastRefusedAtMs)),
+  ];
+}
+
+/**
+ * Name the tokens that a change of a user or a role mapping would revoke.
+ * @param {(page: {limit: number}) => Promise<Api.TokenPage>} load
+ */
+export async function previewEndingTokens(load) {
+  let page;
+  try {
+    page = await load({ limit: NAMED_TOKENS });
+  } catch (error) {
+    // Taking access away must also work during an upgrade.
+    if (error.code !== "unknown_path") throw error;
+    return "A node before 0.6 cannot name the tokens that this revokes.";
+  }
+
+  const { tokens, total } = page;
+  if (total === 0) return null;
+
+  const label = "Tokens that end";
+  const headings = ["Role", "ID", "Last use"].map((text) => h("th", { scope: "col" }, text));
+  const rows = tokens.map((token) =>
+    h(
+      "tr",
+      {},
+      h("td", {}, h("b", {}, token.role)),
+      h("td", {}, h("code", { title: token.id }, token.id.slice(0, 8))),
+      h("td", {}, lastUse(token)),
+    ),
+  );
+  return [
+    banner({
+      tone: "warning",
+      title: `This revokes ${format.count(total, "token")}.`,
+      text: "Applications stop when they lose their token.",
+    }),
+    h(
+      "div",
+      { class: "table-scroll", tabindex: 0, role: "group", "aria-label": label },
+      h("table", { "aria-label": label }, h("thead", {}, h("tr", {}, headings)), h("tbody", {}, rows)),
+    ),
+    total > tokens.length &&
+      h(
+        "p",
+        { class: "muted" },
+        `And ${format.number(total - tokens.length)} more. The CLI's --dry-run lists all.`,
+      ),
+  ];
 }
 
 export const KEEP_ISSUED_FIELD = {
@@ -75,19 +158,25 @@ function origin({ createdBy, issuer, issuerMappings = [] }) {
 /** @param {Api.TokenInfo} token */
 function statusPill(token) {
   if (token.revokedAtMs) return pill("Revoked", "danger");
-  return hasExpired(token) ? pill("Expired") : pill("Active", "success");
+  if (hasExpired(token)) return pill("Expired");
+  return token.expiresSoon ? pill("Expires soon", "warning") : pill("Active", "success");
 }
 
-export function openCreateToken() {
+/** @param {Api.TokenInfo} [replaced] The token whose role and lifetime the new one gets. */
+export function openCreateToken(replaced) {
+  const lifetimeSeconds = replaced?.ttlSeconds ?? DEFAULT_LIFETIME_SECONDS;
   actionDialog({
-    title: "Create token",
-    description: "A token has the permissions that are granted to its role.",
+    title: replaced ? "Replace token" : "Create token",
+    submitLabel: "Create token",
+    description: replaced
+      ? "The old token is not revoked. Give the new one to every process of the application, and then revoke the old one."
+      : "A token has the permissions that are granted to its role.",
     fields: [
-      ROLE_FIELD,
+      { ...ROLE_FIELD, value: replaced?.role },
       {
         name: "ttlSeconds",
         label: "Lifetime",
-        value: "30 d",
+        value: replaced?.expiresAtMs === null ? "" : DURATION.format(lifetimeSeconds),
         parse: (text) => (text.trim() ? DURATION.parse(text) : null),
         help: "Leave this empty for a token that never expires.",
       },

@@ -17,7 +17,7 @@ import {
   timestamp,
 } from "../kit/index.js";
 import { openGrant } from "./grants.js";
-import { KEEP_ISSUED_FIELD } from "./tokens.js";
+import { KEEP_ISSUED_FIELD, previewEndingTokens } from "./tokens.js";
 
 const SHOWN_NAMES = 3;
 const PASSWORD_FIELD = {
@@ -38,6 +38,11 @@ const SUPERUSER_FIELD = {
 
 /** @returns {Api.Request} */
 const userRequest = (method, username, body) => ({ method, path: api.path("users", username), body });
+
+const previewChange = (username, change, keepIssued = false) =>
+  previewEndingTokens((page) =>
+    api.get(api.path("users", username, "endingTokens"), { change, keepIssued, ...page }),
+  );
 
 /** Send the real password, but keep it out of the displayed curl command. */
 const withHiddenPassword = (request) => ({
@@ -180,6 +185,11 @@ function openChangeStatus(user) {
         when: ({ active, superuser }) => (user.external ? !active : user.superuser && !(active && superuser)),
       },
     ],
+    async preview({ active, superuser, keepIssued }) {
+      if (user.active && !active) return previewChange(user.username, "deactivate", keepIssued);
+      if (user.superuser && superuser === false) return previewChange(user.username, "demote", keepIssued);
+      return null;
+    },
     request: (values) => userRequest("POST", user.username, editedFields(user, values)),
     cli: ({ active, superuser, keepIssued }) => [
       "users",
@@ -198,6 +208,7 @@ function openDeleteUser({ username, role }) {
   actionDialog({
     title: "Delete user",
     description: `This logs ${username} out and revokes all grants and tokens of ${role}, and the tokens that the user issued for others. To keep those, change the user's status first.`,
+    preview: () => previewChange(username, "delete"),
     confirmText: username,
     request: () => userRequest("DELETE", username),
     cli: () => ["users", "delete", username],

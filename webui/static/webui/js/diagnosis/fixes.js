@@ -38,6 +38,9 @@ const FIXES = {
   capacity: capacityFix,
   storage: ({ resource }) => link("View storage policy", scopeUrl(resource)),
   replication: replicationFix,
+  credential: ({ details }) =>
+    details.tokenId &&
+    primaryLink("Replace token", pageUrl("access", { tab: "tokens", search: details.tokenId })),
   service: ({ details }) =>
     can("superuser") &&
     (["autoscaler", "diagnosis", "task"].includes(details.cause)

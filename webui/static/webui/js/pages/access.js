@@ -105,6 +105,6 @@ render(
   }),
 );
 render(byId("note"), current.note);
-byId("filters").hidden = current.slug === "tokens";
+byId("token-status").hidden = current.slug !== "tokens";
 bindFilters(byId("filters"));
 current.show(byId("list"));
