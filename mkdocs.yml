@@ -86,6 +86,7 @@ nav:
           - how-to/deployment.md
           - how-to/upgrade.md
           - how-to/certificates.md
+          - how-to/upgrade-postgresql.md
           - how-to/kubernetes.md
           - how-to/nginx.md
           - how-to/pgbouncer.md

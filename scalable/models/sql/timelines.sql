@@ -22,6 +22,80 @@ LANGUAGE sql STABLE AS $$
     WHERE t.id = p_topic_id
 $$;
 
+-- Return the highest value of a sequence that is stored outside the sequence's own column, or NULL.
+-- A new row with such an id would inherit what a deleted row has left behind, such as a producer's sequence ids.
+CREATE FUNCTION scalable_highest_reference(p_sequence regclass) RETURNS bigint
+LANGUAGE plpgsql STABLE SET jit = off AS $$
+DECLARE
+    highest  bigint;
+    payloads regclass;
+BEGIN
+    CASE p_sequence
+    WHEN pg_get_serial_sequence('scalable_topic', 'id')::regclass THEN
+        RETURN greatest(
+            (SELECT max(id) FROM scalable_topicmigration), (SELECT max(incarnation) FROM segment_log),
+            (SELECT max(incarnation) FROM scalable_deletedtopicstats), (SELECT max(incarnation) FROM scalable_endedproblem));
+    WHEN pg_get_serial_sequence('scalable_problem', 'id')::regclass THEN
+        RETURN (SELECT max(problem_id) FROM scalable_endedproblem);
+    WHEN pg_get_serial_sequence('segment_producer', 'producer_id')::regclass THEN
+        RETURN (SELECT max(segment_highest_producer(log_id)) FROM segment_log);
+    WHEN 'segment_payload_id'::regclass THEN
+        FOR payloads IN SELECT segment_payload_relation(number) FROM segment_payload_table LOOP
+            EXECUTE format('SELECT greatest(max(payload_id), $1) FROM %s', payloads) INTO highest USING highest;
+        END LOOP;
+        RETURN highest;
+    ELSE
+        RETURN NULL;
+    END CASE;
+END
+$$;
+
+-- A fresh copy has no statistics, so allow only the plan that reads one entry of the index.
+CREATE FUNCTION segment_highest_producer(p_log_id bigint) RETURNS bigint
+LANGUAGE plpgsql STABLE SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off AS $$
+BEGIN
+    RETURN (
+        SELECT producer_id FROM segment_batch WHERE log_id = p_log_id AND producer_id IS NOT NULL
+        ORDER BY producer_id DESC LIMIT 1);
+END
+$$;
+
+-- Raise each sequence whose next value is not above all stored ones. Logical replication copies rows but no sequences.
+-- The caller holds the lock on scalable_timeline, for which every new connection waits before it can write.
+CREATE FUNCTION scalable_raise_sequences() RETURNS void
+LANGUAGE plpgsql SET jit = off AS $$
+DECLARE
+    -- The newest rows may have been deleted, and clients can still hold their ids.
+    skipped_values CONSTANT bigint := 1000000;
+    candidate      record;
+    highest        bigint;
+    next_value     bigint;
+BEGIN
+    FOR candidate IN
+        SELECT s.seqrelid::regclass AS name, s.seqincrement AS step, a.attrelid::regclass AS table_name, a.attname AS column_name
+        FROM pg_sequence s JOIN pg_class c ON c.oid = s.seqrelid
+        LEFT JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = s.seqrelid AND d.deptype IN ('a', 'i')
+        LEFT JOIN pg_attribute a ON a.attrelid = d.refobjid AND a.attnum = d.refobjsubid
+        -- An extension or an administrator can have sequences in our schema too.
+        WHERE (c.relnamespace, c.relowner) = (SELECT relnamespace, relowner FROM pg_class WHERE oid = 'scalable_timeline'::regclass)
+          AND c.relname ~ '^(scalable|segment|transaction|auth|django)_'
+    LOOP
+        highest := scalable_highest_reference(candidate.name);
+        IF candidate.column_name IS NOT NULL THEN
+            EXECUTE format('SELECT greatest(max(%I), $1) FROM %s', candidate.column_name, candidate.table_name)
+            INTO highest USING highest;
+        END IF;
+
+        EXECUTE format('SELECT last_value + CASE WHEN is_called THEN $1 ELSE 0 END FROM %s', candidate.name)
+        INTO next_value USING candidate.step;
+        IF next_value <= highest THEN
+            PERFORM setval(candidate.name, (highest / candidate.step + skipped_values) * candidate.step);
+            RAISE LOG 'Raised the sequence %, which was at % although % is in use.', candidate.name, next_value, highest;
+        END IF;
+    END LOOP;
+END
+$$;
+
 -- Return the id of the current timeline. Start a new one if the server was restarted or the data was moved.
 CREATE FUNCTION scalable_current_timeline() RETURNS bigint
 LANGUAGE plpgsql AS $$
@@ -60,6 +134,8 @@ BEGIN
 
     -- A restored change log has the transaction ids of another server. The nodes reload their topic lists.
     DELETE FROM scalable_topicchange;
+    PERFORM scalable_raise_sequences();
+
     INSERT INTO scalable_timeline (id, fingerprint)
     VALUES (greatest(latest.id + 1, extract(epoch FROM clock_timestamp()) * 1000000), actual) RETURNING * INTO latest;
     RETURN latest.id;

@@ -4,7 +4,7 @@ import re
 
 from tests.support.paths import ROOT
 
-__all__ = ["ROOT", "page", "rows", "section"]
+__all__ = ["ROOT", "page", "read_block", "rows", "section"]
 
 CELL_END = re.compile(r"(?<!\\)\|")
 
@@ -17,6 +17,12 @@ def page(name: str) -> str:
 def section(text: str, heading: str) -> str:
     """Return the text under a second-level heading."""
     return text.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
+def read_block(heading: str, language: str, guide: str) -> str:
+    """Return the first code block under a heading of a how-to guide."""
+    text = page(f"how-to/{guide}").split(f"# {heading}\n")[1]
+    return text.split(f"```{language}\n")[1].split("```")[0]
 
 
 def rows(text: str, *header: str) -> list[tuple[str, ...]]:

@@ -42,16 +42,12 @@ from scalable.utils.servers import ServerUnusable, check_database
 from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory, Sandbox
 from tests.system.deploy.programs import start_pgbouncer
-from tests.system.docs.pages import page
+from tests.system.docs.pages import read_block
 
 pytestmark = [pytest.mark.slow, pytest.mark.expected_errors(DATABASE_OUTAGE)]
 
+GUIDE = "backup-and-restore"
 WAIT_SECONDS = 60
-
-
-def read_block(heading: str, language: str, guide: str = "backup-and-restore") -> str:
-    text = page(f"how-to/{guide}").split(f"# {heading}\n")[1]
-    return text.split(f"```{language}\n")[1].split("```")[0]
 
 
 def migrate(environment: dict[str, str]) -> None:
@@ -115,7 +111,7 @@ class Database:
     def back_up(self, method: str) -> None:
         self.run('rm -rf "$BACKUP"')
         if method != "dump":
-            self.administer(read_block("Take a file-level backup", "sql"))
+            self.administer(read_block("Take a file-level backup", "sql", GUIDE))
         self.follow_guide("Take a dump" if method == "dump" else "Take a file-level backup")
 
     def restore(self, method: str) -> None:
@@ -143,7 +139,7 @@ class Database:
                 connection.execute("SELECT scalable_current_timeline()")
 
     def follow_guide(self, heading: str) -> None:
-        self.run(read_block(heading, "sh"))
+        self.run(read_block(heading, "sh", GUIDE))
 
     def administer(self, statements: str) -> None:
         self.run(f"psql --set=ON_ERROR_STOP=1 $REPLICA_ADMIN_URL <<'SQL'\n{statements}\nSQL")
@@ -337,9 +333,9 @@ def test_schema_is_restored_beside_the_old_one(sandbox: Sandbox, database: Datab
     url = database.url.replace("/topics?", "/shop?options=-c%20search_path%3Dtopics&")
     migrate({**sandbox.environment(), "DATABASE_URL": url})
     database.run(
-        read_block("Take a dump", "sh").replace("--file", "--schema=topics --file"), DATABASE_URL=url
+        read_block("Take a dump", "sh", GUIDE).replace("--file", "--schema=topics --file"), DATABASE_URL=url
     )
-    database.run(read_block("Restore a schema", "sh"), DATABASE_URL=url)
+    database.run(read_block("Restore a schema", "sh", GUIDE), DATABASE_URL=url)
     with psycopg.connect(url) as connection:
         assert connection.execute(
             "TABLE topics.scalable_tenant INTERSECT TABLE topics_replaced.scalable_tenant"
