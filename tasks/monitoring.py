@@ -13,14 +13,21 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
-from celery.beat import PersistentScheduler
-from celery.signals import beat_init, worker_ready, worker_shutdown, worker_shutting_down
+from celery.beat import PersistentScheduler, SchedulingError
+from celery.signals import (
+    beat_init,
+    task_postrun,
+    task_prerun,
+    worker_ready,
+    worker_shutdown,
+    worker_shutting_down,
+)
 from django.db import Error, connection
 
 from scalable.metadata import features
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
-from scalable.services import cluster, quotas, storage
+from scalable.services import cluster, probes, quotas, storage
 from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from tasks.app import app
 
@@ -30,6 +37,10 @@ logger = logging.getLogger(__name__)
 # Report worker heartbeats and the runs of periodic tasks to the database
 
 DEREGISTER_TIMEOUT_SECONDS = 2.0
+VALKEY_TIMEOUT_SECONDS = 5.0
+MAX_BUSY_SECONDS = 60
+_busy_since: dict[int, float] = {}
+"""The monotonic time at which each busy thread started its task."""
 _stopping = threading.Event()
 _deregistered = threading.Event()
 
@@ -84,9 +95,34 @@ def _run_and_record(name: str, task: Callable[[], None]) -> None:
             cluster.record_run(name=name, duration_ms=duration_ms, error=error_message)
 
 
+@task_prerun.connect
+def _note_task_start(**_: object) -> None:
+    _busy_since[threading.get_ident()] = time.monotonic()
+
+
+@task_postrun.connect
+def _note_task_end(**_: object) -> None:
+    _busy_since.pop(threading.get_ident(), None)
+
+
+def find_worker_fault(*, threads: int) -> str:
+    """Return why this worker cannot start a task, or an empty string."""
+    if fault := probes.probe_valkey(timeout_seconds=VALKEY_TIMEOUT_SECONDS):
+        return f"It cannot take tasks. {fault.reason} Check the worker's REDIS_URL and its network."
+
+    task_starts = list(_busy_since.values())
+    if len(task_starts) >= threads and time.monotonic() - max(task_starts) > MAX_BUSY_SECONDS:
+        return (
+            f"All its threads are busy, and it has started no task for over {MAX_BUSY_SECONDS} s."
+            " Check the worker's log for slow tasks, or raise its --concurrency."
+        )
+    return ""
+
+
 @worker_ready.connect
 def _start_heartbeats(sender: Any, **_: object) -> None:
-    threading.Thread(target=_send_heartbeats, args=[sender.hostname], name="heartbeat", daemon=True).start()
+    arguments = [sender.hostname, sender.controller.concurrency]
+    threading.Thread(target=_send_heartbeats, args=arguments, name="heartbeat", daemon=True).start()
 
 
 @worker_shutting_down.connect
@@ -106,15 +142,16 @@ def _stop_heartbeats(**_: object) -> None:
     _deregistered.wait(DEREGISTER_TIMEOUT_SECONDS)
 
 
-def _send_heartbeats(name: str) -> None:
+def _send_heartbeats(name: str, threads: int) -> None:
     is_start_recorded = False
     while not _stopping.is_set():
+        fault = find_worker_fault(threads=threads)
         with best_effort("record a heartbeat"):
             if not is_start_recorded:
                 cluster.detect_cluster_start()
                 cluster.record_start("worker", name)
                 is_start_recorded = True
-            cluster.record_heartbeat("worker", name)
+            cluster.record_heartbeat("worker", name, fault=fault)
             diagnose_services_if_stale()
         _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
 
@@ -149,6 +186,7 @@ class ReportingScheduler(PersistentScheduler):
     _publish_at = 0.0
     _is_start_recorded = False
     _idle: frozenset[str] = frozenset()
+    _fault = ""
 
     def apply_entry(self, entry: Any, producer: Any = None) -> None:
         """Send a due task, unless it is idle. If the database does not answer, the task is sent."""
@@ -163,6 +201,17 @@ class ReportingScheduler(PersistentScheduler):
 
         if entry.name not in self._idle:
             super().apply_entry(entry, producer)
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Remember whether the task was queued. After a failure, beat only logs the error and continues."""
+        try:
+            result = super().apply_async(*args, **kwargs)
+        except SchedulingError as error:
+            self._fault = f"It cannot queue tasks. Check beat's REDIS_URL and its network. {error}"
+            raise
+
+        self._fault = ""
+        return result
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
         self._restart_future_waits()
@@ -180,7 +229,7 @@ class ReportingScheduler(PersistentScheduler):
             self._is_start_recorded = True
 
         entries = [_describe(self.schedule[name]) for name in app.conf.beat_schedule]
-        cluster.publish_schedule(entries, idle=self._idle)
+        cluster.publish_schedule(entries, idle=self._idle, fault=self._fault)
         cluster.enqueue_requested_runs()
         diagnose_services_if_stale()
 

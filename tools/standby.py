@@ -6,7 +6,8 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
@@ -66,6 +67,15 @@ class DatabasePair:
     def freeze_primary(self) -> None:
         """Its kernel still accepts connections and data, but nothing answers."""
         self._signal(self._primary, signal.SIGSTOP)
+
+    @contextmanager
+    def frozen_standby(self) -> Iterator[None]:
+        """The primary still answers, but its commits wait."""
+        self._signal(self._standby, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal(self._standby, signal.SIGCONT)
 
     def promote(self) -> None:
         self._run("pg_ctl", "promote", "-D", self._specs[self._standby].argv[2])

@@ -33,7 +33,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages"
+          summary: "PostgreSQL is read-only, waits for a standby, or has synchronous_commit off"
       - alert: ScalableNodeSaturated
         expr: scalable_node_saturated == 1
         for: 5m

@@ -43,7 +43,7 @@ tests:
         alertname: ScalableCommitsNotDurable
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages"}
+            exp_annotations: {summary: "PostgreSQL is read-only, waits for a standby, or has synchronous_commit off"}
 
   - name: one node stays saturated, and another recovers
     interval: 1m

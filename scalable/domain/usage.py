@@ -64,6 +64,7 @@ class NodeUsage:
         cpu_limit_cores: What the node can use: one core, or its control group's quota if that is lower.
         load_ratio: How much of its capacity the node has used recently. See `RecentWork`.
         main_source: The `LoadSource` of most of that work, if one stands out.
+        pulsar_fault: Why the node's writes to Pulsar or its reads from Pulsar are failing.
     """
 
     cpu_ratio: float
@@ -76,6 +77,7 @@ class NodeUsage:
     cpu_limit_cores: float | None = None
     load_ratio: float | None = None
     main_source: str | None = None
+    pulsar_fault: str | None = None
 
     @property
     def limit_ratio(self) -> float:

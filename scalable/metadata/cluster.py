@@ -4,13 +4,15 @@ import logging
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple, cast
 
-from django.db import InternalError, NotSupportedError, ProgrammingError
+from django.db import InternalError, NotSupportedError, ProgrammingError, connection
+from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.models import F
 
 from scalable.domain.errors import ScheduleNotFound
 from scalable.domain.usage import DatabaseCounters
+from scalable.domain.versions import is_older
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.versions import BUILD
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
@@ -22,13 +24,34 @@ logger = logging.getLogger(__name__)
 HEARTBEAT_TIMEOUT_MS = 20_000
 """A worker or beat counts as running for this long after its last heartbeat."""
 
-# PostgreSQL's settings
+# PostgreSQL's commits
+
+_COMMIT_STATE = """
+SELECT current_setting('transaction_read_only')::boolean,
+       (SELECT reset_val <> 'off' FROM pg_settings WHERE name = 'synchronous_commit'),
+       coalesce(extract(epoch FROM clock_timestamp() - min(query_start)), 0)::float
+FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'SyncRep'
+"""
 
 
-def are_commits_durable() -> bool:
-    """Return whether this session's commits wait for the disk, unless a transaction chooses otherwise."""
-    ((setting,),) = prepared.execute("SELECT reset_val FROM pg_settings WHERE name = 'synchronous_commit'")
-    return bool(setting != "off")
+class CommitState(NamedTuple):
+    is_read_only: bool
+    is_durable: bool
+    """Whether this session's commits wait for the disk, unless a transaction chooses otherwise."""
+    standby_wait_seconds: float
+    """The age of the oldest statement whose commit is waiting for a synchronous standby."""
+
+
+def read_commit_state() -> CommitState:
+    (row,) = prepared.execute(_COMMIT_STATE)
+    return CommitState(*row)
+
+
+def replace_connections() -> None:
+    """Replace this thread's connection and those in the pool. Call this outside a transaction."""
+    connection.close()
+    if pool := cast("DatabaseWrapper", connection).pool:
+        pool.drain()
 
 
 # Heartbeats
@@ -38,10 +61,18 @@ CLUSTER = "cluster"
 HeartbeatKind = Literal["worker", "beat"]
 
 
-def write_heartbeat(kind: HeartbeatKind, name: str) -> None:
-    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp(), version=BUILD)
+class LastHeartbeat(NamedTuple):
+    seen_at_ms: int
+    fault: str
+
+
+def write_heartbeat(kind: HeartbeatKind, name: str, *, fault: str) -> None:
+    row = Heartbeat(kind=kind, name=name, seen_at=ClockTimestamp(), version=BUILD, fault=fault)
     Heartbeat.objects.bulk_create(
-        [row], update_conflicts=True, unique_fields=["kind", "name"], update_fields=["seen_at", "version"]
+        [row],
+        update_conflicts=True,
+        unique_fields=["kind", "name"],
+        update_fields=["seen_at", "version", "fault"],
     )
 
 
@@ -53,10 +84,14 @@ def delete_old_heartbeats(kind: HeartbeatKind, *, age_seconds: float) -> None:
     Heartbeat.objects.filter(kind=kind, seen_at__lt=seconds_from_now(-age_seconds)).delete()
 
 
-def read_heartbeats(kind: HeartbeatKind) -> dict[str, int]:
-    """Return the time of each process's last heartbeat in Unix milliseconds, ordered by name."""
-    rows = Heartbeat.objects.filter(kind=kind).order_by("name")
-    return {row.name: milliseconds(row.seen_at) for row in rows}
+def read_heartbeats(kind: HeartbeatKind) -> dict[str, LastHeartbeat]:
+    """Return each process's last heartbeat, ordered by name."""
+    heartbeats = {}
+    for row in Heartbeat.objects.filter(kind=kind).order_by("name"):
+        # After a rollback, version 0.5 takes over the row without clearing the fault.
+        fault = "" if is_older(row.version, "0.6.0") else row.fault
+        heartbeats[row.name] = LastHeartbeat(milliseconds(row.seen_at), fault)
+    return heartbeats
 
 
 def read_last_load_report() -> tuple[int, int] | None:

@@ -5,13 +5,14 @@ from django.db.models import F, Q
 
 
 class Heartbeat(models.Model):
-    """The latest heartbeat of a Celery worker or of beat."""
+    """The latest heartbeat of a Celery worker or of beat. `fault` says why the process cannot work."""
 
     pk = models.CompositePrimaryKey("kind", "name")
     kind = models.CharField(max_length=16)
     name = models.TextField()
     seen_at = models.DateTimeField()
     version = models.TextField(db_default="", blank=True)
+    fault = models.TextField(db_default="", blank=True)
 
     class Meta:
         constraints = [

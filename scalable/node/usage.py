@@ -22,6 +22,7 @@ from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
 from scalable.node.sampling import sampler
 from scalable.storage.postgres import disk
+from scalable.storage.pulsar.payloads import find_recent_problem
 from scalable.utils.cpu_limit import read_cpu_limit_cores
 
 PROBE_SECONDS = 0.25
@@ -79,6 +80,7 @@ class UsageMeter:
             cpu_limit_cores=limit_cores,
             load_ratio=self._recent_work.load_ratio,
             main_source=self._recent_work.main_source,
+            pulsar_fault=find_recent_problem(),
         )
 
     async def measure_database(self, call: Call) -> None:

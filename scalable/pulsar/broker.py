@@ -28,7 +28,15 @@ _REFUSALS = {3: HTTPStatus.UNAUTHORIZED, 4: HTTPStatus.FORBIDDEN, 11: HTTPStatus
 class Broker:
     """A connection with one request at a time. Each call can raise PulsarUnavailable or PulsarRefused."""
 
-    def __init__(self, config: PulsarConfig, address: str, *, proxy_to: str = "") -> None:
+    def __init__(
+        self,
+        config: PulsarConfig,
+        address: str,
+        *,
+        proxy_to: str = "",
+        timeout_seconds: float = TIMEOUT_SECONDS,
+    ) -> None:
+        self._timeout_seconds = timeout_seconds
         self._address = address
         self._buffer = bytearray()
 
@@ -36,7 +44,7 @@ class Broker:
         with self._report_errors():
             url = urlsplit(f"//{address}")
             port = url.port or (6651 if tls else 6650)
-            self._socket = socket.create_connection((url.hostname, port), TIMEOUT_SECONDS)
+            self._socket = socket.create_connection((url.hostname, port), timeout_seconds)
             if tls:
                 self._socket = tls.wrap_socket(self._socket, server_hostname=url.hostname)
 
@@ -59,7 +67,7 @@ class Broker:
         self.send(command)
 
         name = type(command).__name__
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+        deadline = time.monotonic() + self._timeout_seconds
         while frame := self.receive(deadline):
             response, _ = frame
             _raise_for_error(name, response)
@@ -69,7 +77,7 @@ class Broker:
 
     def send(self, command: Message) -> None:
         with self._report_errors():
-            self._socket.settimeout(TIMEOUT_SECONDS)
+            self._socket.settimeout(self._timeout_seconds)
             self._socket.sendall(encode_head(command))
 
     def receive(self, deadline: float) -> tuple[Message, bytes] | None:
@@ -118,13 +126,15 @@ class Broker:
         self._socket.close()
 
 
-def connect_to_any(config: PulsarConfig, *, proxy_to: str = "") -> Broker:
+def connect_to_any(
+    config: PulsarConfig, *, proxy_to: str = "", timeout_seconds: float = TIMEOUT_SECONDS
+) -> Broker:
     """Connect to the first host of the service URL that answers."""
     *first_addresses, last_address = _address(config.service_url).split(",")
     for address in first_addresses:
         with suppress(PulsarUnavailable):
-            return Broker(config, address, proxy_to=proxy_to)
-    return Broker(config, last_address, proxy_to=proxy_to)
+            return Broker(config, address, proxy_to=proxy_to, timeout_seconds=timeout_seconds)
+    return Broker(config, last_address, proxy_to=proxy_to, timeout_seconds=timeout_seconds)
 
 
 def connect_to_owner(config: PulsarConfig, topic: str) -> Broker:

@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-import redis
 from django.conf import settings
 from django.db import transaction
 
@@ -26,10 +25,9 @@ from scalable.metadata.cluster import (
     ScheduleRecord,
 )
 from scalable.metadata.load import QueryStatus, read_queries
-from scalable.services import audit, storage
+from scalable.services import audit, probes, storage
 from scalable.services.controller import sessions
 from scalable.storage.postgres import disk
-from scalable.utils.valkey import ValkeyUrl
 from scalable.wire.rest import ComponentKind, ComponentStatus, ProcessKind
 
 # Heartbeats of workers and beat
@@ -39,8 +37,9 @@ HEARTBEAT_RETENTION_SECONDS = 900
 """How long a dead worker stays listed. Its replacement may have another name."""
 
 
-def record_heartbeat(kind: HeartbeatKind, name: str) -> None:
-    cluster_metadata.write_heartbeat(kind, name)
+def record_heartbeat(kind: HeartbeatKind, name: str, *, fault: str = "") -> None:
+    """Record that a process is alive. If it cannot work, `fault` gives the reason and the remedy."""
+    cluster_metadata.write_heartbeat(kind, name, fault=fault[:MAX_ERROR_CHARACTERS])
     cluster_metadata.delete_old_heartbeats(kind, age_seconds=HEARTBEAT_RETENTION_SECONDS)
 
 
@@ -51,8 +50,8 @@ def delete_heartbeat(kind: HeartbeatKind, name: str) -> None:
 
 def is_alive(kind: HeartbeatKind, *, now_ms: int) -> bool:
     """Return whether any process of this kind has a recent heartbeat."""
-    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
-    return any(now_ms - seen_ms <= HEARTBEAT_TIMEOUT_MS for seen_ms in heartbeats_ms.values())
+    heartbeats = cluster_metadata.read_heartbeats(kind)
+    return any(now_ms - last.seen_at_ms <= HEARTBEAT_TIMEOUT_MS for last in heartbeats.values())
 
 
 # Restarts
@@ -78,9 +77,10 @@ def detect_cluster_start() -> None:
 
 def _is_running(kind: HeartbeatKind) -> bool:
     """Unlike `is_alive`, ignore the recent heartbeat of a process that has since been stopped."""
-    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
+    heartbeats = cluster_metadata.read_heartbeats(kind)
     cutoff_ms = milliseconds(database_now()) - HEARTBEAT_TIMEOUT_MS
-    return any(heartbeats_ms.get(name, 0) >= cutoff_ms for name in cluster_metadata.list_running(kind))
+    recent_names = {name for name, last in heartbeats.items() if last.seen_at_ms >= cutoff_ms}
+    return any(name in recent_names for name in cluster_metadata.list_running(kind))
 
 
 @transaction.atomic
@@ -117,11 +117,13 @@ def list_restarts() -> list[Restarts]:
 # Periodic tasks
 
 
-def publish_schedule(entries: Sequence[ScheduleEntry], *, idle: Collection[str] = ()) -> None:
+def publish_schedule(
+    entries: Sequence[ScheduleEntry], *, idle: Collection[str] = (), fault: str = ""
+) -> None:
     """Store beat's schedule and its heartbeat. `idle` names the tasks that beat found to have no work."""
     cluster_metadata.replace_schedules(entries)
     cluster_metadata.mark_idle(idle)
-    record_heartbeat("beat", "beat")
+    record_heartbeat("beat", "beat", fault=fault)
 
 
 def enqueue_requested_runs() -> None:
@@ -213,21 +215,18 @@ STARTUP_MS: dict[ComponentKind, int] = {
     "spark": 180_000,
 }
 """How long after the start of the cluster a component may take to report for the first time."""
+CHECK_CELERY = "Check that beat is running, that a worker is free, and that both have the same REDIS_URL."
 OUTAGES: dict[ComponentKind, str] = {
     "node": "Other nodes take over its topics. Check the node's log and restart it.",
     "worker": "Splits, merges and periodic tasks need a worker. Check the worker's log and restart it.",
     "beat": "Autoscaling and retention are not being scheduled. Check Celery beat's log and restart it.",
-    "autoscaler": "Topics are not being evaluated. Check that beat is running and that a worker is free.",
-    "diagnosis": "The status of topics is out of date. Check that beat is running and that a worker is free.",
+    "autoscaler": f"Topics are not being evaluated. {CHECK_CELERY}",
+    "diagnosis": f"The status of topics is out of date. {CHECK_CELERY}",
     "spark": "Topics do not scale by load. Check the load reporter, which takes about a minute to start.",
     "valkey": "Tasks cannot be queued, and notifications are delayed. Check the server at REDIS_URL.",
     "pulsar": "Topics that store messages in Pulsar may fail. Check the cluster and the PULSAR_* settings.",
     "disk": f"Producers are rejected. Enlarge the disk, or {MAKE_ROOM}",
 }
-COMMITS_NOT_DURABLE = (
-    "synchronous_commit is off, so a crash of PostgreSQL loses confirmed messages."
-    " Turn it on for this database and role, and then restart the nodes."
-)
 DISK_EXHAUSTED = (
     "PostgreSQL cannot extend its files, so producers are rejected and other writes can fail."
     " Enlarge the disk. Deleting messages may not free space in time."
@@ -286,8 +285,8 @@ def check_health() -> Health:
     started_at = time.perf_counter()
     now_ms = milliseconds(database_now())
     postgres = Component("postgres", "PostgreSQL", "healthy", now_ms, _response_time(started_at))
-    if not cluster_metadata.are_commits_durable():
-        postgres = replace(postgres, status="failing", detail=COMMITS_NOT_DURABLE)
+    if fault := probes.probe_postgres():
+        postgres = replace(postgres, status=fault.status, detail=fault.reason)
 
     nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
     components = [
@@ -305,7 +304,7 @@ def check_health() -> Health:
         components.append(_check_task("diagnosis", tasks.pop(DIAGNOSIS_TASK, None), now_ms))
     components += _check_other_tasks(tasks.values())
     if storage.is_pulsar_used():
-        components.append(_check_pulsar(now_ms))
+        components.append(_check_pulsar(nodes, now_ms))
 
     usages = [node.usage for node in nodes.nodes if node.usage and nodes.is_alive(node)]
     space = disk.measure() if disk.is_monitored() else None
@@ -405,16 +404,20 @@ def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
 
 
 def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:
-    heartbeats_ms = cluster_metadata.read_heartbeats(kind)
-    # If there is no process, one component with the kind's name reports that.
-    for name in list(heartbeats_ms) or [kind]:
-        yield _check_age(
-            kind, name, heartbeats_ms.get(name), cutoff_ms=now_ms - HEARTBEAT_TIMEOUT_MS, detail=detail
-        )
+    heartbeats = cluster_metadata.read_heartbeats(kind)
+    if not heartbeats:
+        yield Component(kind, kind, "down", None, OUTAGES[kind])
+
+    cutoff_ms = now_ms - HEARTBEAT_TIMEOUT_MS
+    for name, last in heartbeats.items():
+        if last.fault and last.seen_at_ms >= cutoff_ms:
+            yield Component(kind, name, "failing", last.seen_at_ms, last.fault)
+        else:
+            yield _check_age(kind, name, last.seen_at_ms, cutoff_ms=cutoff_ms, detail=detail)
 
 
 def _check_task(kind: ComponentKind, task: ScheduleRecord | None, now_ms: int) -> Component:
-    """Check the runs themselves, because a worker whose threads are all blocked still sends heartbeats."""
+    """Check the runs themselves, because only a run proves that tasks get from beat to a worker."""
     name = kind.capitalize()
     if task is None:
         return Component(kind, name, "down", None, OUTAGES[kind])
@@ -456,21 +459,28 @@ def _check_spark(now_ms: int) -> Component:
 
 def _check_valkey(now_ms: int) -> Component:
     started_at = time.perf_counter()
-    try:
-        valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
-        with valkey.connect(timeout_seconds=REDIS_TIMEOUT_SECONDS, retries=0) as client:
-            client.ping()
-    except (redis.RedisError, OSError):
-        return Component("valkey", "Valkey", "down", None, OUTAGES["valkey"])
-
+    if fault := probes.probe_valkey(timeout_seconds=REDIS_TIMEOUT_SECONDS):
+        return _describe_fault("valkey", fault, now_ms)
     return Component("valkey", "Valkey", "healthy", now_ms, _response_time(started_at))
 
 
-def _check_pulsar(now_ms: int) -> Component:
+def _check_pulsar(page: sessions.NodePage, now_ms: int) -> Component:
     started_at = time.perf_counter()
-    if problem := storage.find_pulsar_problem():
-        return Component("pulsar", "Pulsar", "down", None, f"{problem} {OUTAGES['pulsar']}")
+    if fault := probes.probe_pulsar():
+        return _describe_fault("pulsar", fault, now_ms)
+
+    # Only real writes and reads reach the bookies, and this process may have none.
+    for node in page.nodes:
+        if node.usage and node.usage.pulsar_fault and page.is_alive(node):
+            reason = f"Apache Pulsar is unavailable to node {node.url}: {node.usage.pulsar_fault}."
+            return _describe_fault("pulsar", probes.Fault("failing", reason), now_ms)
+
     return Component("pulsar", "Pulsar", "healthy", now_ms, _response_time(started_at))
+
+
+def _describe_fault(kind: ComponentKind, fault: probes.Fault, now_ms: int) -> Component:
+    seen_ms = None if fault.status == "down" else now_ms
+    return Component(kind, kind.capitalize(), fault.status, seen_ms, f"{fault.reason} {OUTAGES[kind]}")
 
 
 def _response_time(started_at: float) -> str:

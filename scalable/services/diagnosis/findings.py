@@ -59,18 +59,27 @@ SERVICE_NAMES = {
 CRITICAL_SERVICES = {"worker", "beat", "diagnosis", "valkey", "pulsar", "disk"}
 CELERY_TASKS = {"autoscaler", "diagnosis"}
 FIRST_RUN_MS = 15_000
-"""How long a task may take to run again after Celery has recovered."""
+"""How long a component may take to work again after the cause of its failure has ended."""
 
 
 def find_service_problems(health: Health) -> Iterator[Finding]:
-    """Report each failed component. While Celery is down, its silent tasks are not problems of their own."""
+    """Report each failed component, unless the failure of another explains it."""
     healthy_kinds = {component.kind for component in health.components if component.status == "healthy"}
-    has_celery = {"worker", "beat"} <= healthy_kinds
+    failed_components = [component for component in health.components if component.has_failed]
 
-    for component in health.components:
-        is_silent_task = component.kind in CELERY_TASKS and component.status in {"stalled", "down"}
-        if component.has_failed and (has_celery or not is_silent_task):
-            yield _describe_component(component, wait_ms=FIRST_RUN_MS if is_silent_task else 0)
+    for component in failed_components:
+        possible_causes = _list_possible_causes(component)
+        if possible_causes <= healthy_kinds:
+            yield _describe_component(component, wait_ms=FIRST_RUN_MS if possible_causes else 0)
+
+
+def _list_possible_causes(component: Component) -> set[str]:
+    """Return the kinds of components whose failure would give this component its status."""
+    if component.kind in CELERY_TASKS and component.status in {"stalled", "down"}:
+        return {"worker", "beat", "valkey"}
+    if component.kind in {"worker", "beat"} and component.status == "failing":
+        return {"valkey"}
+    return set()
 
 
 def _describe_component(component: Component, *, wait_ms: int) -> Finding:
@@ -78,7 +87,7 @@ def _describe_component(component: Component, *, wait_ms: int) -> Finding:
     name = component.name
     label = "The Celery worker" if name == "worker" else SERVICE_NAMES.get(kind, "{}").format(name)
     # The detail of a failing task is an exception's text, which may quote a message.
-    is_failing = component.status == "failing" and kind != "postgres"
+    is_failing = component.status == "failing" and kind in {"task", *CELERY_TASKS}
 
     return Finding(
         "service",

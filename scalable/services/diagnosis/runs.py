@@ -45,6 +45,7 @@ def diagnose_services_if_stale() -> None:
 def _store(findings: list[Finding], kinds: Collection[ProblemKind] | None, now_ms: int) -> None:
     """Replace the problems of these kinds, or of all kinds. Only rows that differ are written."""
     problem_metadata.lock()
+    findings = upgrade.hold_back_faults(findings)
     findings, rows = upgrade.take_over(findings, _read_replaceable(kinds))
 
     new_problems = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]

@@ -1,4 +1,4 @@
-"""Take over the capacity and storage problems from workers of 0.5, which store them as `quota`.
+"""Diagnose beside 0.5, which misses some faults and stores capacity and storage problems as `quota`.
 
 Delete this module when 0.5 is no longer compatible. See docs/design/upgrades.md.
 """
@@ -12,6 +12,28 @@ from scalable.metadata.diagnosis import Stored
 from scalable.services import versions
 
 NEW_KINDS: tuple[ProblemKind, ...] = ("capacity", "storage")
+NEW_FAULTS = {
+    ("valkey", "full"),
+    ("valkey", "failing"),
+    ("worker", "failing"),
+    ("beat", "failing"),
+    ("pulsar", "failing"),
+}
+"""The kinds and statuses of the components that version 0.5 calls healthy."""
+
+
+def hold_back_faults(findings: list[Finding]) -> list[Finding]:
+    """Leave out what a running process of version 0.5 would end again, because it does not find it."""
+    found_by_all = [
+        finding
+        for finding in findings
+        if finding.kind != "service"
+        or (finding.details["cause"], finding.details["status"]) not in NEW_FAULTS
+    ]
+
+    if len(found_by_all) < len(findings) and versions.list_older_processes("0.6.0"):
+        return found_by_all
+    return findings
 
 
 def take_over(findings: list[Finding], rows: list[Stored]) -> tuple[list[Finding], list[Stored]]:

@@ -4,9 +4,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from launch.processes.logs import DATABASE_OUTAGE
+from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from tests.support.processes import ProcessFactory, Sandbox
+from tests.support.waiting import wait_until
 from tools.standby import DatabasePair
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.expected_errors(DATABASE_OUTAGE)]
@@ -58,3 +59,22 @@ def test_clients_follow_the_primary_without_waiting_for_a_timeout(sandbox: Sandb
                 database.start_primary()
                 assert receipt.result(WAIT_SECONDS).segment_id != segment_id
                 expect(b"restart")
+
+
+@pytest.mark.nightly
+@pytest.mark.expected_errors(DATABASE_OUTAGE, PAUSED_CLIENT)
+def test_health_names_a_standby_that_holds_up_commits(sandbox: Sandbox) -> None:
+    with DatabasePair(sandbox) as database, ExitStack() as stack:
+        database.add_standby()
+        processes = ProcessFactory(sandbox, sandbox.environment() | {"DATABASE_URL": database.url})
+        stack.callback(processes.stop)
+        node = processes.node()
+        admin = stack.enter_context(Admin(node.url, node.admin_token))
+
+        def is_reported() -> bool:
+            return any("synchronous standby" in each["detail"] for each in admin.get_health()["components"])
+
+        assert not is_reported()
+        with database.frozen_standby():
+            wait_until(is_reported, timeout_seconds=WAIT_SECONDS)
+        wait_until(lambda: not is_reported())

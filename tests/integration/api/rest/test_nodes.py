@@ -20,13 +20,14 @@ from tests.support import plain_http
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory, paused
 from tests.support.topology import make_topic
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_until
 from tests.support.ws.peers import run_sync, socket
 from tests.support.ws.stream_members import CONTROL, member
 from tests.support.ws.topic_watcher import split, watching
 
 FAST_HEARTBEAT = {"SCALABLE_NODE_HEARTBEAT_SECONDS": "0.2", "SCALABLE_NODE_TIMEOUT_SECONDS": "2"}
 LONG_GRACE = {**FAST_HEARTBEAT, "SCALABLE_SESSION_GRACE_SECONDS": "600"}
+HEALTH = "/admin/v2/scalable-cluster/health"
 NODES = "/admin/v2/nodes"
 
 
@@ -219,7 +220,9 @@ def test_node_recovers_from_read_only_database(processes: ProcessFactory) -> Non
         assert response.headers["Retry-After"] == "1"
         assert response.text.startswith(("not ready: the heartbeat", "not ready: the last heartbeat"))
         assert get(node, "/livez").status_code == 200
+        wait_until(lambda: "The database is read-only" in get(node, HEALTH).text)
     asyncio.run(eventually(lambda: is_ready(node, expected=200)))
+    wait_until(lambda: get(node, HEALTH).json()["components"][0]["status"] == "healthy")
     put = httpx.put(
         f"{node.url}/admin/v2/scalable/public/default/after",
         headers=node.headers,

@@ -30,6 +30,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata import topics
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.services.controller.sessions import list_nodes
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.storage import sweep_storage
 from scalable.storage.pulsar import catalog
@@ -233,6 +234,9 @@ async def test_hanging_broker_holds_no_thread_connection_or_delivery_attempt(
 async def test_producer_retries_in_order_while_the_broker_is_down(
     start_node: StartNode, pulsar_cluster: PulsarCluster
 ) -> None:
+    def has_reported_fault() -> bool:
+        return any(each.usage and each.usage.pulsar_fault for each in list_nodes(limit=10, offset=0).nodes)
+
     def health() -> Any:
         return next(each for each in admin.get_health()["components"] if each["kind"] == "pulsar")
 
@@ -253,6 +257,7 @@ async def test_producer_retries_in_order_while_the_broker_is_down(
                 rejected = await http.post(MESSAGES, json={"value": "rejected"})
                 assert (rejected.status_code, rejected.json()["code"]) == (503, "pulsar_unavailable")
                 await run_sync(wait_until, lambda: "Pulsar is unavailable" in health()["detail"])
+                await run_sync(wait_until, has_reported_fault)
                 binary.unblock_except()
                 await asyncio.gather(*sends, *(producer.send("k", value) for value in values[20:]))
             await run_sync(wait_until, lambda: health()["status"] == "healthy")

@@ -1,5 +1,6 @@
 """The rules in docs/design/pulsar-storage.md, against a real broker."""
 
+import uuid
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -10,10 +11,14 @@ from django.db import IntegrityError, transaction
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import DiskSpace
+from scalable.domain.stats import Rates
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.usage import NodeUsage
 from scalable.metadata import topics
 from scalable.metadata.replication.peers import get_installation, replace_identity
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.services.cluster import check_health
+from scalable.services.controller.sessions import heartbeat_node
 from scalable.services.quotas import reclaim_disk_space
 from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
@@ -313,3 +318,20 @@ def test_tight_disk_deletes_only_what_frees_it(settings: Any, tmp_path: Path) ->
     disk.install_extension()
     assert reclaim(2) == [0, 0, 0, 2]
     assert reclaim(100) == [0, 2, 4, 4]
+
+
+def test_health_sees_faults_that_the_admin_api_hides(key: SegmentKey, settings: Any) -> None:
+    def describe() -> str:
+        (pulsar,) = (each for each in check_health().components if each.kind == "pulsar")
+        return f"{pulsar.status}: {pulsar.detail}"
+
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = 600
+    commit(upload(key, 0, 1))
+    wait_until(lambda: describe().startswith("healthy"))
+
+    usage = NodeUsage(0.1, 1, 7, Rates(), is_saturated=False, database=None, pulsar_fault="Timeout")
+    heartbeat_node(node_id=uuid.uuid4(), url="http://other", usage=usage)
+    wait_until(lambda: "failing: Apache Pulsar is unavailable to node http://other: Timeout." in describe())
+
+    settings.PULSAR_URL = "pulsar://127.0.0.1:1"
+    wait_until(lambda: "the connection to 127.0.0.1:1 failed" in describe())
