@@ -1,6 +1,7 @@
 """Queries for the pauses of subscriptions, and for the nodes that have applied them."""
 
 import uuid
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from django.db.models.functions import Coalesce
@@ -18,9 +19,15 @@ ON CONFLICT (id) DO UPDATE SET version = stored.version + 1 RETURNING version
 _STATE = """
 SELECT coalesce(array_agg(id) FILTER (WHERE NOT has_ended), '{}'), coalesce(bool_or(has_ended), false),
        coalesce((SELECT version FROM scalable_pauseversion), 0),
-       (SELECT pause_version FROM scalable_node WHERE id = %s)
+       (SELECT pause_version FROM scalable_node WHERE id = %(node_id)s),
+       EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s AND prefetch_limits IS NULL)
   FROM (SELECT id, coalesce(paused_until <= clock_timestamp(), false) AS has_ended
           FROM scalable_subscription WHERE paused_at IS NOT NULL) AS paused
+"""
+_PREFETCH_LIMIT = f"""
+SELECT coalesce(sum((prefetch_limits ->> %(subscription_id)s::text)::bigint), 0),
+       bool_or(prefetch_limits IS NULL)
+  FROM scalable_node AS node WHERE {NODE_IS_ALIVE}
 """
 _UNCONFIRMED = f"""
 SELECT EXISTS (SELECT FROM scalable_node AS node WHERE pause_version < %(version)s AND {NODE_IS_ALIVE})
@@ -31,13 +38,15 @@ class PauseState(NamedTuple):
     """All pauses in one snapshot, which includes every pause request up to `version`.
 
     `has_ended` is set if a pause that has reached its end is still stored. `confirmed_version` is what the
-    reading node last confirmed, or None if that node is not registered.
+    reading node last confirmed, or None if that node is not registered. The node `lacks_prefetch_limits` if
+    its row is new.
     """
 
     subscription_ids: frozenset[int]
     has_ended: bool
     version: int
     confirmed_version: int | None
+    lacks_prefetch_limits: bool
 
 
 class EndedPause(NamedTuple):
@@ -78,8 +87,8 @@ def increment_version() -> int:
 
 
 def read_state(node_id: uuid.UUID) -> PauseState:
-    [(subscription_ids, has_ended, version, confirmed_version)] = prepared.execute(_STATE, [node_id])
-    return PauseState(frozenset(subscription_ids), has_ended, version, confirmed_version)
+    [(subscription_ids, *fields)] = prepared.execute(_STATE, {"node_id": node_id})
+    return PauseState(frozenset(subscription_ids), *fields)
 
 
 def confirm(node_id: uuid.UUID, version: int) -> None:
@@ -92,3 +101,14 @@ def is_confirmed(version: int, *, node_timeout_seconds: float) -> bool:
     values = {"version": version, "node_timeout_seconds": node_timeout_seconds}
     [(has_unconfirmed,)] = prepared.execute(_UNCONFIRMED, values)
     return not has_unconfirmed
+
+
+def write_prefetch_limits(node_id: uuid.UUID, limits: Mapping[int, int]) -> None:
+    Node.objects.filter(pk=node_id).update(prefetch_limits=limits)
+
+
+def read_prefetch_limit(subscription_id: int, *, node_timeout_seconds: float) -> int | None:
+    """Return the sum of a subscription's `Node.prefetch_limits`, or None if a live node records none."""
+    values = {"subscription_id": str(subscription_id), "node_timeout_seconds": node_timeout_seconds}
+    [(limit, is_unknown)] = prepared.execute(_PREFETCH_LIMIT, values)
+    return None if is_unknown else int(limit)

@@ -14,6 +14,8 @@ class Node(models.Model):
     `limit_use` has its rates and connections, by tenant or namespace and by the name of their limit.
     `usage` is its latest `NodeUsage`. It has applied all pauses up to `pause_version`.
     `tls_statuses` has a `TlsStatus` for each use of TLS.
+    `prefetch_limits` says how many messages the consumers that cannot be told of a pause may prefetch, by
+    subscription id. A node of version 0.5 leaves it null.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -27,6 +29,7 @@ class Node(models.Model):
     tls_statuses = models.JSONField(null=True)
     version = models.TextField(db_default="", blank=True)
     pause_version = models.BigIntegerField(db_default=0)
+    prefetch_limits = models.JSONField(null=True)
 
     def __str__(self) -> str:
         return self.url

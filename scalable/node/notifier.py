@@ -51,9 +51,9 @@ def pauses_key() -> str:
     return "pauses"
 
 
-def resume_key(subscription_id: int) -> str:
-    """Fires when this node learns that a subscription's pause has ended."""
-    return f"resume:{subscription_id}"
+def pause_key(subscription_id: int) -> str:
+    """Fires when this node learns that a subscription's pause has begun or ended."""
+    return f"pause:{subscription_id}"
 
 
 def creation_key(incarnation: int, subscription: str) -> str:

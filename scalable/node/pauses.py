@@ -1,10 +1,12 @@
 """The paused subscriptions, as this node knows them. See docs/design/pauses.md."""
 
 import uuid
+from collections import Counter
+from collections.abc import Callable
 
 from scalable.metadata import pauses as pause_metadata
 from scalable.node.executor import Call
-from scalable.node.notifier import notifier, pauses_key, resume_key
+from scalable.node.notifier import notifier, pause_key, pauses_key
 from scalable.services.subscriptions import pauses
 
 POLL_SECONDS = 1.0
@@ -17,17 +19,33 @@ class PausedSubscriptions:
     def __init__(self, call: Call) -> None:
         self._call = call
         self._subscription_ids = frozenset[int]()
+        self._prefetchers: dict[object, tuple[int, Callable[[], int]]] = {}
+        """The arguments of `track_prefetch`, by consumer."""
 
     def __contains__(self, subscription_id: int) -> bool:
         return subscription_id in self._subscription_ids
 
     async def wait_until_resumed(self, subscription_id: int) -> None:
-        with notifier.watch(resume_key(subscription_id)) as watch:
+        with notifier.watch(pause_key(subscription_id)) as watch:
             while subscription_id in self:
                 await watch.wait()
 
+    def track_prefetch(self, consumer: object, subscription_id: int, get_limit: Callable[[], int]) -> None:
+        """Note a consumer that cannot be told of a pause, and may prefetch `get_limit()` messages."""
+        self._prefetchers[consumer] = subscription_id, get_limit
+
+    def forget_prefetch(self, consumer: object) -> None:
+        self._prefetchers.pop(consumer, None)
+
+    def _sum_prefetch_limits(self) -> Counter[int]:
+        limits = Counter[int]()
+        for subscription_id, get_limit in self._prefetchers.values():
+            limits[subscription_id] += get_limit()
+        return limits
+
     async def run(self, node_id: uuid.UUID) -> None:
-        """Follow the database until cancelled."""
+        """Follow the database until cancelled, and keep the prefetch limits in the node's row current."""
+        stored_limits = None
         with notifier.watch(pauses_key()) as watch:
             while True:
                 state = await self._call(pause_metadata.read_state, node_id)
@@ -38,10 +56,16 @@ class PausedSubscriptions:
                     await self._call(pause_metadata.confirm, node_id, state.version)
                 if state.has_ended:
                     await self._call(pauses.remove_ended)
+
+                limits = self._sum_prefetch_limits()
+                if limits != stored_limits or state.lacks_prefetch_limits:
+                    await self._call(pause_metadata.write_prefetch_limits, node_id, limits)
+                    stored_limits = limits
+
                 await watch.wait(POLL_SECONDS)
 
     def apply(self, subscription_ids: frozenset[int]) -> None:
-        """Pause exactly these subscriptions, and wake the consumers of those that are no longer paused."""
-        resumed = self._subscription_ids - subscription_ids
+        """Pause exactly these subscriptions, and wake the consumers of those that have changed."""
+        changed_ids = self._subscription_ids ^ subscription_ids
         self._subscription_ids = subscription_ids
-        notifier.fire(*map(resume_key, resumed))
+        notifier.fire(*map(pause_key, changed_ids))

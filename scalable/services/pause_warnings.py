@@ -1,21 +1,25 @@
 """Predict what a pause would cost, from the topic's limits and its last measured rate."""
 
+from django.conf import settings
+
 from scalable.domain.access import Subject
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.pauses import PausePlan, PauseWarning, find_warnings
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.pauses import PausePlan
+from scalable.metadata import pauses as pause_metadata
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.quotas import QuotaRecord
+from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import quotas
 from scalable.services.limits import measure_tenant
 from scalable.services.stats.collector import measure
+from scalable.services.stats.subscriptions import subscription_stats
 from scalable.services.subscriptions.pauses import check_pause
 
 
-def preview_pause(
-    *, name: TopicName, subscription: str, until_ms: int | None, subject: Subject
-) -> list[PauseWarning]:
-    """Return the warnings of a pause that would begin now. Raises the errors of `check_pause`."""
+def plan_pause(*, name: TopicName, subscription: str, until_ms: int | None, subject: Subject) -> PausePlan:
+    """Describe a pause that would begin now. Raises the errors of `check_pause`."""
     record = check_pause(name=name, subscription=subscription, until_ms=until_ms, subject=subject)
     topic = quota_metadata.read(record.incarnation)
     now_ms = milliseconds(database_now())
@@ -25,7 +29,7 @@ def preview_pause(
     levels = measured.subscriptions.get(record.subscription_id) if measured else None
     backlogs = quotas.measure_topic(record.incarnation).backlogs if topic.quota.limits_topic_size else {}
 
-    plan = PausePlan(
+    return PausePlan(
         duration_seconds=None if until_ms is None else (until_ms - now_ms) / 1000,
         quota=topic.quota,
         lag_seconds=levels.lag_ms / 1000 if levels else 0,
@@ -34,8 +38,21 @@ def preview_pause(
         shared_room_bytes=_measure_shared_room(topic),
         holds_pruning=record.holds_pruning,
         is_replicated=record.replicated,
+        prefetched_messages=_estimate_prefetched(name, record),
     )
-    return list(find_warnings(plan))
+
+
+def _estimate_prefetched(name: TopicName, subscription: SubscriptionRecord) -> int | None:
+    limit = pause_metadata.read_prefetch_limit(
+        subscription.subscription_id, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    )
+    if not limit:
+        return limit
+
+    stats = subscription_stats(name=name, subscription=subscription.name)
+    if subscription.type is SubscriptionType.QUEUE:  # Only a queue records which messages are with consumers.
+        return sum(usage.claimed or 0 for usage in stats.usage.values())
+    return min(limit, stats.backlog.messages)
 
 
 def _measure_shared_room(topic: QuotaRecord) -> int | None:

@@ -16,8 +16,8 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.pauses import Pause
-from scalable.services.pause_warnings import preview_pause
+from scalable.domain.subscriptions.pauses import Pause, find_warnings
+from scalable.services.pause_warnings import plan_pause
 from scalable.services.subscriptions import pauses
 from scalable.wire import rest
 
@@ -44,10 +44,11 @@ def pause_subscription(
 ) -> rest.PausePreview | None:
     """Stop the delivery to all consumers of a subscription, or replace the end of its pause."""
     if query.preview:
-        warnings = preview_pause(
-            name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject
-        )
-        return {"warnings": [{"code": code, "message": message} for code, message in warnings]}
+        plan = plan_pause(name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject)
+        return {
+            "warnings": [{"code": code, "message": message} for code, message in find_warnings(plan)],
+            "prefetchedMessages": plan.prefetched_messages,
+        }
 
     pause = partial(
         pauses.pause, name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject

@@ -70,7 +70,7 @@ from scalable.domain.timelines import offset_counters
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.leader import LedTopic
 from scalable.node.metrics import CONSUMER_STALLS
-from scalable.node.notifier import nodes_key, notifier, subscription_key, topic_key
+from scalable.node.notifier import nodes_key, notifier, pause_key, subscription_key, topic_key
 from scalable.node.runtime import SESSIONS_SECONDS, node
 from scalable.services import losses
 from scalable.services.controller import checkpoints
@@ -154,6 +154,8 @@ class ControllerSession(SubscriptionSession):
         """Whether long jobs occupy all of the consumer's handlers, so that others should take its keys."""
         self._is_stalled = False
         """Whether the consumer has missed its progress deadline."""
+        self._is_paused = False
+        """Whether the leases say that the subscription is paused."""
 
         self._last_version: _SeenVersion | None = None
         self._last_sent: tuple[object, ...] | None = None
@@ -302,7 +304,12 @@ class ControllerSession(SubscriptionSession):
         # started before the heartbeat was sent, so the lease counts from the client's clock at that time.
         grace_ms = int(grace_seconds * 1_000)
         until_ms = heartbeat.clock_ms + min(grace_ms, heartbeat.timeout_ms)
-        self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms))
+        self.sink.push(Lease(until_ms=until_ms, grace_ms=grace_ms, paused=self._is_paused))
+
+    def _set_paused(self, is_paused: bool) -> None:
+        if is_paused != self._is_paused:
+            self._is_paused = is_paused
+            self._grant_lease()
 
     def _on_stall(self) -> None:
         if not self._is_stalled:  # This can run twice, because a late heartbeat starts the timer again.
@@ -541,12 +548,20 @@ class ControllerSession(SubscriptionSession):
         await self.run_unless_deleted(self._push_assignments(led, subscription))
 
     async def _push_assignments(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
-        """Send the first assignment and every change, until the consumer leaves or reconnects."""
-        watched_keys = subscription_key(subscription.subscription_id), topic_key(led.leader.incarnation)
-        with notifier.watch(*watched_keys, nodes_key()) as watch:
+        """Send the first assignment, each change and each pause, until the consumer leaves or reconnects."""
+        subscription_id = subscription.subscription_id
+        watched_keys = subscription_key(subscription_id), pause_key(subscription_id)
+        with notifier.watch(*watched_keys, topic_key(led.leader.incarnation), nodes_key()) as watch:
             while node.leader.holds(led, self._session_key, self):
+                is_paused = subscription_id in node.paused
+                if is_paused:
+                    self._set_paused(True)
+
                 if await self._is_outdated(led, subscription):
                     await self._push_assignment(led, subscription)
+
+                # Resume only now. The consumer must first drop what an operator has skipped during the pause.
+                self._set_paused(is_paused)
                 await watch.wait()
 
     async def _is_outdated(self, led: LedTopic, subscription: SubscriptionRecord) -> bool:

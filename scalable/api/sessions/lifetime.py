@@ -144,6 +144,7 @@ class Lifetime:
             await asyncio.gather(*tasks, return_exceptions=True)
         finally:
             connection_registry.remove(self)
+            node.paused.forget_prefetch(self)
             try:
                 await asyncio.gather(node.presence.remove(self), self.closed())
             finally:

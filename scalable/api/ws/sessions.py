@@ -15,6 +15,7 @@ from scalable.api.ws.core.consumer import SERVICE_RESTART, DataSocket
 from scalable.api.ws.core.send_queue import HEADROOM_FRAMES, ExpiringFrame, SendQueue
 from scalable.domain.access import Permission
 from scalable.domain.errors import ScalableError
+from scalable.node.runtime import node
 from scalable.wire.frames import (
     ConsumeClientFrame,
     ControllerClientFrame,
@@ -142,6 +143,19 @@ class ConsumeSocket(SubscriptionSocket):
     frames = decoder(ConsumeClientFrame)
     session_class: ClassVar[type[SubscriptionSession]] = StreamSession
     is_follow_up = True
+
+    async def opened(self, hello: Hello) -> None:
+        await super().opened(hello)
+
+        session = self.session
+        assert isinstance(session, StreamSession | QueueSession)
+        if not hello.follows_pauses and not self.is_ended and not session.is_released:
+            # The client's permits do not show its limit, because it keeps its messages when it reconnects.
+            node.paused.track_prefetch(
+                session,
+                session.subscription.subscription_id,
+                lambda: session.count_attached_segments() * settings.SCALABLE_CONSUME_MAX_PERMITS,
+            )
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue(max_frames=64, headroom=HEADROOM_FRAMES)

@@ -240,7 +240,8 @@ def pause(
 ) -> None:
     """Stop the delivery to a subscription's consumers.
 
-    They stay connected, and can finish the messages that they have. Repeat the command to change the end.
+    They stay connected, and finish the messages that they have started. A warning says how many more
+    Pulsar's clients and older SDKs may hold. Repeat the command to change the end.
     """
     if duration_seconds is not None:
         if until_ms is not None:

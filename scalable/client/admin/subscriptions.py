@@ -236,7 +236,8 @@ class SubscriptionAdmin(RestClient):
     ) -> rest.PausePreview | None:
         """Stop the delivery to all consumers of a subscription, and wait until every node has done so.
 
-        The consumers stay connected, and can finish and acknowledge the messages that they have prefetched.
+        The consumers stay connected, and finish the messages that they have started. Pulsar's clients and
+        SDKs older than version 0.6 also process what they have prefetched.
         If the subscription is paused already, this replaces the end of the pause.
 
         Args:
@@ -244,7 +245,7 @@ class SubscriptionAdmin(RestClient):
             subscription: The subscription name.
             until_ms: The Unix time in milliseconds at which the delivery resumes by itself. The default is
                 to wait for `resume_subscription`.
-            preview: Return the warnings about the topic's TTL and quotas without pausing.
+            preview: Return the warnings about the TTL, quotas and prefetched messages without pausing.
 
         Returns:
             The warnings if `preview` is set, otherwise `None`.

@@ -58,7 +58,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.pending import AttemptState
-from scalable.wire.frames import MAX_RANGES, PROTOCOL_VERSION, CheckpointBody, Hello, Register
+from scalable.wire.frames import FOLLOWS_PAUSES, MAX_RANGES, PROTOCOL_VERSION, CheckpointBody, Hello, Register
 from scalable.wire.load import MAX_TIME_MS
 from scalable.wire.records.header import peek_uncompressed_bytes
 
@@ -643,7 +643,7 @@ class Membership:
         incarnation, subscription_id = self.inherited_ids or (self.incarnation, self.subscription_id)
         return Hello(
             protocol=PROTOCOL_VERSION,
-            client="python",
+            client=f"python {FOLLOWS_PAUSES}",
             session_id=self.session_id,
             consumer=self.consumer,
             incarnation=incarnation,

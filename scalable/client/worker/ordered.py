@@ -119,7 +119,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         self._paused_claims: set[StreamReceiveQueue] = set()
         """The receive queues that claim no more pending messages, because claimed ones wait for a handler."""
         self._postponed: dict[_Key, None] = {}
-        """The keys that may not start until their stream's lease is renewed or its callback has run."""
+        """The keys that wait until their stream's lease is renewed, or its callback or pause ends."""
 
         self._is_calling_back = False
         """Whether a task is running `on_assigned` or `on_revoked`."""
@@ -385,9 +385,15 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     def _start(self, key: _Key) -> None:
         """Take a slot for a key's oldest message, and start the task that calls the handler.
 
-        Nothing starts if the message is recalled, has no attempts left, or must first wait to run alone.
+        Nothing starts if the message is recalled, has no attempts left, or must first wait for the end of
+        its subscription's pause or to run alone.
         """
-        if self._drop_recalled(key) or self._give_up_if_exhausted(key):
+        if self._drop_recalled(key):
+            return
+        if key.queue.entries[0].stream.queue.is_subscription_paused:
+            self._postponed[key] = None
+            return
+        if self._give_up_if_exhausted(key):
             return
 
         # A process ended while this message ran, perhaps among others. Running the message alone shows
@@ -572,8 +578,8 @@ def _is_unfinished(entry: Entry) -> bool:
 def _may_start(entry: Entry) -> bool:
     """Return whether a message's handler may be called now.
 
-    The consumer must have its lease and no due callback. The message must be unfinished, and its key not
-    revoked.
+    The consumer must have its lease and no due callback, and must not be paused. The message must be
+    unfinished, and its key not revoked.
     """
     return entry.stream.may_start() and _is_unfinished(entry) and not entry.stream.is_revoked(entry.message)
 

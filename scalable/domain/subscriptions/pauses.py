@@ -6,7 +6,9 @@ from typing import Literal, NamedTuple
 
 from scalable.domain.quotas import Quota
 
-WarningCode = Literal["messages_expire", "messages_dropped", "producers_rejected", "not_retained", "local"]
+WarningCode = Literal[
+    "messages_expire", "messages_dropped", "producers_rejected", "not_retained", "local", "prefetched"
+]
 
 
 class Pause(NamedTuple):
@@ -31,6 +33,8 @@ class PausePlan:
         lag_seconds: The age of the oldest unacknowledged message.
         shared_room_bytes: The space that is left in the namespace and the tenant, if either has a limit.
         holds_pruning: Whether the subscription keeps retention from deleting its unread messages.
+        prefetched_messages: How many messages the consumers that cannot be told of a pause may hold, or None
+            if that is unknown.
     """
 
     duration_seconds: float | None
@@ -41,6 +45,7 @@ class PausePlan:
     shared_room_bytes: int | None
     holds_pruning: bool
     is_replicated: bool
+    prefetched_messages: int | None
 
 
 def find_warnings(plan: PausePlan) -> Iterator[PauseWarning]:
@@ -61,6 +66,23 @@ def find_warnings(plan: PausePlan) -> Iterator[PauseWarning]:
 
     if plan.is_replicated:
         yield PauseWarning("local", "The pause applies only here. Consumers on the topic's peers continue.")
+
+    if plan.prefetched_messages != 0:
+        yield PauseWarning("prefetched", _describe_prefetched(plan.prefetched_messages))
+
+
+def _describe_prefetched(count: int | None) -> str:
+    if count is None:
+        return (
+            "Consumers may go on with the messages that they have prefetched."
+            " Their number is unknown while a node older than version 0.6 runs."
+        )
+
+    messages = "1 message" if count == 1 else f"{count:,} messages"
+    return (
+        f"Pulsar's clients or SDKs older than version 0.6 are connected, and may still hold up to {messages}."
+        " They process those during the pause, unless you stop them."
+    )
 
 
 def _check_quotas(plan: PausePlan) -> Iterator[PauseWarning]:

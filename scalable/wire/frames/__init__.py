@@ -5,6 +5,7 @@ below list the control frames that each socket accepts.
 """
 
 from scalable.wire.frames.base import (
+    FOLLOWS_PAUSES,
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     TOKEN_SUBPROTOCOL_PREFIX,
@@ -88,6 +89,7 @@ from scalable.wire.frames.queue import (
     QueueDetach,
     QueueFlow,
     QueueLimit,
+    QueuePaused,
     QueueRequest,
     Renew,
     Renewed,
@@ -118,6 +120,7 @@ from scalable.wire.frames.watch import (
 
 __all__ = [
     "DELIVERY",
+    "FOLLOWS_PAUSES",
     "MAX_ATTACHED",
     "MAX_PRODUCERS",
     "MAX_RANGES",
@@ -180,6 +183,7 @@ __all__ = [
     "QueueDetach",
     "QueueFlow",
     "QueueLimit",
+    "QueuePaused",
     "QueueRequest",
     "Receipt",
     "Receipts",
@@ -257,6 +261,7 @@ ServerFrame = (
     | Skipped
     | EndOfSegment
     | QueueAcked
+    | QueuePaused
     | Renewed
     | SegmentDone
     | SegmentReopened

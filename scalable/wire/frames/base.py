@@ -64,6 +64,8 @@ PROTOCOL_VERSION = 3
 MAX_OBSERVED_COUNTERS = 4_096
 SUBPROTOCOL = "scalable.v1"
 TOKEN_SUBPROTOCOL_PREFIX = "bearer."
+FOLLOWS_PAUSES = "follows-pauses"
+"""A word in `Hello.client`. A field of its own would make a node of version 0.5 reject the frame."""
 
 
 class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -122,6 +124,11 @@ class Hello(Frame, frozen=True, tag="hello"):
     def joined_subscription_id(self) -> int | None:
         """The ID of the previously joined subscription, or None. On the wire, 0 also means none."""
         return self.subscription_id or None
+
+    @property
+    def follows_pauses(self) -> bool:
+        """Whether the consumer obeys `Lease.paused` and `QueuePaused`."""
+        return FOLLOWS_PAUSES in self.client
 
 
 class Close(Frame, frozen=True, tag="close", omit_defaults=True):

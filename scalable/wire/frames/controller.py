@@ -104,10 +104,13 @@ class Lease(ServerSent, frozen=True, tag="lease"):
     """The leader's promise that the session does not expire before `until_ms` on the client's clock.
 
     No lease lasts longer than `grace_ms`. The first one follows the connection's first assignment.
+    While the subscription is `paused`, the consumer keeps its ranges but starts no message. The leader
+    repeats the lease when that changes.
     """
 
     until_ms: int
     grace_ms: int
+    paused: bool = False
 
 
 class Sync(Frame, frozen=True, tag="sync"):

@@ -137,6 +137,13 @@ class SegmentReopened(ServerSent, frozen=True, tag="segment_reopened"):
     segment_id: int
 
 
+class QueuePaused(ServerSent, frozen=True, tag="paused"):
+    """Notification that a pause has begun. The client returns its prefetched messages, without counting them.
+
+    No delivery follows until the pause ends. Only a client that `Hello.follows_pauses` gets this frame.
+    """
+
+
 class DeliveredRange(NamedTuple):
     """A claimed offset range [first, end) and its delivery count.
 
@@ -236,4 +243,4 @@ def decode_queue_delivery(data: bytes) -> QueueDeliveries:
     return QueueDeliveries(deliveries)
 
 
-QueueServerFrame = QueueAcked | Renewed | SegmentDone | SegmentReopened
+QueueServerFrame = QueueAcked | QueuePaused | Renewed | SegmentDone | SegmentReopened

@@ -46,6 +46,8 @@ class Allowance:
         """How long the client takes to acknowledge a message that did not wait in its queue."""
         self._first_doubling_seconds = first_doubling_seconds
 
+        self.most_queued = 0
+        """The most messages that the client's queue may ever have had."""
         self._sent = 0
         self._taken = 0
         """The number of sent messages up to the last acknowledged one. The application has taken them."""
@@ -76,6 +78,7 @@ class Allowance:
 
     def on_sent(self, messages: int, now_seconds: float) -> Sending:
         self._sent += messages
+        self.most_queued = max(self.most_queued, self._sent - self._taken)
         self._changed_at = now_seconds
         return Sending(now_seconds, self._sent, self._sent - self._taken)
 

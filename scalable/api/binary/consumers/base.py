@@ -73,6 +73,8 @@ class Consumer(Lifetime):
         self.name = command.consumer_name or f"consumer-{secrets.token_hex(4)}"
         self.permits = 0
         """How many more messages the client wants. Entries are sent whole, so this can be negative."""
+        self._highest_permits = 0
+        self._lowest_permits = 0
         self.epoch = command.consumer_epoch if command.HasField("consumer_epoch") else None
         """The client raises this to request a redelivery, and drops the entries that carry a lower one."""
         self.error: ScalableError | None = None
@@ -120,6 +122,9 @@ class Consumer(Lifetime):
 
     async def announce(self, incarnation: int, subscription_id: int = NO_SUBSCRIPTION) -> None:
         """List the consumer, or a reader without a subscription, in the statistics until it closes."""
+        if subscription_id and not self.is_released:
+            node.paused.track_prefetch(self, subscription_id, self.estimate_prefetch_limit)
+
         await node.presence.add(
             self,
             name=_printable(self.member_name),
@@ -132,6 +137,10 @@ class Consumer(Lifetime):
             is_key_shared=self.command.sub_type == commands.SubType.KEY_SHARED,
             is_at_entry_limit=lambda: self.is_at_entry_limit,
         )
+
+    def estimate_prefetch_limit(self) -> int:
+        """Return the size of the client's receiver queue, plus the most by which a batch has exceeded it."""
+        return self._highest_permits - min(self._lowest_permits, self.permits)
 
     @property
     def is_at_entry_limit(self) -> bool:
@@ -226,7 +235,10 @@ class Consumer(Lifetime):
             raise
 
     def grant(self, permits: int) -> None:
+        self._lowest_permits = min(self._lowest_permits, self.permits)
         self.permits = min(self.permits + max(permits, 0), MAX_PERMITS)
+        self._highest_permits = max(self._highest_permits, self.permits)
+
         if self._is_open:
             self.granted()
 

@@ -39,7 +39,7 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.node import memory
 from scalable.node.fairness import TIME_SLICE_SECONDS
-from scalable.node.notifier import notifier, resume_key
+from scalable.node.notifier import notifier, pause_key
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -498,7 +498,7 @@ class SessionConsumer(Consumer, Generic[S]):
 
     async def _follow_resumes(self) -> None:
         """Wake `_send_entries` whenever an operator resumes the paused subscription."""
-        with notifier.watch(resume_key(self.session.subscription.subscription_id)) as watch:
+        with notifier.watch(pause_key(self.session.subscription.subscription_id)) as watch:
             while True:
                 self._changed.set()
                 await watch.wait()

@@ -141,6 +141,10 @@ class SegmentConsumer(StreamConsumer):
         self._reset_at: float | None = None
         """When the planned reset is due."""
 
+    def estimate_prefetch_limit(self) -> int:
+        # The client returns its permits before the application has taken the messages.
+        return self.allowance.most_queued
+
     async def open(self) -> None:
         """Take the place of the member's previous consumer of the segment, and start reading.
 

@@ -38,7 +38,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import memory
 from scalable.node.coalescing import WriteBatcher
 from scalable.node.fairness import Metered, shared_context
-from scalable.node.notifier import notifier, queue_key, resume_key, segment_key, subscription_key
+from scalable.node.notifier import notifier, pause_key, queue_key, segment_key, subscription_key
 from scalable.node.runtime import node
 from scalable.services.messages import queues
 from scalable.storage.types import ClaimAck, ClaimResult
@@ -126,7 +126,7 @@ class QueueDispatcher:
 
         # Notifications
         self._seek_key = subscription_key(subscription.subscription_id)
-        self._watch = notifier.watch(self._seek_key, resume_key(subscription.subscription_id))
+        self._watch = notifier.watch(self._seek_key, pause_key(subscription.subscription_id))
         self._segments_by_key: dict[str, int] = {}
         """The segment that each watched notification key is about."""
 

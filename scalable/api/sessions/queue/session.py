@@ -47,6 +47,7 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Range, Ranges, clip_ranges, count_offsets, expand_ranges, merge_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
+from scalable.node.notifier import notifier, pause_key
 from scalable.node.runtime import node
 from scalable.services import audit
 from scalable.services.messages import queues
@@ -67,6 +68,7 @@ from scalable.wire.frames import (
     QueueDetach,
     QueueFlow,
     QueueLimit,
+    QueuePaused,
     Renew,
     Renewed,
     SegmentDone,
@@ -170,6 +172,21 @@ class QueueSession(SubscriptionSession):
             self.drained_at_start = clip_ranges(self.drained_at_start, segment_id, segment_id + 1)
         # One session must be able to attach all segments of a large topic, and those that are added later.
         self.max_attached = max(self.max_attached, 2 * count_offsets(retained_ids))
+
+        if hello.follows_pauses:
+            self.spawn(self._report_pauses())
+
+    async def _report_pauses(self) -> None:
+        """Tell the consumer when a pause begins. If it connects during one, it has nothing to return."""
+        subscription_id = self.subscription.subscription_id
+        with notifier.watch(pause_key(subscription_id)) as watch:
+            while True:
+                await watch.wait()
+                if subscription_id in node.paused:
+                    self.sink.push(QueuePaused())
+
+    def count_attached_segments(self) -> int:
+        return len(self._reader.attachments)
 
     def _subscribe(self, request: Subscribe, incarnation: int | None) -> SubscriptionRecord:
         """Find or create the subscription, with the same roles and audit events as the REST API."""

@@ -111,6 +111,9 @@ class StreamSession(SubscriptionSession):
     def readers(self) -> Mapping[KeyRange, SegmentReader]:
         return self.dispatcher.readers
 
+    def count_attached_segments(self) -> int:
+        return len({key_range.segment_id for key_range in self.readers})
+
     async def flush(self) -> None:
         """Wait until the acknowledgements so far are committed or rejected."""
         await self._acks.flush()

@@ -46,6 +46,7 @@ from scalable.wire.frames import (
     QueueDelivery,
     QueueFlow,
     QueueLimit,
+    QueuePaused,
     QueueRequest,
     Renew,
     Renewed,
@@ -302,13 +303,16 @@ class QueueFetcher:
 
         buffered_count = sum(len(segment.buffer) for segment in segments)
         if window.must_return(buffered_count):
-            for segment in segments:
-                for offset in list(segment.buffer):
-                    segment.return_message(offset)
+            self._return_prefetched()
             buffered_count = 0
 
         limit = window.update(buffered_count)
         return [] if limit is None else [QueueLimit(messages=limit)]
+
+    def _return_prefetched(self) -> None:
+        for segment in self._receive_queue.busy_segments(self._socket):
+            for offset in list(segment.buffer):
+                segment.return_message(offset)
 
     def _take_renewals(self, segment: QueueSegment, now: float, *, is_due: bool) -> list[QueueRequest]:
         """Return a segment's `renew` frames.
@@ -383,6 +387,8 @@ class QueueFetcher:
                     self._receive_queue.on_acked(*ack)
             elif isinstance(frame, Renewed):
                 self._receive_queue.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
+            elif isinstance(frame, QueuePaused):
+                self._return_prefetched()
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
             elif isinstance(frame, SegmentDone | SegmentReopened | Detached):

@@ -75,7 +75,7 @@ class StreamControl:
 
     Attributes:
         flush: Waits until the attempts are stored.
-        may_start: Returns False while the consumer has no lease, or a callback is due.
+        may_start: Returns False while the consumer has no lease, a callback is due, or during a pause.
         is_revoked: Returns whether the application was told that a message's key has left.
         end_handler: See `StreamReservations.end_handler`.
     """
@@ -223,6 +223,9 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         return self._stream_control
 
     def _may_start(self) -> bool:
+        return self._are_keys_current() and not self._receive_queue.is_subscription_paused
+
+    def _are_keys_current(self) -> bool:
         """Return False while the consumer has no lease, or a key callback is due."""
         return self._is_member() and (self._announcer is None or self._announcer.check())
 
@@ -232,7 +235,11 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
         The answer is False while a callback is due or the lease has ended, because the announced keys may
         then be out of date.
         """
-        return self._announcer is not None and self._may_start() and not self._announcer.is_assigned(message)
+        return (
+            self._announcer is not None
+            and self._are_keys_current()
+            and not self._announcer.is_assigned(message)
+        )
 
     def _report_overdue(self, now: float) -> None:
         """Note the ranges whose unfinished messages have delayed others for a whole poll interval.

@@ -19,6 +19,8 @@ Invariants:
 
 * The application gets a message only during a lease. A consumer that is cut off cannot be told that its keys
   have moved, so it stops by itself. An ended lease discards nothing.
+* A lease also says whether the subscription is paused. The application then gets no messages either, but
+  its callbacks, acknowledgements and handovers go on.
 * Any frame can be lost with its connection. A new connection therefore repeats the releases that have had no
   effect, the unanswered `sync` request and an unconfirmed `leave`.
 * A closing consumer first stores its acknowledgements, and then leaves. If the leader cannot be reached in
@@ -529,7 +531,9 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._is_heartbeat_due.set()
         self._grace_seconds = grace_seconds
 
-        if had_ended:
+        was_paused = self._receive_queue.is_subscription_paused
+        self._receive_queue.is_subscription_paused = lease.paused
+        if had_ended or lease.paused != was_paused:
             self._notify()
 
     def _on_assignment(self, assignment: Assignment) -> None:

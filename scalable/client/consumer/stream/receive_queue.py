@@ -141,6 +141,8 @@ class StreamReceiveQueue:
         self._version = _AssignmentVersion(term=-1, generation=-1, epoch=-1)
         self.standby = False
         """Whether the leader has left this consumer idle."""
+        self.is_subscription_paused = False
+        """Whether an operator has paused the subscription. The buffers stay, but yield no messages."""
         self._is_exclusive = False
         """Whether handovers wait for acknowledgements (PIP-468), instead of making messages pending."""
         self._has_suspects = False
@@ -529,6 +531,10 @@ class StreamReceiveQueue:
 
     def list_overdue(self, now: float, limit_seconds: float) -> list[AnyRange]:
         """Return the ranges whose messages have delayed others for too long, once in each such period."""
+        if self.is_subscription_paused:  # The application may need further messages before it acknowledges.
+            for wait in (*self.waits.values(), self._held_wait):
+                wait.excuse(now)
+
         overdue: list[AnyRange] = [
             owned for owned, wait in self.waits.items() if wait.is_overdue(now, limit_seconds)
         ]
@@ -875,6 +881,8 @@ class StreamReceiveQueue:
         Claimed messages come first, and are never mixed with those of ranges. Messages of blocked keys are
         left out, and may be set aside by this call. Call `take` for the messages that the application gets.
         """
+        if self.is_subscription_paused:
+            return []
         if self.held.buffer:
             return list(islice(self.held.buffer.values(), limit))
 
@@ -950,7 +958,7 @@ class StreamReceiveQueue:
         pending = self.pending  # Repeating `_is_screening` saves a call per message.
         if self.held.buffer or pending.blocked or pending.bound or pending.owed_messages:
             return next(iter(self.next_messages(1)), None)
-        if not self._rotation:
+        if not self._rotation or self.is_subscription_paused:
             return None
 
         owned = self._rotation[0]

@@ -31,6 +31,11 @@ class Wait:
 
         self._progress = progress
 
+    def excuse(self, now: float) -> None:
+        """Do not count the time until `now` towards `is_overdue`."""
+        if self._progress_at is not None:
+            self._progress_at = now
+
     def has_lasted(self, now: float, seconds: float) -> bool:
         """Return whether something has waited for this long, with or without progress."""
         return self._started_at is not None and now >= self._started_at + seconds

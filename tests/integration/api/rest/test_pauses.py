@@ -149,6 +149,15 @@ def test_preview_warns_of_the_limits_that_the_pause_would_reach(rest: Rest) -> N
     assert rest.json(BILLING)["pause"] is None
 
 
+def test_prefetched_messages_are_unknown_while_a_node_records_no_limits(rest: Rest) -> None:
+    register_node(node_id=uuid.uuid4(), url="http://127.0.0.1:1")
+    Node.objects.update(heartbeat_at=F("heartbeat_at") + timedelta(hours=1))
+
+    preview = rest.call("POST", f"{BILLING}/pause?preview=true").json()
+    assert preview["prefetchedMessages"] is None
+    assert "unknown" in preview["warnings"][0]["message"]
+
+
 def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> None:
     assert measure(rest)["problem"]["details"]["cause"] == "no_consumers"
 

@@ -169,3 +169,18 @@ def test_segment_is_released_once_unless_handover_is_cancelled() -> None:
     receive_queue.review(receive_queue.owned[KeyRange(2)])
     assert [receive_queue.release(each).segment_id for each in receive_queue.take_releasable()] == [2]
     assert (receive_queue.take_releasable(), list(receive_queue.owned)) == ([], [KeyRange(0)])
+
+
+def test_pause_does_not_count_towards_an_overdue_acknowledgement() -> None:
+    receive_queue = owning(assigned(0))
+    receive_queue.deliver(delivery(0, 1))
+    take(receive_queue)
+    receive_queue.apply(assignment(assigned(0), generation=2, releasing=(0,)))
+    receive_queue.check_waits(0)
+
+    receive_queue.is_subscription_paused = True
+    assert not receive_queue.list_overdue(1_000, limit_seconds=300)
+
+    receive_queue.is_subscription_paused = False
+    assert not receive_queue.list_overdue(1_299, limit_seconds=300)
+    assert receive_queue.list_overdue(1_300, limit_seconds=300)

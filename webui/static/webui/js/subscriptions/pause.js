@@ -4,7 +4,7 @@ import { actionDialog, api, banner, button, format, h } from "../kit/index.js";
 import { describePause, isInternal, jobLabel } from "../stats/subscriptions.js";
 
 const MINUTE_MS = 60_000;
-const PAUSE_EFFECT = "Consumers stay connected, and can finish the messages that they already have.";
+const PAUSE_EFFECT = "Consumers stay connected, and finish the messages that they have started.";
 const ENDS = {
   resume: "When I resume it",
   15: "In 15 minutes",
@@ -20,6 +20,7 @@ const WARNINGS = {
   producers_rejected: ["producers are rejected", "A quota would reject producers"],
   not_retained: ["messages are not retained", "Retention could delete unread messages"],
   local: ["peers continue", "Consumers on peers would continue"],
+  prefetched: ["prefetched messages continue", "Some consumers would process their prefetched messages"],
 };
 
 /** Return the fields of one dialog. `pauseEnd` reads their values. @param {?number} [untilMs] */
@@ -161,9 +162,14 @@ export function pauseBanner(subscription) {
 
 /** @param {Api.SubscriptionSummary} subscription */
 async function previewRow(subscription, values) {
-  const { warnings } = await previewPause(subscription, values);
+  const { warnings, prefetchedMessages } = await previewPause(subscription, values);
   const codes = [...new Set(warnings.map((warning) => warning.code))];
-  return { note: codes.map((code) => WARNINGS[code][0]).join(" · "), codes };
+  const notes = codes.map((code) =>
+    code === "prefetched" && prefetchedMessages
+      ? `consumers hold up to ${format.count(prefetchedMessages, "message")}`
+      : WARNINGS[code][0],
+  );
+  return { note: notes.join(" · "), codes };
 }
 
 async function summarizePauses(subscriptions, _values, previews) {
