@@ -56,7 +56,11 @@ class _Snapshot:
     withdraws the rest by removing it.
     """
 
-    def __init__(self, messages: list[Any], batch_size: int, last_abort: int, lease_end: float) -> None:
+    def __init__(
+        self, messages: list[Any], batch_size: int, last_abort: int, lease_end: float, *, is_requested: bool
+    ) -> None:
+        self.is_requested = is_requested
+        """Whether a thread has asked for the snapshot. If not, it is offered in advance."""
         self.messages = messages
         self.batch_size = batch_size
         self.cursor: dict[int, None] = {0: None}
@@ -131,6 +135,8 @@ class ConsumerPortal(Portal):
         self._snapshot: _Snapshot | None = None
         self._snapshot_messages = 0
         """The size of the next snapshot. It follows how many messages the application last took."""
+        self._offer_until: float | None = None
+        """Until when to offer the next message in advance. None until the application takes a single one."""
         self._requests: deque[_Request] = deque()
         self._deferred: deque[tuple[Callable[[Any], object], Any]] = deque()
         """The acknowledgements that threads have queued, each a function and its argument."""
@@ -335,7 +341,10 @@ class ConsumerPortal(Portal):
         if snapshot is not None and taken:
             self.control.poll_timer.reset()
             self._apply(partial(self.control.take, batch_size=snapshot.batch_size), taken)
-            self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
+            if snapshot.is_requested:
+                self._snapshot_messages = min(4 * len(taken), MAX_SNAPSHOT_MESSAGES)
+            if snapshot.batch_size == 1:
+                self._offer_until = monotonic() + SNAPSHOT_SECONDS
         elif self._requests:
             self.control.poll_timer.reset()  # Waiting counts as progress.
 
@@ -352,9 +361,20 @@ class ConsumerPortal(Portal):
             self.control.fail(error)
 
     def after_step(self) -> None:
-        if self._requests and not self._is_answering:
+        if not self._requests:
+            self._offer_next_message()
+        elif not self._is_answering:
             self._is_answering = self._is_settled = True
             self._loop.call_soon(self._answer_when_settled, MAX_POSTPONEMENTS)
+
+    def _offer_next_message(self) -> None:
+        """Publish the next message, so that a handler that outlasts its snapshot need not ask the loop."""
+        if self._offer_until is None or monotonic() >= self._offer_until:
+            return
+
+        last_abort = aborts.last
+        if messages := self.control.peek_ahead():
+            self._publish(messages, 1, last_abort, is_requested=False)
 
     def _attend(self) -> None:
         """Do what the threads have asked for. A thread schedules this, or a timer while they are busy."""
@@ -362,7 +382,7 @@ class ConsumerPortal(Portal):
         self.after_step()
 
         is_busy, self._is_busy = self._is_busy, False
-        self._needs_wakeup = not is_busy
+        self._needs_wakeup = not is_busy and self._snapshot is None
         if is_busy or self._deferred:
             self._attend_within(BUSY_INTERVAL_SECONDS)
 
@@ -427,14 +447,17 @@ class ConsumerPortal(Portal):
             messages = control.peek(batch_count * request.batch_size)
 
         if messages:
-            lease_end = control.find_lease_end(messages)
-            self._snapshot = _Snapshot(messages, request.batch_size, last_abort, lease_end)
-            self._needs_wakeup = False
-            self._attend_within(BUSY_INTERVAL_SECONDS)
+            self._publish(messages, request.batch_size, last_abort, is_requested=True)
         elif control.has_due_callbacks():
             raise _CallbacksDue
         else:
             control.raise_before_waiting()
+
+    def _publish(self, messages: list[Any], batch_size: int, last_abort: int, *, is_requested: bool) -> None:
+        lease_end = self.control.find_lease_end(messages)
+        self._snapshot = _Snapshot(messages, batch_size, last_abort, lease_end, is_requested=is_requested)
+        self._needs_wakeup = False
+        self._attend_within(BUSY_INTERVAL_SECONDS)
 
 
 _dropped: dict[ConsumerPortal, Callable[[], Awaitable[None]]] = {}

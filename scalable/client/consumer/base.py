@@ -300,6 +300,10 @@ class BaseConsumer(ABC, Generic[MessageT]):
         if self._callbacks:
             await self._callbacks.close()
 
+    def _peek_ahead(self) -> list[MessageT]:
+        """Return what `_peek_usable(1)` would, unless that has an effect which must wait for a receive."""
+        return []
+
     def _next_message(self) -> MessageT | None:
         """Take the next prefetched message, if a subclass can do that faster than `_peek` and `_take`."""
         return None
@@ -533,6 +537,7 @@ class ConsumerControl(Generic[MessageT]):
         self.poll_timer = consumer._poll_timer
         # Receiving in two steps
         self.peek = consumer._peek_usable
+        self.peek_ahead = consumer._peek_ahead
         self.take = consumer._take
         self.raise_before_waiting = consumer._raise_before_waiting
         self.wait_for_change = consumer._wait_for_change

@@ -6,6 +6,7 @@ import logging
 import subprocess
 import sys
 import threading
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from queue import SimpleQueue
@@ -21,6 +22,7 @@ from scalable.client import (
     StreamConsumer,
     TransactionClient,
 )
+from scalable.client.blocking import consumer_portal
 from scalable.client.blocking.loop import LoopThread
 from scalable.domain.errors import CheckpointSuperseded, MessageTooLarge, TopicDeleted, TopicNotFound
 from tests.support.client.topic_reader import stored_records
@@ -109,6 +111,71 @@ def test_closed_consumer_raises_and_can_be_closed_again(live_node: LiveNode, top
 
 def loop_threads() -> list[LoopThread]:
     return [thread for thread in threading.enumerate() if isinstance(thread, LoopThread)]
+
+
+@pytest.fixture
+def busy_consumer(
+    live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[StreamConsumer]:
+    """A consumer that has received the first of three messages, and is offered the second."""
+    monkeypatch.setattr(consumer_portal, "SNAPSHOT_SECONDS", 600)
+    with Producer(live_node.url, topic, live_node.admin_token) as producer:
+        producer.send_batch([("key", value) for value in (b"0", b"1", b"2")])
+    with StreamConsumer(live_node.url, topic, "s", live_node.admin_token) as consumer:
+        consumer.receive(60)
+        assert consumer.positions() == {0: 1}
+        yield consumer
+
+
+def test_busy_consumer_does_not_wait_for_the_event_loop(busy_consumer: StreamConsumer) -> None:
+    (thread,) = (thread for thread in loop_threads() if thread.users)
+    is_blocked, may_continue = threading.Event(), threading.Event()
+
+    def block() -> None:
+        is_blocked.set()
+        may_continue.wait()
+
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            thread.loop.call_soon_threadsafe(block)
+            assert is_blocked.wait(60)
+            assert pool.submit(busy_consumer.receive).result(30).value == b"1"
+        finally:
+            may_continue.set()
+    assert busy_consumer.receive(60).value == b"2"
+
+
+def test_offered_message_is_not_acknowledged(busy_consumer: StreamConsumer, admin: Admin, topic: str) -> None:
+    busy_consumer.acknowledge_all()
+    busy_consumer.close()
+    with pytest.raises(ConnectionLost):
+        busy_consumer.receive(60)
+    assert admin.get_subscription(topic, "s")["msgBacklog"] == 2
+
+
+def test_seek_withdraws_the_offered_message(busy_consumer: StreamConsumer, admin: Admin, topic: str) -> None:
+    admin.seek(topic, "s", 0)
+    wait_until(lambda: busy_consumer.positions() == {0: 0})
+    assert [busy_consumer.receive(60).value for _ in range(3)] == [b"0", b"1", b"2"]
+
+
+def test_abort_withdraws_the_offered_message(busy_consumer: StreamConsumer, live_node: LiveNode) -> None:
+    busy_consumer.acknowledge_all()
+    with TransactionClient(live_node.url, live_node.admin_token) as transactions:
+        transaction = transactions.begin()
+        busy_consumer.acknowledge(busy_consumer.receive(60), transaction=transaction)
+        transaction.abort()
+    assert busy_consumer.receive(60).value == b"1"
+
+
+def test_pause_withdraws_the_offered_message(busy_consumer: StreamConsumer, admin: Admin, topic: str) -> None:
+    admin.pause_subscription(topic, "s")
+    wait_until(lambda: busy_consumer._consumer._receive_queue.is_subscription_paused)
+    with pytest.raises(TimeoutError):
+        busy_consumer.receive(0.05)
+
+    admin.resume_subscription(topic, "s")
+    assert busy_consumer.receive(60).value == b"1"
 
 
 def test_failed_start_leaks_no_thread(live_node: LiveNode) -> None:

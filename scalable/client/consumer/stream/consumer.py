@@ -28,7 +28,7 @@ import msgspec
 
 from scalable.client._utils import time_limit
 from scalable.client.connection import Connection, ServiceAddress, Urls, logger
-from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, registration
+from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, State, registration
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import StreamOptions
 from scalable.client.consumer.stream.group_member import GroupMember
@@ -218,6 +218,13 @@ class AsyncStreamConsumer(GroupMember[ReceivedT]):
     def owned_ranges(self) -> tuple[KeyRange, ...]:
         """The assigned key ranges, each a segment id with its first and last bucket hash."""
         return tuple(sorted(self._receive_queue.owned))
+
+    def _peek_ahead(self) -> list[Message]:
+        """Return the next message if looking at it changes nothing and no other step must precede it."""
+        queue = self._receive_queue
+        if self._announcer or self._schemas or self._reservations.affects_receive or queue.is_screening:
+            return []
+        return queue.peek(1) if self._state is State.RUNNING and self._is_member() else []
 
     def _find_stream(self, message: Message) -> StreamControl | None:
         return self._stream_control

@@ -866,7 +866,7 @@ class StreamReceiveQueue:
             callback()
 
     @property
-    def _is_screening(self) -> bool:
+    def is_screening(self) -> bool:
         """Whether messages must be checked one by one, because pending messages affect what comes next.
 
         That is so if claimed messages are buffered, a key is blocked, the subscription has reached a `bound`
@@ -887,7 +887,7 @@ class StreamReceiveQueue:
             return list(islice(self.held.buffer.values(), limit))
 
         buffers: Iterable[Iterable[Message]]
-        if self._is_screening:
+        if self.is_screening:
             buffers = map(self._screen, list(self._rotation))  # A copy, because screening rotates the ranges.
         else:
             buffers = (owned.buffer for owned in self._rotation)
@@ -935,7 +935,7 @@ class StreamReceiveQueue:
             self.held.take(len(messages))
             if not self.held.buffer:
                 self.on_sync_due()
-        elif self._is_screening:
+        elif self.is_screening:
             self._take_screened(messages)
         else:
             self.next_messages(len(messages))
@@ -955,7 +955,7 @@ class StreamReceiveQueue:
 
     def next_message(self) -> Message | None:
         """Return the next prefetched message, if any, rotating through the ranges."""
-        pending = self.pending  # Repeating `_is_screening` saves a call per message.
+        pending = self.pending  # Repeating `is_screening` saves a call per message.
         if self.held.buffer or pending.blocked or pending.bound or pending.owed_messages:
             return next(iter(self.next_messages(1)), None)
         if not self._rotation or self.is_subscription_paused:
@@ -973,7 +973,7 @@ class StreamReceiveQueue:
 
     def next_messages(self, limit: int) -> list[Message]:
         """Return up to `limit` prefetched messages. Each range in turn gives as many as it has."""
-        if self._is_screening:
+        if self.is_screening:
             screened = self.peek(limit)
             self.take(screened)
             return screened

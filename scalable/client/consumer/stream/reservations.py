@@ -330,6 +330,11 @@ class StreamReservations:
             return "skipped"
         return None
 
+    @property
+    def affects_receive(self) -> bool:
+        """Whether `before_receive` may have something to do."""
+        return self.is_transactional or bool(self._outcomes) or self._last_abort != aborts.last
+
     def before_receive(self) -> None:
         """Apply the outcomes of transactions. The consumer calls this before it returns another message.
 
