@@ -30,6 +30,7 @@ from scalable.domain.errors import (
     Forbidden,
     HelloMissing,
     Internal,
+    LeaderUnreachable,
     NoLeader,
     NotLeader,
     PulsarUnavailable,
@@ -99,6 +100,7 @@ RETRIABLE_ERRORS = (
     WebSocketException,
     HelloMissing,  # The client, the network or the node stalled during the handshake.
     Internal,
+    LeaderUnreachable,
     NoLeader,
     NotLeader,
     PulsarUnavailable,
@@ -212,14 +214,16 @@ class ServiceAddress:
             raise ValueError(f"The token for {self.url} must not be sent to {node.url}.")
         return node
 
-    def socket_url(self, kind: str, resource: TopicName | NamespaceName | None, *suffix: str) -> str:
+    def socket_url(
+        self, kind: str, resource: TopicName | NamespaceName | None, *suffix: str, query: str = ""
+    ) -> str:
         """Build a URL such as `ws://host/ws/v2/scalable/lookup/tenant/namespace/topic`."""
         resource_names = resource.path.split("/") if resource else ()
         path = "/".join(quote(name, safe="") for name in (kind, *resource_names, *suffix))
 
         node = urlsplit(self.url)
         scheme = "wss" if node.scheme == "https" else "ws"
-        return urlunsplit((scheme, node.netloc, f"{node.path.rstrip('/')}{SOCKET_ROOT}/{path}", "", ""))
+        return urlunsplit((scheme, node.netloc, f"{node.path.rstrip('/')}{SOCKET_ROOT}/{path}", query, ""))
 
 
 def _parse_urls(url: Urls) -> tuple[str, ...]:
@@ -253,13 +257,20 @@ class ConnectionLost(ConnectionError):
     """
 
     def __init__(self, code: int, reason: str) -> None:
-        super().__init__(f"Connection lost: {reason or f'close code {code}'}")
         self.close_code = code
-        self._reason = reason
+        self._reason = reason or f"close code {code}"
+        super().__init__(f"Connection lost: {self._reason}")
 
     def __reduce__(self) -> tuple[type[ConnectionLost], tuple[int, str]]:
         """A process pool pickles the errors of its tasks."""
         return type(self), (self.close_code, self._reason)
+
+
+def describe_failure(error: Exception) -> str:
+    """Return the text of an error, for use in the message of another. A timeout may have no text."""
+    if isinstance(error, ConnectionLost):
+        return error._reason
+    return str(error) or ("timed out" if isinstance(error, TimeoutError) else type(error).__name__)
 
 
 class FrameOverLimit(Exception):
@@ -303,7 +314,7 @@ class SilentNodes:
 silent_nodes = SilentNodes()
 
 
-class _WatchedSocket(ClientConnection):
+class WatchedSocket(ClientConnection):
     """Pings, and aborts when nothing arrives for SILENCE_SECONDS.
 
     Any data counts, because a pong waits behind a large frame. While our pings wait behind one, or the node
@@ -351,14 +362,14 @@ class _Watchdog:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._sockets: set[_WatchedSocket] = set()
+        self._sockets: set[WatchedSocket] = set()
 
-    def add(self, socket: _WatchedSocket) -> None:
+    def add(self, socket: WatchedSocket) -> None:
         if not self._sockets:
             self._schedule()
         self._sockets.add(socket)
 
-    def remove(self, socket: _WatchedSocket) -> None:
+    def remove(self, socket: WatchedSocket) -> None:
         self._sockets.discard(socket)
         if not self._sockets:
             self._timer.cancel()
@@ -384,11 +395,13 @@ class Connection:
         socket: ClientConnection,
         resource: TopicName | NamespaceName | None,
         *,
+        node_url: str,
         on_lost: Callable[[], None],
         history: ObservedHistory | None = None,
     ) -> None:
         self._socket = socket
         self._resource = resource
+        self._node_url = node_url
         self._on_lost = on_lost
         self._history = history
         self.renews_token = False
@@ -488,7 +501,7 @@ class Connection:
     def _close_error(self, closed: ConnectionClosed) -> Exception:
         close_frame = closed.rcvd
         if close_frame is None:
-            return ConnectionLost(1006, "no close frame received")
+            return ConnectionLost(1006, f"{self._node_url}: no close frame received")
         if close_frame.code == CLOSE_TOPIC_DELETED:
             return TopicDeleted(topic=str(self._resource))
         if close_frame.code == CLOSE_TOO_BIG:
@@ -501,7 +514,9 @@ class Connection:
                 return last_error
         elif last_error is not None and close_frame.reason == last_error.code:
             return last_error
-        return ConnectionLost(close_frame.code, close_frame.reason)
+
+        reason = close_frame.reason or f"close code {close_frame.code}"
+        return ConnectionLost(close_frame.code, f"{self._node_url}: {reason}")
 
     async def close(self, *, final: bool = False) -> None:
         """Close the connection gracefully within a few seconds, ignoring errors."""
@@ -526,6 +541,7 @@ async def open_connection(
     kind: str,
     resource: TopicName | NamespaceName | None,
     *suffix: str,
+    query: str = "",
     hello: Hello,
     history: ObservedHistory | None = None,
     socket: ClientConnection | None = None,
@@ -539,8 +555,10 @@ async def open_connection(
 
     try:
         if socket is None:
-            socket = await _connect(address, address.socket_url(kind, resource, *suffix))
-        connection = Connection(socket, resource, on_lost=partial(address.mark_failed, url), history=history)
+            socket = await _connect(address, address.socket_url(kind, resource, *suffix, query=query))
+        connection = Connection(
+            socket, resource, node_url=url, on_lost=partial(address.mark_failed, url), history=history
+        )
         detach_in_children(connection, socket.transport)
         try:
             await connection.handshake(hello)
@@ -589,7 +607,7 @@ class _Opener:
                 return await attempt()
             except OSError as error:
                 self._failed_at = monotonic()
-                self._failure = str(error)
+                self._failure = describe_failure(error)
                 raise
 
 
@@ -600,7 +618,11 @@ async def _connect(address: ServiceAddress, url: str) -> ClientConnection:
     node_url = address.url
     headers = await authorization_headers(address.credentials)
     opener = _openers.setdefault((asyncio.get_running_loop(), node_url), _Opener())
-    return await opener.open(partial(_open_socket, address, node_url, url, headers))
+
+    try:
+        return await opener.open(partial(_open_socket, address, node_url, url, headers))
+    except (OSError, WebSocketException) as error:
+        raise ConnectionLost(1006, f"{node_url}: {describe_failure(error)}") from error
 
 
 async def _open_socket(
@@ -618,16 +640,16 @@ async def _open_socket(
             open_timeout=silent_nodes.open_timeout_seconds(node_url),
             close_timeout=CLOSE_TIMEOUT_SECONDS,
             ping_interval=None,
-            create_connection=_WatchedSocket,
+            create_connection=WatchedSocket,
         )
     except InvalidStatus as rejection:
-        raise _handshake_error(rejection) from rejection
+        raise handshake_error(rejection) from rejection
     except TimeoutError:
         silent_nodes.add(node_url)
         raise
 
     silent_nodes.discard(node_url)
-    cast("_WatchedSocket", socket).node_url = node_url
+    cast("WatchedSocket", socket).node_url = node_url
     return socket
 
 
@@ -711,7 +733,7 @@ async def _discard_socket(opening: asyncio.Task[ClientConnection | None]) -> Non
         await socket.close()
 
 
-def _handshake_error(rejection: InvalidStatus) -> Exception:
+def handshake_error(rejection: InvalidStatus) -> Exception:
     """Convert a rejected WebSocket upgrade to an exception."""
     status = rejection.response.status_code
     body = rejection.response.body
@@ -790,7 +812,7 @@ class Backoff:
         except TimeoutError as error:
             for backoff in (self, *others):
                 if backoff.last_error is not None:
-                    raise ConnectionLost(1006, str(backoff.last_error)) from error
+                    raise ConnectionLost(1006, describe_failure(backoff.last_error)) from error
             raise
 
     def next_seconds(self) -> float:

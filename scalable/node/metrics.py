@@ -111,6 +111,9 @@ CONSUMER_STALLS = Counter(
 )
 REDRIVEN = Counter("scalable_redriven_messages", "Dead letters that were published again.", registry=REGISTRY)
 SOCKETS = Gauge("scalable_sockets", "Open WebSockets.", ["socket"], registry=REGISTRY)
+RELAYED_SOCKETS = Gauge(
+    "scalable_relayed_sockets", "Consumers that this node relays to a topic's leader.", registry=REGISTRY
+)
 SOCKET_CLOSES = Counter(
     "scalable_socket_closes", "Closed WebSockets, by close code.", ["socket", "code"], registry=REGISTRY
 )

@@ -197,6 +197,13 @@ def get_certificate(scope: Mapping[str, Any]) -> bytes | None:
     return certificate
 
 
+def get_forwarded_identity(scope: Mapping[str, Any]) -> str | None:
+    """Return the signed identity in the handshake of a relayed WebSocket. It is not yet verified."""
+    if scope["type"] != "websocket":
+        return None
+    return _get_header(scope, b"x-scalable-forwarded").decode("latin-1") or None
+
+
 def is_unauthenticated(scope: MutableMapping[str, Any]) -> bool:
     """Return whether the headers alone show that authentication will fail.
 

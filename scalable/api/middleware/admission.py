@@ -7,7 +7,7 @@ from typing import Any
 
 from django.db import Error
 
-from scalable.api.core.authentication import get_bearer_token, get_certificate
+from scalable.api.core.authentication import get_bearer_token, get_certificate, get_forwarded_identity
 from scalable.api.core.errors import internal_error
 from scalable.api.core.request import CALLER_EXTENSION, is_probe
 from scalable.api.core.sessions import get_session_key, read_login
@@ -26,7 +26,7 @@ from scalable.node import callers, fairness, memory
 from scalable.node.connections import refresh_provider_keys
 from scalable.node.fairness import Caller, Metered
 from scalable.node.runtime import node
-from scalable.services.access import authorization, identity
+from scalable.services.access import authorization, identity, relays
 from scalable.services.access.authorization import rules
 
 REQUEST_BYTES = 8_192
@@ -103,7 +103,7 @@ class AdmissionMiddleware:
         try:
             if token is not None:
                 return _accept(identity.read_token(token))
-            if (certificate := get_certificate(scope)) is not None:
+            if (certificate := _find_certificate(scope)) is not None:
                 return _accept(identity.read_certificate(certificate))
         except ScalableError:
             return None
@@ -140,6 +140,14 @@ class AdmissionMiddleware:
         if len(self._sessions) > MAX_SESSIONS:
             self._sessions.popitem(last=False)
         return subject
+
+
+def _find_certificate(scope: Mapping[str, Any]) -> bytes | None:
+    """Return the caller's certificate, which another node may have forwarded. Raises Unauthenticated."""
+    signed = get_forwarded_identity(scope)
+    if signed is None:
+        return get_certificate(scope)
+    return relays.verifier.read(signed, node_id=node.id).certificate
 
 
 def _accept(claims: identity.Claims) -> Subject:

@@ -9,9 +9,9 @@ from scalable.api.core.errors import no_such_path
 from scalable.api.ws.core.consumer import Socket
 from scalable.api.ws.core.handshake import deny
 from scalable.api.ws.produce import ProducersSocket, ProduceSocket
+from scalable.api.ws.relay import RelayingControllerSocket
 from scalable.api.ws.sessions import (
     ConsumeSocket,
-    ControllerSocket,
     QueueSocket,
     ReservationSocket,
     TransactionSocket,
@@ -47,7 +47,7 @@ endpoints: list[Any] = [
     endpoint("producers", ProducersSocket),
     endpoint(f"consume/{TOPIC}/<str:subscription>", ConsumeSocket),
     endpoint(f"queue/{TOPIC}/<str:subscription>", QueueSocket),
-    endpoint(f"controller/{TOPIC}/<str:subscription>", ControllerSocket),
+    endpoint(f"controller/{TOPIC}/<str:subscription>", RelayingControllerSocket),
     endpoint(f"holds/{TOPIC}/<str:subscription>", ReservationSocket),
     endpoint("transactions", TransactionSocket),
 ]

@@ -107,11 +107,14 @@ class SubscriptionSocket(SessionSocket):
     def make_session(self) -> Session:
         subscription_name = self.scope["url_route"]["kwargs"]["subscription"]
         session = self.session_class(self, self.subject, self.topic, subscription_name)
-
-        # Behind a proxy, the address comes from a header.
-        host, _ = self.scope.get("client") or ("", 0)
-        session.address = host[:MAX_ADDRESS_LENGTH]
+        session.address = self.client_address
         return session
+
+    @property
+    def client_address(self) -> str:
+        """The client's IP address. Behind a proxy, it comes from a header."""
+        host, _ = self.scope.get("client") or ("", 0)
+        return str(host)[:MAX_ADDRESS_LENGTH]
 
     def welcome_fields(self) -> dict[str, object]:
         if not isinstance(self.session, StreamSession | QueueSession | ReservationSession):

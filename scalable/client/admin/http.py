@@ -176,7 +176,7 @@ class RestClient:
                 else:
                     retries_left -= 1
                 if nodes_left <= 0 or retries_left < 0:
-                    raise ConnectionLost(1006, f"{method} {path}: {error}") from error
+                    raise ConnectionLost(1006, f"{method} {url}{path}: {error}") from error
 
     def _send_authenticated(self, method: str, url: str, path: str, request: Json) -> httpx.Response:
         """Reuse the last token. If the server rejects it, repeat the request once with a new one."""
@@ -269,7 +269,9 @@ def decode_body(response: httpx.Response) -> Any:
     try:
         return load_json(response.content)
     except ValueError as error:
-        raise ConnectionLost(1006, f"HTTP {response.status_code} response is not valid JSON") from error
+        raise ConnectionLost(
+            1006, f"{response.url}: HTTP {response.status_code} response is not valid JSON"
+        ) from error
 
 
 def _parse_error_body(response: httpx.Response) -> Any:
@@ -288,7 +290,7 @@ def _to_exception(response: httpx.Response) -> Exception:
     body = _parse_error_body(response)
     if isinstance(body, dict) and body.get("code"):
         return error_from_json(body)
-    return ConnectionLost(1006, f"HTTP {response.status_code} without an error code")
+    return ConnectionLost(1006, f"{response.url}: HTTP {response.status_code} without an error code")
 
 
 def join_path(*parts: object) -> str:

@@ -164,7 +164,8 @@ class TransactionChannel:
                         logger.info("transaction request: %r; retrying", error)
                         await asyncio.sleep(requested_delay_seconds(error) + backoff.next_seconds())
         except TimeoutError:
-            raise ConnectionLost(1006, f"no node responded in {timeout_seconds:g} s") from None
+            problem = f"{self._address.url}: no node responded in {timeout_seconds:g} s"
+            raise ConnectionLost(1006, problem) from None
         raise ConnectionLost(1000, "the client was closed")
 
     async def _request_once(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:

@@ -64,6 +64,21 @@ class NotLeader(ScalableError):
     url: str
 
 
+class LeaderUnreachable(TemporaryFailure):
+    """Only a consumer that has asked for a relay gets this error. The SDK retries."""
+
+    code = "leader_unreachable"
+    message_template = "Node {node} cannot relay to the leader of {topic} at {url}: {problem}."
+    hint_template = (
+        "If this persists, check that the nodes reach each other at their SCALABLE_NODE_URL,"
+        " and have the same version and token secret."
+    )
+    topic: str
+    node: str
+    url: str
+    problem: str
+
+
 class NoLeader(TemporaryFailure):
     code = "no_leader"
     message_template = "Topic {topic} currently has no leader."

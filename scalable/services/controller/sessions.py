@@ -29,6 +29,7 @@ from scalable.domain.errors import (
     ConsumersIncompatible,
     NodeNotFound,
     NoLeader,
+    NotFound,
     ScalableError,
     SessionSuperseded,
     SubscriptionNotExclusive,
@@ -67,6 +68,14 @@ class Leadership:
     term: int
     url: str
     is_local: bool
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderNode:
+    """The node that leads a topic, with the URL that it has registered."""
+
+    node_id: uuid.UUID
+    url: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +150,19 @@ def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
     if revision is not None:  # The topic has a new leader.
         events.publish(events.TopicChanged(incarnation, str(name), revision))
     return Leadership(incarnation, lease.term, lease.url or "", lease.node_id == node_id)
+
+
+def find_leader(*, name: TopicName) -> LeaderNode | None:
+    """Return the live node that holds a topic's lease. None if there is no such node or topic."""
+    try:
+        incarnation = subscriptions.get_incarnation(name)
+    except NotFound:
+        return None
+
+    lease = controller.read_lease(incarnation, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
+    if not lease.alive or lease.node_id is None or lease.url is None:
+        return None
+    return LeaderNode(lease.node_id, lease.url)
 
 
 def orphaned_topics() -> list[TopicName]:

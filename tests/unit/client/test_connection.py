@@ -217,11 +217,11 @@ async def test_unknown_handshake_error_is_classified_by_status(status: int, fina
 
 async def test_unreachable_node_raises_connection_lost() -> None:
     url = f"http://127.0.0.1:{free_port()}"
-    with pytest.raises(ConnectionLost, match=r"refused|failed"):
+    with pytest.raises(ConnectionLost, match=f"{url}.*(refused|failed)"):
         await AsyncProducer(url, TOPIC, "token").start(timeout_seconds=1.5)
-    with pytest.raises(ConnectionLost, match=r"refused|failed"):
+    with pytest.raises(ConnectionLost, match=f"{url}.*(refused|failed)"):
         await AsyncStreamConsumer(url, TOPIC, "s", "token").start(timeout_seconds=1.5)
-    with Admin(url, "token") as admin, pytest.raises(ConnectionLost, match=r"refused|failed"):
+    with Admin(url, "token") as admin, pytest.raises(ConnectionLost, match=f"{url}.*(refused|failed)"):
         admin.get_topic(TOPIC)
 
 

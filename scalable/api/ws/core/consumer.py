@@ -49,6 +49,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.versions import VERSION
 from scalable.node import memory
+from scalable.node.connections import Credentials
 from scalable.node.runtime import node
 from scalable.node.watch.topics import verify_timeline
 from scalable.utils import log_context
@@ -125,6 +126,10 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
 
     def make_send_queue(self) -> SendQueue:
         return SendQueue()
+
+    async def identify(self) -> Credentials:
+        """Return the credentials of the handshake."""
+        return await authenticate(self.scope, permission=self.permission)
 
     def parse_path(self) -> None:
         """Parse the URL parameters. Raises InvalidName."""
@@ -227,7 +232,7 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         route["kwargs"] = decode_parameters(self.scope, route["kwargs"])
 
         try:
-            credentials = await authenticate(self.scope, permission=self.permission)
+            credentials = await self.identify()
             self.admit(credentials)
             log_context.set_actor(self.subject.role, self.subject.token_id)
             check_path(self.scope, route["kwargs"])
@@ -247,7 +252,8 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
             return
 
         try:
-            await self._handle_frame(text_data, bytes_data)
+            _check_size(text_data, bytes_data)
+            await self.handle_frame(text_data, bytes_data)
         except PROTOCOL_ERRORS as error:
             self.fail(error)
         except ScalableError as error:
@@ -255,11 +261,8 @@ class Socket(Lifetime, AsyncWebsocketConsumer):
         except Exception as error:
             self.fail(error)
 
-    async def _handle_frame(self, text: str | None, data: bytes | None) -> None:
-        size_bytes = _size_bytes(text, data)
-        if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES:
-            raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
-
+    async def handle_frame(self, text: str | None, data: bytes | None) -> None:
+        """Decode a frame, and pass it to its handler."""
         if text is None:
             if self.hello is None:
                 raise HelloMissing(limit_seconds=settings.SCALABLE_SOCKET_HELLO_SECONDS)
@@ -373,6 +376,12 @@ def _message(frame: str | bytes | CloseRequest) -> Message:
     if isinstance(frame, bytes):
         return {"type": "websocket.send", "bytes": frame}
     return {"type": "websocket.close", "code": frame.code, "reason": frame.reason}
+
+
+def _check_size(text: str | None, data: bytes | None) -> None:
+    size_bytes = _size_bytes(text, data)
+    if size_bytes > settings.SCALABLE_MAX_FRAME_BYTES:
+        raise FrameTooLarge(size_bytes=size_bytes, limit_bytes=settings.SCALABLE_MAX_FRAME_BYTES)
 
 
 def _size_bytes(text: str | None, data: bytes | None) -> int:

@@ -25,7 +25,9 @@ Send = Callable[[dict[str, Any]], Awaitable[None]]
 ORIGIN_PERMISSION = "cross-origin WebSocket"
 
 
-async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
+async def authenticate(
+    scope: Scope, *, permission: Permission, forwarded_certificate: bytes | None = None
+) -> Credentials:
     """Identify the client and load the ACLs needed to authorize it without another query.
 
     Raises InvalidParameter, Unauthenticated, ProviderUnavailable or Forbidden.
@@ -34,7 +36,7 @@ async def authenticate(scope: Scope, *, permission: Permission) -> Credentials:
     access_scope = AccessScope.from_path(scope["url_route"]["kwargs"])
 
     token = get_token(scope)
-    certificate = get_certificate(scope)
+    certificate = forwarded_certificate or get_certificate(scope)
     if token is not None or certificate is not None:
         subject = await identify(call=node.call, token=token, certificate=certificate)
         credentials = Credentials(subject, permission, access_scope)

@@ -57,7 +57,7 @@ class SendQueue:
         self, *, max_frames: int = DEFAULT_MAX_FRAMES, max_bytes: int = DEFAULT_MAX_BYTES, headroom: int = 0
     ) -> None:
         self._max_frames = max_frames
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._hard_frames = max_frames + headroom
 
         self._frames: deque[Entry] = deque()
@@ -76,7 +76,7 @@ class SendQueue:
 
     @property
     def has_capacity(self) -> bool:
-        return len(self._frames) < self._max_frames and self._bytes < self._max_bytes
+        return len(self._frames) < self._max_frames and self._bytes < self.max_bytes
 
     @property
     def close_request(self) -> CloseRequest | None:

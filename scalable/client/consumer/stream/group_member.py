@@ -53,7 +53,6 @@ from scalable.client.connection import (
     SpareSocket,
     error_from_frame,
     logger,
-    open_connection,
     race,
     run_with_retries,
 )
@@ -63,6 +62,7 @@ from scalable.client.consumer.options import ConsumerOptions
 from scalable.client.consumer.reservation_sender import ReservationSender
 from scalable.client.consumer.stream.announcer import Announcer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
+from scalable.client.consumer.stream.leader_route import LeaderRoute
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.consumer.stream.reservations import StreamReservations
 from scalable.client.consumer.stream.waits import CHECK_SECONDS
@@ -72,6 +72,7 @@ from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
     ConsumerStalled,
     GenerationSuperseded,
+    LeaderUnreachable,
     NotLeader,
     SegmentNotOwned,
     SessionSuperseded,
@@ -129,9 +130,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         options: ConsumerOptions,
     ) -> None:
         super().__init__(address, topic, subscription, serializer, options)
-        self._controller_address = address
-        self._leader_url: str | None = None
-        """The node to which the last attempt to connect was redirected."""
+        self._route = LeaderRoute(address, self._membership)
         self._task: asyncio.Task[None] | None = None
         self._session_state = SessionState.OPEN
         self._is_registered = asyncio.Event()
@@ -411,34 +410,17 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         Every other end raises an error, on which `run_with_retries` decides whether to connect again. If the
         node is not the leader, the next attempt goes to the node that it has named.
         """
-        hello = self._membership.hello()
-        address = self._address.at(self._leader_url)
-        self._leader_url = None  # A redirect counts for one attempt, because that leader may fail.
-
-        try:
-            connection = await open_connection(
-                address,
-                "controller",
-                self.topic,
-                self.subscription,
-                hello=hello,
-                history=self._membership.history,
-            )
-        except NotLeader as redirect:
-            self._leader_url = redirect.url
-            raise
-
-        self._controller_address = address
+        connection = await self._route.connect()
         self._session_state = SessionState.OPEN
         self._is_registered.clear()
 
         try:
             if self._must_register():
-                await self._register_and_serve(connection, address)
+                await self._register_and_serve(connection)
             else:
                 await race(self._receive_frames(connection), self._leave_after_flush(connection))
         except NotLeader as redirect:
-            self._leader_url = redirect.url
+            self._route.follow(redirect)
             raise
         except ConnectionLost as lost:
             # Without the server's confirmation, the leave must be repeated at the next leader.
@@ -459,7 +441,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             return True
         return self._state is State.FLUSHING and not self._receive_queue.pending.is_confirmed
 
-    async def _register_and_serve(self, connection: Connection, address: ServiceAddress) -> None:
+    async def _register_and_serve(self, connection: Connection) -> None:
         """Register, and run the loops that share the connection until one of them ends or fails."""
         await connection.send(self._registration())
 
@@ -474,7 +456,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         # On the first start, open a socket for reading while the leader registers. A fetcher can take it
         # over.
         if self._membership.incarnation is None:
-            loops.append(self._spare.offer(address, "consume", self.topic, self.subscription))
+            loops.append(self._spare.offer(self._route.address, "consume", self.topic, self.subscription))
         await race(*loops)
 
     async def _receive_frames(self, connection: Connection) -> None:
@@ -484,6 +466,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             frame = await connection.receive()
             if isinstance(frame, Assignment):
                 self._backoff.reset()
+                self._route.reset()
                 self._on_assignment(frame)
                 self._is_registered.set()
             elif isinstance(frame, Lease):
@@ -514,8 +497,10 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._notify()
             raise error
 
-        # A release can race with a reassignment, and every node but one redirects to the leader.
-        is_expected = isinstance(error, GenerationSuperseded | SegmentNotOwned | NotLeader)
+        # A release can race with a reassignment, and the next connection looks for the leader again.
+        is_expected = isinstance(
+            error, GenerationSuperseded | SegmentNotOwned | NotLeader | LeaderUnreachable
+        )
         logger.log(logging.DEBUG if is_expected else logging.WARNING, "consumer %s: %s", self.name, error)
 
     def _on_lease(self, lease: Lease) -> None:
@@ -680,7 +665,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             return
 
         fetcher = StreamFetcher(
-            NodeRoute(url, lambda: self._controller_address),
+            NodeRoute(url, lambda: self._route.address),
             self._membership,
             receive_queue=self._receive_queue,
             prefetch=self._prefetch,
