@@ -108,7 +108,9 @@ def test_resumed_producer_yields_only_to_an_earlier_standby(
     assert acquire(WAITING, acquire(WAITING)).epoch is None
 
 
-def test_remembered_offsets_do_not_bypass_a_lease(topic: TopicRecord, first: RawClient, admin: Admin) -> None:
+def test_lease_of_a_segment_refuses_a_rest_publish(
+    topic: TopicRecord, first: RawClient, admin: Admin
+) -> None:
     enter(first, SHARED, PARENT)
     for number in range(3):
         send(first, single_entry(b"shared", number), number)
@@ -180,6 +182,7 @@ def test_fenced_producer_cannot_take_the_children(topic: TopicRecord, settings: 
         acquire("new", child)
 
 
+@pytest.mark.core
 def test_database_refuses_a_replaced_holder_even_after_its_successor_has_left(topic: TopicRecord) -> None:
     applicant = Applicant(FENCING, None, "role", "p", "p", None)
     old, new = (producers.acquire(incarnation=topic.incarnation, applicant=applicant) for _ in range(2))

@@ -6,8 +6,11 @@ import pytest
 
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.services.access import grants, users
+from scalable.services.subscriptions.lifecycle import create_subscription
+from scalable.services.subscriptions.roles import adopt
 from scalable.utils import prepared
 from tests.support.rest.client import NAMESPACE, Rest, snapshot_rows
 from tests.support.rest.endpoints import ENDPOINTS
@@ -92,6 +95,13 @@ def test_owner_shares_a_subscription_but_cannot_leave_it() -> None:
     assert billing.error("POST", f"{BILLING}/skip") == FORBIDDEN
 
 
+@pytest.mark.core
+def test_stranger_cannot_add_itself_to_a_subscription() -> None:
+    Rest("billing").call("PUT", BILLING)
+    assert Rest("stranger").error("PUT", f"{BILLING}/roles", ["billing", "stranger"]) == FORBIDDEN
+    assert roles() == ["billing"]
+
+
 def test_administrator_reserves_a_subscription_for_a_role() -> None:
     Rest().call("PUT", f"{BILLING}?type=CHECKPOINT&role=billing")
     assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN
@@ -106,6 +116,17 @@ def test_subscription_without_roles_is_closed_until_it_is_given() -> None:
     assert roles() == []
     Rest().call("PUT", f"{BILLING}/roles", ["billing"])
     assert Rest("billing").call("PUT", f"{BILLING}/checkpoint", checkpoint()).status_code == 200
+
+
+@pytest.mark.core
+def test_peers_roles_do_not_replace_those_given_meanwhile() -> None:
+    name = TopicName.resolve("orders")
+    without_roles = create_subscription(name=name, subscription="billing", kind=SubscriptionType.STREAM)
+    Rest().call("PUT", f"{BILLING}/roles", ["billing"])
+
+    adopt(name, without_roles, ["stranger"])
+
+    assert roles() == ["billing"]
 
 
 def test_subscription_from_before_roles_is_open_to_every_consumer() -> None:

@@ -9,6 +9,7 @@ from scalable.domain.errors import NoLeader, TermSuperseded, TopicNotFound
 from scalable.metadata.clock import seconds_from_now
 from scalable.models import ConsumerRegistration, Node
 from scalable.services.controller import sessions as controller
+from tests.support.locks import race
 from tests.support.services.consumer_group import URL, Group, elect_leader, new_node
 from tests.support.topology import make_topic, topic_name
 
@@ -77,6 +78,20 @@ def test_old_term_stays_superseded_when_its_node_leads_again(settings: Settings)
     with pytest.raises(TermSuperseded):
         old_term.leave("a")
     assert new_term.owned("a")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_write_during_a_takeover_waits_and_is_refused(settings: Settings) -> None:
+    group = Group(make_topic())
+    group.join("a")
+    subscription_id = group.subscription_id
+    expire_heartbeat(group.leader.node_id, settings)
+
+    def remove_as_old_leader() -> None:
+        controller.remove_consumers(leader=group.leader, subscription_id=subscription_id, consumers=["a"])
+
+    assert race(lambda: elect_leader(group.topic), remove_as_old_leader) == "term_superseded"
+    assert ConsumerRegistration.objects.filter(name="a").exists()
 
 
 def test_unregistered_node_cannot_lead() -> None:

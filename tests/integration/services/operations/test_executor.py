@@ -6,7 +6,7 @@ import pytest
 
 from scalable.domain.errors import OperationNotAbortable
 from scalable.domain.operations import OperationKind, Outcome, Phase
-from scalable.metadata.operations import read
+from scalable.metadata.operations import read, take_lease
 from scalable.services.operations import requests as operation_requests
 from scalable.services.operations.executor import ProbePoint, drive_operation
 from scalable.services.subscriptions import lifecycle as subscriptions
@@ -87,6 +87,20 @@ def test_superseded_worker_changes_nothing(kind: OperationKind, phase: Phase, po
     assert topics.get_topic(name=topic.name) == seen[0]
     assert read(operation.operation_id).outcome is Outcome.SUCCEEDED
     assert_consistent(topic, messages)
+
+
+def test_worker_is_fenced_before_its_successor_has_done_anything() -> None:
+    topic = make_topic()
+    operation = request(OperationKind.SPLIT, topic)
+
+    def take_over() -> None:
+        expire_lease(operation)
+        assert take_lease(operation.operation_id, runner="second", seconds=600)
+
+    interrupted(operation, Phase.COMMITTED, ProbePoint.BEFORE_EFFECT, take_over)
+
+    assert read(operation.operation_id).phase is Phase.PLANNED
+    assert topics.get_topic(name=topic.name).epoch == topic.epoch
 
 
 @pytest.mark.parametrize(("kind", "phase", "point"), POINTS_OUTSIDE_TRANSACTIONS)

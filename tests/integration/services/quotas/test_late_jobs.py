@@ -224,6 +224,7 @@ def test_ttl_counts_from_the_delivery_time(topic: TopicRecord, dispatched: bool)
     assert (size(topic), counts()) == (0, (0, 2 if dispatched else 3, 0))
 
 
+@pytest.mark.core
 def test_delayed_message_waits_for_the_first_queue(topic: TopicRecord) -> None:
     delete_subscription(name=topic.name, subscription="jobs")
     set_retention(topic, 1)

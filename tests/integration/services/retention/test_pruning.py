@@ -36,7 +36,7 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch
 from scalable.storage.registry import SegmentStorage, override_storage
 from scalable.storage.types import CursorBacklog, SegmentKey
-from tests.support.locks import wait_for_lock_waiters
+from tests.support.locks import race, wait_for_lock_waiters
 from tests.support.services.aged_topics import (
     FOREVER,
     acknowledge,
@@ -252,6 +252,12 @@ def test_concurrent_subscription_prevents_pruning() -> None:
     topic = split_topic()
     pruned = pruning.prune_topic(incarnation=topic.incarnation, probe=lambda: subscribe(topic))
     assert (pruned, retained_ids(topic), len(read_all(topic))) == ((), {0, 1, 2}, 3)
+
+
+def test_pruning_waits_for_an_uncommitted_subscription() -> None:
+    topic = split_topic()
+    pruned = race(lambda: subscribe(topic), lambda: prune(topic))
+    assert (pruned, len(read_all(topic))) == ((), 3)
 
 
 def test_concurrent_backward_seek_prevents_pruning() -> None:

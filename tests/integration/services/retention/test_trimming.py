@@ -76,6 +76,37 @@ def test_key_ranges_and_checkpoints_limit_trimming() -> None:
     assert trim(topic) == 5
 
 
+def test_subscription_without_a_cursor_keeps_the_whole_segment(storage: SegmentStorage) -> None:
+    topic = split_topic(messages=3)
+    subscribe(topic, "done")
+    acknowledge(topic, 3, cursor="done")
+    subscribe(topic, "unknown")
+    storage.delete_cursor(SegmentKey(topic.incarnation, 0), subscription="unknown")
+
+    assert trim(topic) == 0
+    assert retention.prune_topic(incarnation=topic.incarnation) == ()
+
+
+def test_unfinished_job_between_finished_ones_is_kept(storage: SegmentStorage) -> None:
+    topic = filled(batches=3)
+    subscribe(topic, kind=SubscriptionType.QUEUE)
+    key = SegmentKey(topic.incarnation, 0)
+    storage.acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 1), (2, 3)])
+
+    assert trim(topic) == 3
+
+    claimed = storage.claim(
+        key,
+        subscription="s",
+        consumer="a",
+        session="a",
+        max_messages=10,
+        max_bytes=10_000,
+        lease_seconds=HOUR,
+    )
+    assert [batch.base_offset for batch in claimed.batches] == [1]
+
+
 def test_messages_are_kept_for_first_subscriber() -> None:
     topic = filled()
     assert trim(topic) == 0

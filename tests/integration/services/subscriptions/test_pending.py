@@ -7,7 +7,7 @@ import pytest
 from django.db import connection, connections
 
 from scalable.domain.errors import ConsumersIncompatible, PositionInvalid
-from scalable.domain.keyspace import key_hash
+from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.subscriptions.pending import (
     Attempt,
     Holding,
@@ -28,7 +28,7 @@ from tests.support.services.aged_topics import split
 from tests.support.services.pending import block_keys
 from tests.support.services.pending_keys import KEYS, Consumers, X
 from tests.support.services.subscriptions import backlog
-from tests.support.storage import append_batches
+from tests.support.storage import LOW, append_batches
 from tests.support.values import non_null
 
 pytestmark = [pytest.mark.core, pytest.mark.django_db]
@@ -62,6 +62,19 @@ def test_key_restarts_at_its_oldest_message_after_its_holder_leaves(group: Consu
     group.join("a")
     assert group.sync(member_epoch=epoch, holdings=[Holding(X, None)], acknowledged=[(X, (0, 0))]).is_fenced
     assert group.claim() == [0, 2, 4]
+
+
+def test_claim_takes_a_parents_messages_before_lower_offsets_of_its_child(group: Consumers) -> None:
+    split(group.topic, 0)
+    group.leave_x_behind(Holding(X, None))
+
+    child_id = 1 if LOW.contains(segment_hash(X)) else 2
+    payload = batch.encode_batch([batch.Record("x", b"")] * 3, published_at_ms=0)
+    append_batches(get_storage(), group.key(child_id), [payload], producer=None)
+    group.sync(records=[Record((child_id, offset), group.generation(child_id), X) for offset in range(3)])
+
+    (claim,) = group.sync(max_messages=4).claims
+    assert claim.locations == [(0, 0), (0, 2), (0, 4), (child_id, 0)]
 
 
 def test_repeated_request_is_stored_once_and_a_late_one_never(group: Consumers) -> None:

@@ -233,6 +233,7 @@ def test_cumulative_hold_cannot_pass_another() -> None:
             source.hold(begin(), {0: offset})
 
 
+@pytest.mark.core
 def test_abort_completes_a_handover_and_fences_the_old_deliveries() -> None:
     source = Input("STREAM")
     transaction_id = source.hold(begin(), {0: 0, 1: 0})

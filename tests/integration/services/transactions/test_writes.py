@@ -33,7 +33,7 @@ from tests.support.services.transactions import begin, expire
 from tests.support.storage import in_threads
 from tests.support.topology import make_topic, read_all
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
 
 @pytest.fixture

@@ -1,6 +1,15 @@
 """What a consumer does while a request is in flight takes precedence over the response."""
 
-from scalable.domain.subscriptions.pending import Claim, PendingMessages, Record, SyncResponse, Verdict
+import pytest
+
+from scalable.domain.subscriptions.pending import (
+    BlockedKeys,
+    Claim,
+    PendingMessages,
+    Record,
+    SyncResponse,
+    Verdict,
+)
 
 ALICE, BOB = 1, 2
 
@@ -17,3 +26,22 @@ def test_claim_that_would_skip_a_message_given_back_lapses() -> None:
 
     assert pending.on_response(response, now=0) == [unrelated]
     assert pending.decide(ALICE) is Verdict.SET_ASIDE
+
+
+@pytest.mark.parametrize(
+    ("claims", "keys"),
+    [([Claim(ALICE, [(0, 3)], is_complete=True)], None), ([], BlockedKeys())],
+    ids=["complete claim", "no blocked keys"],
+)
+def test_key_stays_blocked_behind_a_message_just_set_aside(
+    claims: list[Claim], keys: BlockedKeys | None
+) -> None:
+    pending = PendingMessages()
+    request = pending.start_request([], max_messages=0, now=0)
+    pending.on_response(SyncResponse(request_id=request.request_id, keys=BlockedKeys(foreign=[ALICE])), now=0)
+
+    request = pending.start_request([], max_messages=10, now=1)
+    pending.set_aside(Record((0, 5), generation=1, key_id=ALICE))
+    pending.on_response(SyncResponse(request_id=request.request_id, claims=claims, keys=keys), now=1)
+
+    assert pending.decide(ALICE) is not Verdict.DELIVER

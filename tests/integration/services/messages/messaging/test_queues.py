@@ -28,7 +28,7 @@ from scalable.services.subscriptions.cursors import AtTime
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
-from scalable.storage.types import Claimant, ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
+from scalable.storage.types import ClaimAck, Claimant, ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
 from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.services.aged_topics import split
@@ -280,6 +280,21 @@ def test_backward_seek_redelivers_and_rejects_old_acks() -> None:
         worker.acknowledge(0, incarnation=before.incarnation)
     worker.acknowledge(0, 1, 2, incarnation=again.incarnation)
     assert worker.claim().drained
+
+
+@pytest.mark.core
+def test_grouped_ack_from_before_a_seek_leaves_the_redelivered_message() -> None:
+    topic = make_topic(segments=1)
+    worker = Worker(topic, create_queue(topic))
+    append(topic, 0, "job")
+    stale = ClaimAck(0, worker.claim().incarnation, [(0, 1)])
+    seek.seek(name=topic.name, subscription="q", start=AtTime(0))
+    assert offsets(worker.claim()) == [0]
+
+    errors = queues.acknowledge_all(subscription=worker.subscription, acks=[stale])
+
+    assert get_backlog(get_storage(), SegmentKey(topic.incarnation, 0), subscription="q") == 1
+    assert isinstance(errors[0], CursorReset)
 
 
 @pytest.mark.parametrize("recreated", ["topic", "subscription"])
