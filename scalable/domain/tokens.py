@@ -98,7 +98,10 @@ def judge_expiry(token: TokenRecord, *, has_successor: bool, now_ms: int) -> Fin
         token.token_id,
         validity,
         name=f"A token that the role {token.role} uses",
-        fix=f"Give a new token to every process of the application. Then revoke {token.token_id}.",
+        fix=(
+            "Give a new token to every process of the application."
+            f" Then revoke {token.token_id}, but keep any tokens that it has issued."
+        ),
         details={"role": token.role, "tokenId": token.token_id},
         now_ms=now_ms,
     )

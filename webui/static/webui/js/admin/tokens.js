@@ -53,8 +53,8 @@ export function showTokens(element) {
         sort: "expires",
         cell: (token) => (token.expiresAtMs ? timestamp(token.expiresAtMs) : "Never"),
       },
-      { label: "Created", sort: "created", cell: (token) => timestamp(token.createdAtMs) },
-      { label: "Created by", cell: origin },
+      { label: "Created", sort: "created", priority: 1, cell: (token) => timestamp(token.createdAtMs) },
+      { label: "Created by", priority: 1, cell: origin },
       { label: "Actions", numeric: true, cell: (token) => !token.revokedAtMs && tokenButtons(token) },
     ],
     async load(query) {
@@ -89,7 +89,7 @@ function tokenButtons(token) {
 /** @param {Api.TokenInfo} token */
 function lastUse({ lastUsedAtMs, lastRefusedAtMs }) {
   return [
-    lastUsedAtMs ? timestamp(lastUsedAtMs) : h("span", { class: "muted" }, "None recorded"),
+    lastUsedAtMs ? ["Used ", timestamp(lastUsedAtMs)] : h("span", { class: "muted" }, "None recorded"),
     lastRefusedAtMs && h("div", { class: "muted small" }, "Refused ", timestamp(lastRefusedAtMs)),
   ];
 }
