@@ -86,9 +86,10 @@ class RenewingContext(ssl.SSLContext):
                 loaded = self._loaded = self._read(is_renewal=True)
                 logger.info("Loaded the changed TLS files %s", self.files)
         except (OSError, ValueError) as error:
-            if str(error) != loaded.error:
-                logger.warning("Cannot load %s (%s). The earlier version stays in use", self.files, error)
-            loaded = self._loaded = loaded._replace(error=str(error))
+            reason = _explain(error)
+            if reason != loaded.error:
+                logger.warning("Cannot load %s (%s). The earlier version stays in use", self.files, reason)
+            loaded = self._loaded = loaded._replace(error=reason)
         return loaded
 
     def _read(self, *, is_renewal: bool) -> Loaded:
@@ -97,3 +98,9 @@ class RenewingContext(ssl.SSLContext):
         if is_renewal and self._check_renewal:
             self._check_renewal(chain_pem)
         return Loaded(self._load(), chain_pem, version)
+
+
+def _explain(error: Exception) -> str:
+    if isinstance(error, ssl.SSLError) and "PEM lib" in str(error):  # OpenSSL says no more than that.
+        return "a file is incomplete, encrypted or not in PEM format"
+    return str(error)

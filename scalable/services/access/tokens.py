@@ -85,6 +85,8 @@ def _sign(token_id: str, role: str, expires_at_seconds: int | None) -> IssuedTok
     expires_at_ms = None
     if expires_at_seconds is not None:
         claims["exp"] = expires_at_seconds
+        # A peer needs the lifetime for its warning. With `iat`, a clock set back would invalidate the token.
+        claims["ttl"] = expires_at_seconds - int(time.time())
         expires_at_ms = expires_at_seconds * 1000
     return IssuedToken(token_id, role, authorization.sign(claims), expires_at_ms)
 

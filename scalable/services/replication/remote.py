@@ -68,12 +68,16 @@ class PeerConnection:
 
 
 def read_token_validity(peer: PeerRecord) -> Validity | None:
-    """Return None if the token states no expiry. Without a time of issue, it starts when it was saved."""
+    """Return None if the token states no expiry. If its lifetime is unknown, it starts when it was saved."""
     try:
         # Only the peer can verify the signature, and it did so before the token was saved.
         claims = jwt.decode(peer.token.reveal(), options={"verify_signature": False})
+        expires_at_ms = round(float(claims["exp"]) * 1000)
+        if "ttl" in claims:
+            return Validity(expires_at_ms - round(float(claims["ttl"]) * 1000), expires_at_ms)
+
         starts_at_ms = round(float(claims["iat"]) * 1000) if "iat" in claims else peer.updated_at_ms
-        return Validity(starts_at_ms, round(float(claims["exp"]) * 1000))
+        return Validity(starts_at_ms, expires_at_ms)
     except (CredentialUnreadable, jwt.InvalidTokenError, KeyError, OverflowError, TypeError, ValueError):
         return None
 

@@ -19,14 +19,18 @@ from scalable.domain.subscriptions import blocked_keys
 from scalable.domain.timelines import LostRange
 from scalable.metadata import losses, operations
 from scalable.metadata.clock import database_now
-from scalable.models import Namespace, Node, Operation, Subscription, TopicStats
+from scalable.models import Namespace, Node, Operation, Peer, Subscription, TopicStats
+from scalable.models.credentials import Credential
 from scalable.services import quotas, retention
+from scalable.services.access.authorization import mint_token
 from scalable.services.controller.sessions import report_disconnected
 from scalable.services.diagnosis import runs
+from scalable.services.replication.peers import set_peer
+from scalable.services.replication.remote import PeerConnection
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from tests.support.replication import KEYS, TOPIC, Link, Message, Site, by_key
+from tests.support.replication import KEYS, PEER_ROLE, TOPIC, Link, Message, Site, by_key
 from tests.support.rest.client import NAMESPACE, ROOT, Rest, complete_operation, drive
 from tests.support.scaling import evaluate_at_rate
 from tests.support.services.aged_topics import set_retention
@@ -473,6 +477,19 @@ def test_stopped_link_resumes_once_its_reason_is_corrected(operator: Operator) -
     operator.link.take_over()
     operator.replicate()
     assert operator.diagnose("replication") == []
+
+
+def test_expired_token_is_critical_from_its_refusal_until_it_is_replaced(operator: Operator) -> None:
+    Peer.objects.update(token=Credential.encrypt(mint_token(role=PEER_ROLE, ttl_seconds=-3_600)))
+    assert operator.diagnose("credential") == []
+
+    operator.produce()
+    operator.replicate()
+    assert operator.expect("credential", "peer_token_expired", "save the peer")["severity"] == "critical"
+
+    set_peer(name="west", connection=PeerConnection(operator.west.url, mint_token(role=PEER_ROLE)))
+    operator.link.take_over()
+    assert operator.diagnose("credential") == []
 
 
 # Scaling

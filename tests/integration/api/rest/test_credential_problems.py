@@ -17,9 +17,10 @@ from pytest_django.fixtures import Settings
 from scalable.metadata.certificates import write_statuses
 from scalable.metadata.controller import write_heartbeat
 from scalable.metadata.replication import peers
-from scalable.models import Node, WebhookDelivery
+from scalable.models import Node, Peer, WebhookDelivery
 from scalable.node import certificates
 from scalable.node.cluster_metrics import expiry_metrics
+from scalable.services.access.tokens import issue_token
 from scalable.wire.certificates import TlsFiles
 from scalable.wire.transport import client_context
 from tests.support.certificates import Authority, Issued
@@ -82,6 +83,14 @@ def test_token_without_a_time_of_issue_starts_when_it_is_saved(rest: Rest, runs:
 
     runs.find(at_seconds=9.1 * DAY_SECONDS)
     assert list_problems(rest)
+
+
+def test_saving_the_same_token_again_does_not_end_the_warning(rest: Rest, runs: Runs) -> None:
+    save_peer(issue_token(role="east", actor="test", ttl_seconds=10 * DAY_SECONDS).token)
+    Peer.objects.update(updated_at=F("updated_at") + timedelta(days=9.2))
+    runs.find(at_seconds=9.3 * DAY_SECONDS)
+
+    assert list_problems(rest) == [("peer_token_expiring", "warning")]
 
 
 def test_only_superusers_and_unscoped_webhooks_get_the_problem(rest: Rest, runs: Runs) -> None:
@@ -187,6 +196,7 @@ def test_unusable_renewal_is_reported_if_it_lasts(
     assert list_problems(rest) == []
     runs.find(at_seconds=30)
     assert list_problems(rest) == [("certificate_unusable", "warning")]
+    assert ("a file is incomplete" in str(rest.json(PROBLEMS))) == (fault == "half-written")
 
     authority.issue("node", later=timedelta(days=0.5))
     report()
