@@ -23,6 +23,7 @@ from scalable.utils.servers import ServerUnusable, check_valkey
 from scalable.utils.valkey import ValkeyUrl
 from tests.support.certificates import LOCAL, Authority, mount_secret
 from tests.support.processes import LiveNode, ProcessFactory
+from tests.support.values import non_null
 from tests.support.waiting import wait_until
 from tests.system.deploy.programs import is_listening
 
@@ -150,7 +151,7 @@ async def test_clients_reconnect_with_renewed_certificates(
             await channel_layer.send(["key"], origin="test")
             server.stop()
 
-    await get_channel_layer(channel_layer.ALIAS).flush()
+    await non_null(get_channel_layer(channel_layer.ALIAS)).flush()
 
 
 @pytest.mark.expected_errors(VALKEY_OUTAGE, "No master found", "TimeoutError")
