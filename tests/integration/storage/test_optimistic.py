@@ -8,16 +8,19 @@ import pytest
 from django.db import connection
 from msgspec.structs import replace
 
-from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated
+from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, TopicLeased
 from scalable.domain.keyspace import FULL_RANGE
+from scalable.domain.producers import AccessMode, Applicant
 from scalable.metadata.timelines import current_timeline
 from scalable.node.database import LoopConnection
+from scalable.services import producers
 from scalable.storage.postgres.appends import Refusal, validate_batches
 from scalable.storage.postgres.optimistic import OptimisticAppends
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendOutcome, AppendRequest, AppendResult, LogLocked, SegmentKey
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import HIGH, LOW, batch, create_store, delayed, fresh_key, sequences, unnumbered
+from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
 
 pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
@@ -219,6 +222,19 @@ async def test_changed_producer_gets_current_state(node: Node, statement: str) -
     state = "SELECT expiry, used_at > now() - '1 h'::interval FROM segment_producer WHERE role = 'shop'"
     assert node.execute(state).fetchall() == [("idle", True)]
     assert await node.append(batch(4, 6)) == [AppendResult(4, True)]
+
+
+async def test_remembered_offsets_do_not_bypass_a_lease(node: Node) -> None:
+    topic = await run_sync(make_topic, segments=1)
+    node.key = SegmentKey(topic.incarnation, 0)
+    await node.append(batch(0, 1))
+    assert (await node.append(batch(1, 2)), node.calls) == (new(1), [OPTIMISTIC])
+
+    applicant = Applicant(AccessMode.EXCLUSIVE, None, "role", "exclusive", "exclusive", None)
+    await run_sync(producers.acquire, incarnation=topic.incarnation, applicant=applicant)
+
+    assert isinstance(await node.append(batch(2, 3)), TopicLeased)
+    assert await run_sync(sequences, get_storage(), node.key) == [0, 1]
 
 
 async def test_time_never_decreases_after_the_clock_is_set_back(node: Node) -> None:
