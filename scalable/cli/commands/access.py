@@ -258,7 +258,7 @@ def _show(invocation: Invocation, issued: rest.IssuedToken) -> None:
 @click.option("--descending", is_flag=True, help="Reverse the order of --sort.")
 @limit_option
 @with_admin
-def list_tokens(invocation: Invocation, admin: Admin, limit: int | None, **criteria: Any) -> None:
+def list_tokens(invocation: Invocation, admin: Admin, /, limit: int | None, **criteria: Any) -> None:
     """List issued tokens and their last use, without their secrets."""
     rows = fetch_all(lambda size, offset: admin.list_tokens(**criteria, limit=size, offset=offset), limit)
     invocation.output.rows([_row(token) for token in rows], TOKEN_COLUMNS, empty="No tokens.")
