@@ -20,12 +20,12 @@ from django.db.models import (
     Value,
 )
 from django.db.models.fields.json import KeyTextTransform
-from django.db.models.functions import Cast, Concat, Replace
+from django.db.models.functions import Cast, Concat
 
 from scalable.domain.attached import TENANT_PREFIX
 from scalable.domain.diagnosis import SUBSCRIPTION_SUBJECT
-from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
 from scalable.metadata import stats
+from scalable.metadata.dead_letters import name_dead_letter_topic
 from scalable.models import Problem, Subscription, Topic
 
 _SORT_COLUMNS = {
@@ -35,14 +35,6 @@ _SORT_COLUMNS = {
     "lag": "lag_ms",
     "deadLetters": "dead_letters",
 }
-
-
-def name_dead_letter_topic(column: type[F]) -> Concat:
-    """Return a subscription's `dead_letters.default_topic` in SQL. Pass `OuterRef` in a subquery."""
-    subscription = Replace(column("name"), Value("/"), Value("_"), output_field=TextField())
-    return Concat(
-        column("topic__name"), Value("-"), subscription, Value(TOPIC_SUFFIX), output_field=TextField()
-    )
 
 
 class ApplicationFilter(NamedTuple):

@@ -29,8 +29,7 @@ from scalable.domain.subscriptions.dead_letters import (
     TOPIC_SUFFIX,
     list_default_names,
 )
-from scalable.metadata.applications import name_dead_letter_topic
-from scalable.metadata.stats import count_consumers
+from scalable.metadata.dead_letters import name_dead_letter_topic
 from scalable.models import (
     Namespace,
     Peer,
@@ -109,17 +108,6 @@ def describe_subscriptions(incarnations: Collection[int]) -> defaultdict[int, li
         )
         by_topic[incarnation].append(description)
     return by_topic
-
-
-def list_consumed(incarnations: Collection[int]) -> defaultdict[int, set[str]]:
-    """Return the names of the subscriptions that have consumers, by topic."""
-    rows = Subscription.objects.filter(topic_id__in=incarnations)
-    consumers = count_consumers(rows.values_list("pk", flat=True), incarnations)
-
-    names = defaultdict(set)
-    for incarnation, name in rows.filter(pk__in=list(consumers)).values_list("topic_id", "name"):
-        names[incarnation].add(name)
-    return names
 
 
 def record_advance(subscription_id: int, advance: Advance) -> None:

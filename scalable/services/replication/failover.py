@@ -33,6 +33,8 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import failover as facts
 from scalable.metadata.replication import sources
 from scalable.metadata.replication.failover import SourceStatus
+from scalable.metadata.stats import count_consumers
+from scalable.metadata.subscriptions import list_for_topics
 from scalable.services import audit, quotas
 from scalable.services.access import authorization
 from scalable.services.access.authorization import visible_scopes
@@ -118,7 +120,7 @@ def _check_topics(
     incarnations = {status.incarnation for status in statuses}
     settings = facts.read_settings(incarnations)
     subscriptions = facts.describe_subscriptions(incarnations)
-    consumed = facts.list_consumed(incarnations)
+    consumed = _list_consumed(incarnations)
     reached_limits = quotas.find_reached_limits(incarnations)
     rules = authorization.rules.refresh()
 
@@ -138,6 +140,18 @@ def _check_topics(
             is_visible=partial(_is_visible, scopes, status.topic),
         )
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
+
+
+def _list_consumed(incarnations: Collection[int]) -> defaultdict[int, set[str]]:
+    """Return the names of the subscriptions that have consumers, by topic."""
+    records = list_for_topics(list(incarnations))
+    consumers = count_consumers([record.subscription_id for record in records], incarnations)
+
+    names = defaultdict(set)
+    for record in records:
+        if record.subscription_id in consumers:
+            names[record.incarnation].add(record.name)
+    return names
 
 
 def _is_allowed(
