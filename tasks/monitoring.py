@@ -29,6 +29,7 @@ from scalable.metadata.cluster import ScheduleEntry
 from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.services import cluster, probes, quotas, storage
 from scalable.services.diagnosis.runs import diagnose_services_if_stale
+from scalable.services.webhooks import delivery
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
@@ -153,6 +154,8 @@ def _send_heartbeats(name: str, threads: int) -> None:
                 is_start_recorded = True
             cluster.record_heartbeat("worker", name, fault=fault)
             diagnose_services_if_stale()
+            if fault:  # The task that would announce this very fault cannot reach the worker.
+                delivery.start_sending_to_all()
         _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
 
     with best_effort("deregister the worker"):

@@ -81,6 +81,11 @@ def start_sending(*, name: str) -> threading.Thread | None:
     return thread
 
 
+def start_sending_to_all() -> None:
+    for webhook in webhooks.list_webhooks():
+        start_sending(name=webhook.name)
+
+
 @transaction.atomic
 def _claim(name: str) -> _Claim | None:
     try:

@@ -15,6 +15,8 @@ from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from scalable.services.operations import executor
 from tasks import jobs, monitoring
 from tests.support.processes import ProcessFactory
+from tests.support.receiver import receive_webhooks
+from tests.support.rest.client import Rest
 from tests.support.waiting import wait_until
 
 WAIT_SECONDS = 90
@@ -105,6 +107,20 @@ def test_worker_and_beat_report_that_they_cannot_use_valkey(
 
     valkey.config_set("maxmemory", 0)
     wait_until(lambda: read_statuses("worker", "beat") == {"healthy"}, timeout_seconds=WAIT_SECONDS)
+
+
+@pytest.mark.slow
+@pytest.mark.expected_errors("maxmemory")
+def test_webhook_hears_that_valkey_is_full(processes: ProcessFactory, url: str, valkey: redis.Redis) -> None:
+    processes.worker(REDIS_URL=url)
+    wait_until(lambda: read_statuses("worker") == {"healthy"}, timeout_seconds=WAIT_SECONDS)
+    valkey.config_set("maxmemory", 1)
+
+    with receive_webhooks() as receiver:
+        assert Rest().call("PUT", "/admin/v2/webhooks/ops", {"url": receiver.url}).status_code == 200
+        wait_until(lambda: "Valkey is full." in str(receiver.payloads), timeout_seconds=WAIT_SECONDS)
+
+    valkey.config_set("maxmemory", 0)
 
 
 def test_worker_reports_that_all_its_threads_stay_busy(
