@@ -7,8 +7,8 @@ import secrets
 import socket
 import threading
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -41,9 +41,11 @@ from scalable.domain.replication import PEER_TOO_OLD, LinkState, subscription_na
 from scalable.domain.versions import OLDEST_SERVER_VERSION, VERSION
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.replication import links, peers, progress
+from scalable.metadata.replication import links, peers
 from scalable.metadata.replication.links import LinkLease
 from scalable.metadata.replication.peers import get_installation, read_signing_key
+from scalable.metadata.replication.standby import read_activity
+from scalable.metadata.replication.summaries import renew_reports
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.versions import BUILD
 from scalable.node.executor import drop
@@ -58,13 +60,23 @@ from scalable.services.replication.outbound import (
     measure_completeness,
     read_outbound,
 )
+from scalable.services.replication.redrives import replicate_earlier_redrives
 from scalable.services.replication.remote import PeerConnection, describe_replica
 from scalable.services.replication.subscriptions import ProgressExchange
+from scalable.services.replication.summaries import Comparison, summarize_topics
 from scalable.services.timelines import run_on_timeline
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
 from scalable.wire.certificates import RenewingContext, TlsFiles
-from scalable.wire.replication import ReplicaState, Shipment, ShipmentReceipt, SourceState
+from scalable.wire.replication import (
+    MAX_SUMMARIES,
+    ReplicaState,
+    Shipment,
+    ShipmentReceipt,
+    SourceState,
+    SummaryRequest,
+    SummaryResponse,
+)
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 logger = logging.getLogger(__name__)
@@ -117,10 +129,17 @@ class PeerTopic:
     def post(self, suffix: str, body: dict[str, Any]) -> dict[str, Any]:
         return self._request(suffix, msgspec.json.encode(body), "application/json", dict[str, Any])
 
+    def summarize(self, request: SummaryRequest) -> SummaryResponse:
+        """Ask about any topics of this topic's peer."""
+        path = "/admin/v2/scalable-replication/summaries"
+        return self._send(path, msgspec.json.encode(request), "application/json", SummaryResponse)
+
     def _request(self, suffix: str, content: bytes, content_type: str, shape: type[T]) -> T:
+        return self._send(topic_path(self.name, "replication", suffix), content, content_type, shape)
+
+    def _send(self, path: str, content: bytes, content_type: str, shape: type[T]) -> T:
         connection.close()  # A slow peer must not keep a database connection from the other links.
 
-        path = topic_path(self.name, "replication", suffix)
         # The body goes as an iterator, because httpx keeps a request in a reference cycle, and with it a body
         # of bytes. An iterator has no length, so the header states it.
         headers = {"Content-Type": content_type, "Content-Length": str(len(content))}
@@ -244,12 +263,14 @@ class LinkStatus:
 
 MIN_DELAY_SECONDS = 0.05
 ACTIVE_DELAY_SECONDS = 1.0
+BUSY_SECONDS = 2.0
+"""A link that ships twice within this time looks for more messages itself, without waiting for the poll."""
 CHECK_SECONDS = 15.0
 """How often an idle link reports that the peer is complete, and checks that it has lost nothing."""
 DESCRIBE_SECONDS = 10.0
 """How long a link waits before it describes the topic's settings, subscriptions and gaps again."""
 EXCHANGE_SECONDS = 1.0
-"""How often a link exchanges the progress of replicated subscriptions."""
+"""How often a link exchanges the progress of replicated subscriptions while that changes."""
 SHIPMENT_SECONDS = 2.0
 """The target duration of a shipment. A longer one hides more latency, but delays the exchange of progress."""
 MAX_CONFLICTS = 5
@@ -279,6 +300,8 @@ class PeerState:
     """When the link last shipped the result of a read, even an empty one."""
     describe_at: float | None = None
     """When to describe the topic again, or None to do so at once."""
+    described_setup: str | None = None
+    """The digest of the subscriptions at the last description."""
 
     @property
     def seconds_until_check(self) -> float:
@@ -313,12 +336,14 @@ class PeerState:
 
 
 class LinkReplicator:
-    """Runs a link for the duration of one lease. Only one thread may use it at a time."""
+    """Runs a link for the duration of one lease. Only one thread may run a step at a time."""
 
     def __init__(self, lease: LinkLease) -> None:
         self.lease = lease
         self._status = LinkStatus(lease)
-        self._state: PeerState | None = None
+        self.state: PeerState | None = None
+        self.comparison: Comparison | None = None
+        """The latest summaries of the topic. The thread of the `PeerPoll` replaces them."""
         self._exchange = ProgressExchange(lease.incarnation)
         self._exchange_at = 0.0
 
@@ -326,26 +351,21 @@ class LinkReplicator:
         """The message that the peer has refused, for each segment that stops there."""
         self._delay_seconds = 0.0
         self._conflicts = 0
+        self._advanced_at: float | None = None
+        self.is_busy = False
 
     @property
-    def is_connected(self) -> bool:
-        return self._state is not None
+    def next_exchange_at(self) -> float | None:
+        """When to exchange the progress, or None if there is nothing to exchange."""
+        return self._exchange_at if self._exchange.is_needed(self.comparison) else None
 
     def step(self) -> float:
         """Send at most one shipment and record the link's state. Return the seconds until the next step.
 
         Raises LeaseLost or a database error.
         """
-        # The state is put back only after a success, so that any error makes the link open again.
-        state = self._state
-        self._state = None
-
         try:
-            if state is None:
-                state = self._open()
-            if time.monotonic() >= self._exchange_at:
-                self._exchange_progress(state)
-            delay_seconds = self._send(state)
+            delay_seconds = self._replicate()
         except (LeaseLost, DatabaseError):
             raise
         except PeerUnreachable as error:
@@ -358,11 +378,24 @@ class LinkReplicator:
             logger.exception("Replication of topic #%d failed", self.lease.incarnation)
             return self._fail(LinkState.STOPPED, "The replicator failed. See its log for the cause.")
 
-        self._state = state
         self._conflicts = 0
-        if self._exchange.has_subscriptions:
-            seconds_until_exchange = self._exchange_at - time.monotonic()
-            return min(delay_seconds, max(MIN_DELAY_SECONDS, seconds_until_exchange))
+        if (exchange_at := self.next_exchange_at) is not None:
+            return min(delay_seconds, max(MIN_DELAY_SECONDS, exchange_at - time.monotonic()))
+        return delay_seconds
+
+    def _replicate(self) -> float:
+        try:
+            state = self.state or self._open()
+            exchange_at = self.next_exchange_at
+            if exchange_at is not None and time.monotonic() >= exchange_at:
+                self._exchange_progress(state)
+            delay_seconds = self._send(state)
+        except BaseException:
+            self.state = None  # Any error makes the link open again.
+            self.is_busy = False
+            raise
+
+        self.state = state
         return delay_seconds
 
     def _open(self) -> PeerState:
@@ -401,9 +434,16 @@ class LinkReplicator:
 
     def _describe_if_due(self, state: PeerState) -> TopicDescription | None:
         """An unchanged description is sent too, because an older peer drops the fields that it lacks."""
-        if state.describe_at is not None and time.monotonic() < state.describe_at:
+        comparison = self.comparison
+        setup = comparison.local.setup if comparison else None
+        is_recent = state.describe_at is not None and time.monotonic() < state.describe_at
+        if is_recent and setup == state.described_setup:
             return None
 
+        # This depends on the subscriptions of another topic, so no summary of this topic prompts it.
+        replicate_earlier_redrives(state.peer.name, self.lease.incarnation)
+
+        state.described_setup = setup
         state.describe_at = time.monotonic() + DESCRIBE_SECONDS
         return describe_topic(state.peer.name, self.lease)
 
@@ -412,6 +452,7 @@ class LinkReplicator:
             state.peer.name,
             partial(state.peer.post, "progress"),
             peer_lineage_id=state.peer_lineage_id,
+            comparison=self.comparison,
         )
         self._exchange_at = time.monotonic() + EXCHANGE_SECONDS
 
@@ -446,12 +487,24 @@ class LinkReplicator:
 
         self._report(outbound)
         state.resize(outbound, time.monotonic() - started_at)
+        return self._choose_delay(state, outbound, has_advanced=has_advanced)
 
+    def _choose_delay(self, state: PeerState, outbound: Outbound, *, has_advanced: bool) -> float:
+        if has_advanced:
+            now = time.monotonic()
+            follows_closely = self._advanced_at is not None and now - self._advanced_at < BUSY_SECONDS
+            self.is_busy = outbound.has_more or follows_closely
+            self._advanced_at = now
+        elif not self._status.has_traffic:
+            self.is_busy = False
+
+        if not self.is_busy:  # The poll wakes the link for its next message.
+            self._delay_seconds = 0.0
+            return max(MIN_DELAY_SECONDS, state.seconds_until_check)
         if has_advanced:
             self._delay_seconds = 0.0 if outbound.has_more else MIN_DELAY_SECONDS
             return self._delay_seconds
-        delay_seconds = self._back_off(ACTIVE_DELAY_SECONDS if self._status.has_traffic else CHECK_SECONDS)
-        return min(delay_seconds, max(MIN_DELAY_SECONDS, state.seconds_until_check))
+        return self._back_off(ACTIVE_DELAY_SECONDS)
 
     def _read(self, state: PeerState) -> tuple[dict[int, CursorBacklog], Outbound]:
         """Return the link's cursors by segment id, and the content of the next shipment."""
@@ -527,15 +580,79 @@ class LinkReplicator:
         return self._delay_seconds
 
 
+# Summaries
+
+RENEW_SECONDS = 4.0
+"""How often both sides record that the subscriptions with nothing to exchange are still in contact."""
+REFUSED_SECONDS = 60.0
+"""How long to wait after a peer has refused to give summaries, as version 0.5 does."""
+
+
+class PeerPoll:
+    """Gives the links to one peer the summaries of their topics. Only one thread may use it at a time."""
+
+    def __init__(self) -> None:
+        self._renew_at = 0.0
+        self._ask_at = 0.0
+
+    def run(self, peer_links: Collection[LinkReplicator]) -> None:
+        """Raises a database error."""
+        should_renew = time.monotonic() >= self._renew_at
+        if should_renew:
+            self._renew_at = time.monotonic() + RENEW_SECONDS
+
+        connected = [(link, state) for link in peer_links if (state := link.state)]
+        for start in range(0, len(connected), MAX_SUMMARIES):
+            self._compare(dict(connected[start : start + MAX_SUMMARIES]), should_renew=should_renew)
+
+    def _compare(self, states: Mapping[LinkReplicator, PeerState], *, should_renew: bool) -> None:
+        any_state = next(iter(states.values()))
+        paths = {link.lease.incarnation: state.peer.name.path for link, state in states.items()}
+        local_summaries = summarize_topics(paths)
+
+        settled = [link.lease.incarnation for link in states if link.next_exchange_at is None]
+        activity = read_activity(settled) if should_renew else {}
+        request = SummaryRequest(
+            lineage_id=any_state.lineage_id,
+            topics=list(paths.values()),
+            activity={paths[incarnation]: by_name for incarnation, by_name in activity.items()},
+        )
+        response = self._ask(any_state.peer, request)
+
+        peer_activity = {}
+        for link in states:
+            incarnation = link.lease.incarnation
+            path = paths[incarnation]
+            link.comparison = Comparison(local_summaries[incarnation], response.summaries.get(path))
+            if link.next_exchange_at is None and path in response.activity:
+                peer_activity[incarnation] = response.activity[path]
+        renew_reports(any_state.peer_lineage_id, peer_activity)
+
+    def _ask(self, peer: PeerTopic, request: SummaryRequest) -> SummaryResponse:
+        """Return no summaries after an error. The links then exchange, and report any error that lasts."""
+        if time.monotonic() >= self._ask_at:
+            try:
+                return peer.summarize(request)
+            except PeerUnreachable as error:
+                logger.debug("A peer gave no summaries. %s", error)
+            except ScalableError as error:
+                logger.info("A peer gives no summaries, so its idle links cost more. %s", error.reason)
+                self._ask_at = time.monotonic() + REFUSED_SECONDS
+        return SummaryResponse()
+
+
 # Main loop
 
 POLL_SECONDS = 1.0
 STEPS_PER_PEER = 8
-"""Bounds threads and memory. The limit is per peer, so an unreachable peer does not delay the others."""
+"""Bounds threads and memory. The limit is per peer, so an unreachable peer does not delay the others.
+
+It applies to busy and quiet links separately, so that neither kind waits for the other.
+"""
 
 
 class Replicator:
-    """Runs each step of a link on its own thread. All other state belongs to the thread that calls `run`."""
+    """Runs each step and each poll of a peer on a thread. All other state belongs to the caller of `run`."""
 
     def __init__(self, *, process_name: str = "") -> None:
         self._process_name = process_name or socket.gethostname()
@@ -546,10 +663,13 @@ class Replicator:
         self._links: dict[LinkLease, LinkReplicator] = {}
         self._due_at: dict[LinkLease, float] = {}
         """The time of the next step of each link that is not running."""
-        self._running: Counter[str] = Counter()
-        """The number of running steps, by peer."""
-        self._finished: SimpleQueue[tuple[LinkReplicator, float] | None] = SimpleQueue()
-        """Each link whose step has ended, with the seconds until its next one. None stops the loop."""
+        self._running: Counter[tuple[str, bool]] = Counter()
+        """The number of running steps, by peer and by whether their link is busy."""
+        self._peer_polls: dict[str, PeerPoll] = {}
+        self._polled_peers: set[str] = set()
+        """The peers whose poll is running."""
+        self._finished: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        """What each thread that has ended leaves to the main loop. None stops the loop."""
         self._is_failing = False
 
     def stop(self) -> None:
@@ -569,16 +689,12 @@ class Replicator:
 
             wake_at = min(poll_at, self._start_due_steps())
             try:
-                result = self._finished.get(timeout=max(0.0, wake_at - time.monotonic()))
+                finish = self._finished.get(timeout=max(0.0, wake_at - time.monotonic()))
             except Empty:
                 continue
-            if result is None:
+            if finish is None:
                 break
-
-            link, delay_seconds = result
-            self._running[link.lease.peer] -= 1
-            if self._links.get(link.lease) is link:  # The lease may have been lost during the step.
-                self._due_at[link.lease] = time.monotonic() + delay_seconds
+            finish()
 
         if self._is_start_recorded and not self._is_failing:
             with suppress(DatabaseError):
@@ -597,7 +713,7 @@ class Replicator:
             owned_leases = links.acquire_leases(
                 self._name, lease_seconds=settings.SCALABLE_REPLICATION_LEASE_SECONDS
             )
-            busy_leases = find_busy_links(owned_leases) if owned_leases else set()
+            with_backlog = find_links_with_backlog(owned_leases) if owned_leases else set()
         except DatabaseError as error:
             if not self._is_failing:
                 logger.warning("Cannot renew the replication leases (%s). Retrying", error)
@@ -615,9 +731,45 @@ class Replicator:
             if lease not in self._links:
                 self._links[lease] = LinkReplicator(lease)
                 self._due_at[lease] = now
-            elif lease in busy_leases and lease in self._due_at and self._links[lease].is_connected:
-                # A link that has failed keeps its backoff.
-                self._due_at[lease] = min(now, self._due_at[lease])
+            elif lease in with_backlog:
+                self._wake(self._links[lease], now)
+
+        self._start_peer_polls()
+
+    def _wake(self, link: LinkReplicator, wake_at: float) -> None:
+        # A link that has failed keeps its backoff.
+        if link.lease in self._due_at and link.state:
+            self._due_at[link.lease] = min(wake_at, self._due_at[link.lease])
+
+    def _start_peer_polls(self) -> None:
+        by_peer = defaultdict(list)
+        for lease, link in self._links.items():
+            by_peer[lease.peer].append(link)
+        self._peer_polls = {peer: self._peer_polls.get(peer) or PeerPoll() for peer in by_peer}
+
+        for peer in by_peer.keys() - self._polled_peers:
+            self._polled_peers.add(peer)
+            arguments = peer, self._peer_polls[peer], by_peer[peer]
+            threading.Thread(target=self._poll_peer, args=arguments, daemon=True).start()
+
+    def _poll_peer(self, peer: str, poll: PeerPoll, peer_links: Sequence[LinkReplicator]) -> None:
+        try:
+            poll.run(peer_links)
+        except DatabaseError as error:
+            if not self._is_failing:
+                logger.warning("Cannot summarize the topics of peer %s (%s). Retrying", peer, error)
+            drop(connections["default"])
+            for link in peer_links:  # Outdated summaries would hide new progress.
+                link.comparison = None
+        finally:
+            self._finished.put(partial(self._finish_peer_poll, peer, peer_links))
+            connections.close_all()
+
+    def _finish_peer_poll(self, peer: str, peer_links: Sequence[LinkReplicator]) -> None:
+        self._polled_peers.remove(peer)
+        for link in peer_links:
+            if (exchange_at := link.next_exchange_at) is not None:
+                self._wake(link, max(exchange_at, time.monotonic()))
 
     def _start_due_steps(self) -> float:
         """Start the longest-waiting links first. Return the time at which the next one becomes due."""
@@ -625,13 +777,16 @@ class Replicator:
         for lease in sorted(self._due_at, key=self._due_at.__getitem__):
             if self._due_at[lease] > now:
                 return self._due_at[lease]
-            if self._running[lease.peer] < STEPS_PER_PEER:
+
+            link = self._links[lease]
+            lane = lease.peer, link.is_busy
+            if self._running[lane] < STEPS_PER_PEER:
                 del self._due_at[lease]
-                self._running[lease.peer] += 1
-                threading.Thread(target=self._step, args=[self._links[lease]], daemon=True).start()
+                self._running[lane] += 1
+                threading.Thread(target=self._step, args=[link, lane], daemon=True).start()
         return now + POLL_SECONDS
 
-    def _step(self, link: LinkReplicator) -> None:
+    def _step(self, link: LinkReplicator, lane: tuple[str, bool]) -> None:
         delay_seconds = POLL_SECONDS
         try:
             delay_seconds = link.step()
@@ -642,20 +797,20 @@ class Replicator:
                 logger.warning("Cannot replicate topic #%d (%s). Retrying", link.lease.incarnation, error)
             drop(connections["default"])
         finally:
-            self._finished.put((link, delay_seconds))
+            self._finished.put(partial(self._finish_step, link, lane, delay_seconds))
             connections.close_all()
 
+    def _finish_step(self, link: LinkReplicator, lane: tuple[str, bool], delay_seconds: float) -> None:
+        self._running[lane] -= 1
+        if self._links.get(link.lease) is link:  # The lease may have been lost during the step.
+            self._due_at[link.lease] = time.monotonic() + delay_seconds
 
-def find_busy_links(owned_leases: Collection[LinkLease]) -> set[LinkLease]:
-    """Return the links that have messages to send or replicated subscriptions."""
+
+def find_links_with_backlog(owned_leases: Collection[LinkLease]) -> set[LinkLease]:
     incarnations = list({lease.incarnation for lease in owned_leases})
     lags = get_storage().lags(incarnations=incarnations)
     with_backlog = {(lag.incarnation, lag.subscription) for lag in lags if lag.backlog}
-    with_replicated_subscriptions = progress.filter_topics(incarnations)
 
     return {
-        lease
-        for lease in owned_leases
-        if (lease.incarnation, subscription_name(lease.peer)) in with_backlog
-        or lease.incarnation in with_replicated_subscriptions
+        lease for lease in owned_leases if (lease.incarnation, subscription_name(lease.peer)) in with_backlog
     }

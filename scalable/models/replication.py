@@ -183,6 +183,8 @@ class SubscriptionReplication(models.Model):
     conflict_installation_id = models.TextField(default="")
     exchanged_at = models.DateTimeField(null=True)
     swept_at = models.DateTimeField(null=True)
+    swept_digest = models.TextField(db_default="", blank=True)
+    """The digest of the state that the last sweep found. The next one has no work if it finds the same."""
     has_consumers = models.BooleanField(db_default=False)
     consumer_term = models.PositiveBigIntegerField(db_default=0)
     peer_reports = models.JSONField(null=True)

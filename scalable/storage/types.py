@@ -531,6 +531,13 @@ class Trimmed(NamedTuple):
     missed: Mapping[str, int]
 
 
+class CursorSummary(NamedTuple):
+    """A subscription's cursors. `checksum` changes when one moves, and `stable_offsets` is a sum."""
+
+    checksum: str = ""
+    stable_offsets: int = 0
+
+
 class SegmentLag(NamedTuple):
     """A subscription's backlog in one segment. If that `is_divided`, it assumes evenly spread keys.
 

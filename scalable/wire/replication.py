@@ -188,3 +188,38 @@ class PortableCheckpoint(_Document, kw_only=True):
 
     def __post_init__(self) -> None:
         decode_progress(self.streams)
+
+
+# Summaries
+
+MAX_SUMMARIES = 500
+"""The limit per request."""
+
+TopicPath = Annotated[str, Meta(max_length=1_024, pattern=r"^[^\x00]*$")]
+ActivityByName = Annotated[dict[Text, Activity], Meta(max_length=MAX_REPLICATED_SUBSCRIPTIONS)]
+ActivityByTopic = Annotated[dict[TopicPath, ActivityByName], Meta(max_length=MAX_SUMMARIES)]
+
+
+class ProgressSummary(Struct, frozen=True, rename="camel"):
+    """Digests that change with a topic's subscriptions, and with the progress of the replicated ones."""
+
+    setup: Identifier
+    progress: Identifier
+
+
+class SummaryRequest(_Document, kw_only=True):
+    """The topics to summarize, as `tenant/namespace/topic`.
+
+    `activity` renews the sender's last progress report for the topics that have nothing to exchange.
+    """
+
+    lineage_id: Identifier
+    topics: Annotated[list[TopicPath], Meta(max_length=MAX_SUMMARIES)]
+    activity: ActivityByTopic
+
+
+class SummaryResponse(Struct, frozen=True):
+    """Topics that the caller does not replicate are left out. `activity` answers that of the request."""
+
+    summaries: dict[TopicPath, ProgressSummary] = {}
+    activity: ActivityByTopic = {}

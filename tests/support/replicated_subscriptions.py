@@ -24,7 +24,7 @@ def subscribe(site: Site, **options: Any) -> None:
 
 def run(*links: Link, steps: int = 3) -> None:
     for link in links * steps:
-        link.step()
+        link.step_after_poll()
         assert not link.row.reason
 
 

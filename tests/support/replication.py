@@ -22,7 +22,7 @@ from scalable.metadata.replication import links
 from scalable.metadata.topics import TopicRecord
 from scalable.metadata.versions import BUILD
 from scalable.models import ReplicationGap, ReplicationLink
-from scalable.replicator import LinkReplicator
+from scalable.replicator import LinkReplicator, PeerPoll
 from scalable.services import quotas
 from scalable.services.access import authorization, grants
 from scalable.services.access.authorization import mint_token
@@ -191,6 +191,14 @@ class Link:
             owned = links.acquire_leases(f"{uuid4().hex}@{BUILD}", lease_seconds=3600)
         self._replicator = LinkReplicator(next(lease for lease in owned if lease.row_id == row.pk))
         return self._replicator
+
+    def step_after_poll(self) -> None:
+        """Exchange the progress only if the summaries call for it, as in a replicator."""
+        replicator = self._replicator or self.take_over()
+        with self._site:
+            PeerPoll().run([replicator])
+            replicator.step()
+        replicator.comparison = None
 
     def step(self) -> float:
         with self._site:

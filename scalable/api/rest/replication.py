@@ -49,7 +49,7 @@ from scalable.metadata.replication import peers as peer_metadata
 from scalable.metadata.replication.links import LinkStatus, PeerStatus
 from scalable.metadata.replication.peers import PeerRecord
 from scalable.metadata.replication.rules import RuleRecord
-from scalable.services.replication import failover, inbound, peers, progress, rules, subscriptions
+from scalable.services.replication import failover, inbound, peers, progress, rules, subscriptions, summaries
 from scalable.services.replication.remote import PeerConnection
 from scalable.services.subscriptions import lifecycle
 from scalable.wire import rest
@@ -61,6 +61,8 @@ from scalable.wire.replication import (
     ReplicaState,
     Shipment,
     ShipmentReceipt,
+    SummaryRequest,
+    SummaryResponse,
 )
 
 api = Router("Replication")
@@ -532,3 +534,16 @@ def receive_shipment(topic: TopicName, subject: Subject, request: Request) -> Sh
     received = inbound.receive(name=topic, shipment=shipment, role=subject.role)
     count_stored(topic, received.incarnation, received.batches)
     return ShipmentReceipt(version=received.version)
+
+
+@api.post(
+    "admin/v2/scalable-replication/summaries",
+    Permission.AUTHENTICATED,
+    audit="subscription.replication",
+    replayable=False,
+    tag="Between peers",
+    body_limit=BULK,
+)
+def summarize_progress(body: SummaryRequest, subject: Subject) -> SummaryResponse:
+    """Tell a peer's replicator which of its topics have progress to exchange."""
+    return summaries.respond_to_summary_request(request=body, subject=subject)

@@ -5,6 +5,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from django.db import transaction
 from django.db.models import Case, Count, Exists, F, FloatField, Max, OuterRef, Q, QuerySet, Sum, Value, When
 from django.db.models.functions import Cast, Now
 
@@ -81,6 +82,16 @@ def write_backlog(link_id: int, *, messages: int, size_bytes: int, lag_seconds: 
         backlog_bytes=size_bytes,
         lag_seconds=lag_seconds,
         measured_at=ClockTimestamp(),
+    )
+
+
+@transaction.atomic
+def write_empty_backlogs(link_ids: Collection[int]) -> None:
+    """Skip locked links, because a paused replicator can hold a row lock."""
+    rows = ReplicationLink.objects.filter(pk__in=link_ids)
+    unlocked = rows.select_for_update(skip_locked=True, no_key=True)
+    rows.filter(pk__in=unlocked.values("pk")).update(
+        backlog_messages=0, backlog_bytes=0, lag_seconds=0, measured_at=ClockTimestamp()
     )
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import msgspec
+from django.db import transaction
 from django.db.models import F, Max, Q
 
 from scalable.domain.names import TopicName
@@ -152,20 +153,18 @@ def list_stalest(*, limit: int) -> list[tuple[TopicName, str, int | None, bool]]
     ]
 
 
-def list_unswept(*, limit: int) -> list[tuple[int, str]]:
-    """Return the (incarnation, name) of replicated subscriptions, least recently swept first."""
+def list_unswept(*, limit: int) -> list[tuple[int, int, str]]:
+    """Return (id, incarnation, `swept_digest`) of replicated subscriptions, least recently swept first."""
     rows = SubscriptionReplication.objects.order_by(F("swept_at").asc(nulls_first=True))
-    return list(rows.values_list("subscription__topic_id", "subscription__name")[:limit])
+    return list(rows.values_list("subscription_id", "subscription__topic_id", "swept_digest")[:limit])
 
 
-def record_sweep(subscription_id: int) -> None:
-    SubscriptionReplication.objects.filter(subscription_id=subscription_id).update(swept_at=ClockTimestamp())
-
-
-def filter_topics(incarnations: Collection[int]) -> set[int]:
-    """Return those of the topics that have a replicated subscription."""
-    rows = Subscription.objects.filter(topic_id__in=incarnations, replicated=True)
-    return set(rows.values_list("topic_id", flat=True))
+@transaction.atomic
+def record_sweep(subscription_ids: Collection[int], **columns: object) -> None:
+    """Skip locked rows, so that a call for many subscriptions stays out of the lock order."""
+    rows = SubscriptionReplication.objects.filter(subscription_id__in=subscription_ids)
+    unlocked = rows.select_for_update(skip_locked=True, no_key=True)
+    rows.filter(pk__in=unlocked.values("pk")).update(swept_at=ClockTimestamp(), **columns)
 
 
 # Coverage

@@ -26,6 +26,7 @@ class StandbyRecord(NamedTuple):
     """A replicated subscription at `now_ms`. `reports` and `partners` are by the peer's lineage id."""
 
     incarnation: int
+    name: str
     activity: Activity
     conflict: str
     reports: Mapping[str, PeerReport]
@@ -40,10 +41,21 @@ def read_records(subscription_ids: Collection[int]) -> dict[int, StandbyRecord]:
     return _read(SubscriptionReplication.objects.filter(subscription_id__in=subscription_ids))
 
 
+def read_activity(incarnations: Collection[int]) -> dict[int, dict[str, Activity]]:
+    """Return the activity of the replicated subscriptions, by topic and name."""
+    states = SubscriptionReplication.objects.filter(subscription__topic_id__in=list(incarnations))
+
+    by_topic: dict[int, dict[str, Activity]] = {}
+    for record in _read(states).values():
+        by_topic.setdefault(record.incarnation, {})[record.name] = record.activity
+    return by_topic
+
+
 def _read(states: QuerySet[SubscriptionReplication]) -> dict[int, StandbyRecord]:
     rows = states.annotate(now=ClockTimestamp()).values(
         "subscription_id",
         "subscription__topic_id",
+        "subscription__name",
         "subscription__pairing",
         "subscription__type",
         "subscription__has_deferred",
@@ -64,6 +76,7 @@ def _read(states: QuerySet[SubscriptionReplication]) -> dict[int, StandbyRecord]
         term = row["consumer_term"] or (COPY_TERM if row["created_by_peer"] else ORIGINAL_TERM)
         records[row["subscription_id"]] = StandbyRecord(
             incarnation=row["subscription__topic_id"],
+            name=row["subscription__name"],
             activity=Activity(term, row["has_consumers"], _find_lag_ms(row, now_ms)),
             conflict=row["conflict"],
             reports=msgspec.convert(row["peer_reports"] or {}, dict[str, PeerReport]),

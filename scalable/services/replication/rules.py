@@ -178,8 +178,14 @@ def sweep_links(*, seconds: float) -> None:
     """Finish applying changed rules, then check the links in turn. Each step takes about `seconds`."""
     apply_rules(seconds=seconds)
 
+    unmeasured = links.list_unmeasured(limit=MAX_LINKS)
+    lags = read_lags(list({link.incarnation for link in unmeasured}))
+    backlogs = {(lag.incarnation, lag.subscription) for lag in lags if lag.backlog}
+    behind = [link for link in unmeasured if (link.incarnation, link.subscription) in backlogs]
+    links.write_empty_backlogs([link.link_id for link in set(unmeasured).difference(behind)])
+
     deadline = time.monotonic() + seconds
-    for link in links.list_unmeasured(limit=MAX_LINKS):
+    for link in behind:
         # Measure first, so that a link that fails below moves to the end of the line.
         if _measure(link) > link.backlog_quota_bytes:
             with suppress(TopicNotFound):

@@ -42,6 +42,7 @@ from scalable.services.replication import standby
 from scalable.services.replication.inbound import authorize_source
 from scalable.services.replication.progress import TopicStreams, collect, cover_deleted, is_truncated
 from scalable.services.replication.redrives import replicate_earlier_redrives
+from scalable.services.replication.summaries import Comparison, digest, summarize_subscriptions
 from scalable.services.subscriptions import lifecycle, roles
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
@@ -60,6 +61,8 @@ logger = logging.getLogger(__name__)
 # From progress to cursors
 
 SWEEP_SUBSCRIPTIONS = 1_000
+RETRY_SECONDS = 300
+"""How often an unchanged subscription is tried again. No summary shows that a payload is readable again."""
 
 
 class ReplicationStatus(NamedTuple):
@@ -96,13 +99,31 @@ def read_status(*, name: TopicName, subscription: str) -> ReplicationStatus:
 
 
 def sweep(*, seconds: float) -> None:
-    """Synchronize subscriptions for about `seconds`. This finishes the work after a link has failed."""
+    """Synchronize the changed subscriptions for about `seconds`. This also works after a link has failed."""
+    unswept = progress_metadata.list_unswept(limit=SWEEP_SUBSCRIPTIONS)
+    summaries = summarize_subscriptions({incarnation for _, incarnation, _ in unswept})
+
+    changed = {}
+    unchanged_ids = []
+    for subscription_id, _, swept_digest in unswept:
+        # Adding the id spreads the retries over the period.
+        retry_period = (time.time() + subscription_id) // RETRY_SECONDS
+        current_digest = digest(summaries.get(subscription_id), retry_period)
+        if current_digest == swept_digest:
+            unchanged_ids.append(subscription_id)
+        elif subscription_id in summaries:
+            changed[subscription_id] = current_digest
+    progress_metadata.record_sweep(unchanged_ids)
+
     deadline = time.monotonic() + seconds
-    for incarnation, name in progress_metadata.list_unswept(limit=SWEEP_SUBSCRIPTIONS):
-        if subscription := subscription_metadata.find(incarnation, name):
-            progress_metadata.record_sweep(subscription.subscription_id)
+    for subscription_id, current_digest in changed.items():
+        state = summaries[subscription_id].state
+        if subscription := subscription_metadata.find(state.incarnation, state.name):
+            # A subscription that fails below moves to the end of the line, and still counts as changed.
+            progress_metadata.record_sweep([subscription_id])
             standby.observe_consumers([subscription])
             synchronize(subscription)
+            progress_metadata.record_sweep([subscription_id], swept_digest=current_digest)
         if time.monotonic() >= deadline:
             break
 
@@ -244,6 +265,18 @@ def _report_drained(subscription: SubscriptionRecord, positions: Mapping[int, in
 REPORT_STREAMS = 4_096
 REPORT_RANGES = 32_768
 """The subscriptions of a report share these limits. The next report continues with the remaining changes."""
+RECHECK_SECONDS = 15
+"""How often a link asks a peer that has refused a subscription, or that gives no summaries."""
+
+
+class _LastExchange(NamedTuple):
+    """`comparison` is from before the exchange. A report that `had_changes` may have left some out."""
+
+    comparison: Comparison
+    ended_at: float
+    had_subscriptions: bool
+    had_conflicts: bool
+    had_changes: bool
 
 
 class ProgressExchange:
@@ -254,11 +287,26 @@ class ProgressExchange:
 
     def __init__(self, incarnation: int) -> None:
         self._incarnation = incarnation
-        self.has_subscriptions = False
         self._versions: dict[str, int] = {}
         """The exchanged version of each subscription on both sides, by state id."""
         self._conflicts: dict[str, str] = {}
         """Why the peer's last report could not be applied, by subscription name."""
+        self._last: _LastExchange | None = None
+        """None if the next exchange is needed whatever the summaries say."""
+
+    def is_needed(self, current: Comparison | None) -> bool:
+        """Return whether an exchange may change anything. Any thread can call this."""
+        last = self._last
+        if last is None or current is None or current.setups != last.comparison.setups:
+            return True
+
+        age_seconds = time.monotonic() - last.ended_at
+        if current.peer is None:
+            return last.had_subscriptions or age_seconds >= RECHECK_SECONDS
+        if age_seconds >= (RECHECK_SECONDS if last.had_conflicts else RETRY_SECONDS):
+            return True
+
+        return last.had_changes or current.progress != last.comparison.progress
 
     def run(
         self,
@@ -266,6 +314,7 @@ class ProgressExchange:
         send: Callable[[dict[str, Any]], object],
         *,
         peer_lineage_id: str,
+        comparison: Comparison | None,
     ) -> None:
         """Send the changes since the last call, and apply the peer's.
 
@@ -281,10 +330,26 @@ class ProgressExchange:
         except msgspec.ValidationError as error:
             raise MalformedBody(problem=f"the peer's progress report is invalid: {error}") from error
 
+        earlier_versions = self._versions
         self._conflicts = _receive(name, topic, peer_report, is_trusted=True)
         self._remember(local_report, peer_report)
+
+        # The peer has yet to hear of a new conflict, and a new pair may have to start again.
+        has_news = (
+            self._conflicts != local_report.conflicts or self._versions.keys() != earlier_versions.keys()
+        )
+        if has_news or comparison is None:
+            self._last = None
+            return
+
         is_copy_requested = any(entry.create for entry in peer_report.subscriptions)
-        self.has_subscriptions = bool(local_report.subscriptions) or is_copy_requested
+        self._last = _LastExchange(
+            comparison,
+            ended_at=time.monotonic(),
+            had_subscriptions=bool(local_report.subscriptions) or is_copy_requested,
+            had_conflicts=bool(self._conflicts or peer_report.conflicts),
+            had_changes=self._versions != earlier_versions,
+        )
 
     def _remember(self, local_report: ProgressReport, peer_report: ProgressReport) -> None:
         peer_entries = {

@@ -15,6 +15,7 @@ from scalable.storage.postgres.base import PostgresBase, multirange, range_param
 from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
     BatchOrigin,
+    CursorSummary,
     OriginCount,
     OriginRun,
     Ranges,
@@ -62,6 +63,20 @@ FROM (
         LIMIT %(max_batches)s) AS b
     WHERE l.incarnation = %(incarnation)s LIMIT %(max_batches)s
 ) AS batch
+"""
+_SUMMARIZE_CURSORS = """
+SELECT wanted.incarnation, wanted.name,
+       sum(hashtextextended(ROW(c.generation, at, l.end_offset)::text, 0))::text,
+       sum(log_end)::bigint
+FROM unnest(%s::bigint[], %s::text[], %s::bigint[], %s::bigint[]) AS wanted (incarnation, name, low, high)
+CROSS JOIN LATERAL (
+    SELECT * FROM segment_log
+    WHERE incarnation = wanted.incarnation AND segment_id >= low AND segment_id < high OFFSET 0) AS l
+CROSS JOIN LATERAL (
+    SELECT * FROM segment_cursor WHERE log_id = l.log_id AND subscription = wanted.name OFFSET 0) AS c
+CROSS JOIN LATERAL segment_current_position(c.cursor_id) AS at
+CROSS JOIN LATERAL segment_stable_offset(l) AS log_end
+GROUP BY 1, 2
 """
 _FOLLOW_RANGES = """
 SELECT id, segment_follow_ranges(
@@ -130,6 +145,18 @@ class ProgressStore(PostgresBase):
         """Return the end of the last hidden batch that overlaps the span, or 0."""
         parameters = {**_span_parameters(incarnation, [span]), "limit": None}
         return int(prepared.run(_HIDDEN_END, parameters, prepare=True).fetchall()[0][0])
+
+    def summarize_cursors(
+        self, segment_ids: Mapping[tuple[int, str], Ranges]
+    ) -> dict[tuple[int, str], CursorSummary]:
+        """Summarize the cursors in some ranges of segment ids, by incarnation and subscription."""
+        wanted = [(*key, *id_range) for key, id_ranges in segment_ids.items() for id_range in id_ranges]
+        if not wanted:
+            return {}
+
+        columns = [list(column) for column in zip(*wanted, strict=True)]
+        rows = prepared.run(_SUMMARIZE_CURSORS, columns, prepare=False)
+        return {(incarnation, name): CursorSummary(*values) for incarnation, name, *values in rows}
 
     def follow(self, *, incarnation: int, subscription: str, positions: Mapping[int, int]) -> dict[int, int]:
         """Move a subscription's cursors forward. Return the lowest resulting position, by segment id.
