@@ -120,8 +120,15 @@ def _measure_refusals_ms(token: TokenRecord, now_ms: int) -> int:
 
 
 def _needs_warning(token: TokenRecord, validity: Validity, now_ms: int) -> bool:
+    if validity.lifetime_ms < MIN_TOKEN_LIFETIME_MS:
+        return False
+
+    # A periodic job is refused too rarely to count as locked out, but it still needs a new token.
+    if token.last_refused_at_ms is not None and now_ms - token.last_refused_at_ms <= IN_USE_MS:
+        return True
+
     used_at_ms = token.last_used_at_ms
-    if used_at_ms is None or now_ms - used_at_ms > IN_USE_MS or validity.lifetime_ms < MIN_TOKEN_LIFETIME_MS:
+    if used_at_ms is None or now_ms - used_at_ms > IN_USE_MS:
         return False
 
     # A client that the expiry cuts off may stop instead of retrying. That must not look like a solution.

@@ -405,9 +405,9 @@ def list_latest_used_tokens(*, since: datetime) -> list[TokenRecord]:
 
 
 def list_refused_tokens(*, since: datetime, limit: int) -> list[TokenRecord]:
-    """Return the unrevoked tokens that were refused since then, with the longest series first."""
+    """Return the unrevoked tokens that were refused since then, with the latest refusal first."""
     rows = ServiceToken.objects.filter(last_refused_at__gte=since, revoked_at=None)
-    return [_token_record(row) for row in rows.order_by("refused_since", "pk")[:limit]]
+    return [_token_record(row) for row in rows.order_by("-last_refused_at", "pk")[:limit]]
 
 
 def revoke_token(token_id: str) -> tuple[TokenRecord, bool]:

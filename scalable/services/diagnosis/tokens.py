@@ -1,7 +1,7 @@
 """Find the service tokens whose expiry stops an application, or soon will."""
 
 from scalable.domain.diagnosis import Finding
-from scalable.domain.tokens import REFUSAL_GAP_MS, judge_expiry
+from scalable.domain.tokens import IN_USE_MS, judge_expiry
 from scalable.metadata import access
 from scalable.metadata.clock import to_datetime
 from scalable.services.access import tokens
@@ -10,7 +10,7 @@ MAX_PROBLEMS = 200
 
 
 def find_token_problems(*, now_ms: int) -> list[Finding]:
-    refused = access.list_refused_tokens(since=to_datetime(now_ms - REFUSAL_GAP_MS), limit=MAX_PROBLEMS)
+    refused = access.list_refused_tokens(since=to_datetime(now_ms - IN_USE_MS), limit=MAX_PROBLEMS)
     latest = tokens.list_latest_in_use(now_ms=now_ms)
     valid_ids_by_role = {token.role: token.token_id for token in latest if not token.has_expired(now_ms)}
     candidates = {token.token_id: token for token in refused + latest}

@@ -172,7 +172,18 @@ CASES: dict[str, tuple[dict[str, Any], list[str]]] = {
     "revoked": ({"left_seconds": DAY, "last_used_at": 2, "revoked_at": 1}, []),
     "cut off": ({"left_seconds": -600, "last_used_at": 630}, ["warning"]),
     "expired while idle": ({"left_seconds": -600, "last_used_at": 3_600}, []),
-    "refused once": ({"left_seconds": -600, "refused_since": 20, "last_refused_at": 20}, []),
+    "hourly job refused": (
+        {"left_seconds": -2 * DAY, "refused_since": 3_000, "last_refused_at": 3_000},
+        ["warning"],
+    ),
+    "refused long ago": (
+        {"left_seconds": -3 * DAY, "refused_since": 2 * DAY, "last_refused_at": 2 * DAY},
+        [],
+    ),
+    "short token refused once": (
+        {"left_seconds": -600, "lifetime_seconds": 3_600, "refused_since": 20, "last_refused_at": 20},
+        [],
+    ),
     "no longer refused": (
         {"left_seconds": -600, "last_used_at": 600, "refused_since": 600, "last_refused_at": 100},
         ["warning"],
