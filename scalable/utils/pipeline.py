@@ -10,6 +10,8 @@ from functools import partial
 from typing import Any, NamedTuple, Self
 
 import psycopg
+from psycopg import generators
+from psycopg.abc import PQGen
 from psycopg.errors import PipelineAborted
 from psycopg.pq import TransactionStatus
 
@@ -25,11 +27,33 @@ class _Deferred(NamedTuple):
     """True for BEGIN, SAVEPOINT and RELEASE, which do no work of their own."""
 
 
+class _BufferedPipeline(psycopg.Pipeline):
+    """Sends its statements together with the final Sync message, and nothing after that.
+
+    PostgreSQL starts `idle_in_transaction_session_timeout` at a Sync, and cancels it at any other message.
+    Psycopg sends each statement on its own, and a Flush after the Sync. A process that froze during or after
+    such a pipeline would keep its locks forever.
+    """
+
+    def _communicate_gen(self) -> PQGen[None]:
+        """Only fill libpq's buffer, which libpq sends at the Sync or when it exceeds 64 KiB."""
+        while self.command_queue:
+            command = self.command_queue.popleft()
+            command()
+        yield from ()
+
+    def _exit_gen(self) -> PQGen[None]:
+        try:
+            self._enqueue_sync()
+            yield from self._communicate_gen()
+            yield from generators.send(self.pgconn)
+        finally:
+            yield from self._fetch_gen(flush=False)
+
+
 class PipelinedConnection(psycopg.Connection[Any]):
     """Defers statements within a transaction. It stays in autocommit mode, and sends BEGIN itself."""
 
-    is_direct = False
-    """Whether the connection is known to use no pooler."""
     _deferred: tuple[_Deferred, ...] = ()
     _failure: Exception | None = None
     """The error of a deferred statement. Only a rollback clears it, so no handler can hide it."""
@@ -74,13 +98,8 @@ class PipelinedConnection(psycopg.Connection[Any]):
         if not self._has_deferred_work:
             self.discard_all()
             super().commit()
-        elif self.is_direct:
-            self.run(partial(psycopg.Cursor(self).execute, b"COMMIT", prepare=False))
         else:
-            # Psycopg ends a pipeline with a Flush message. If that arrives after the transaction has ended,
-            # PgBouncer gives this client a server and keeps it there until the client's next transaction.
-            self.flush()
-            super().commit()
+            self.run(partial(psycopg.Cursor(self).execute, b"COMMIT", prepare=False))
 
     def rollback(self) -> None:
         self.discard_all()
@@ -126,6 +145,7 @@ class PipelinedConnection(psycopg.Connection[Any]):
     def _run_in_pipeline(self, sends: Iterable[Callable[[], object]]) -> Exception | None:
         """Return the first error. The server skips the statements after it."""
         first_error: Exception | None = None
+        self._pipeline = self._pipeline or _BufferedPipeline(self)
         try:
             with self.pipeline():
                 try:

@@ -194,6 +194,8 @@ class WatchedConnection(PipelinedConnection):
     server: Server
     parameters: dict[str, Any]
     """Connects to the same host, even if the URL lists several."""
+    is_direct = False
+    """Whether the connection is known to use no pooler."""
     session: dict[str, Any] | None = None
     """The server process, or None behind a pooler."""
     heard_at: float | None = None

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import suppress
 
+import psycopg
 import pytest
 from django.db import DataError, IntegrityError, InternalError, OperationalError, connection, transaction
 from psycopg.types.json import Jsonb
@@ -10,6 +11,7 @@ from psycopg.types.json import Jsonb
 from scalable.models import Namespace
 from scalable.utils import prepared
 from tests.support.round_trips import record_round_trips
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.django_db(transaction=True)]
 
@@ -39,6 +41,27 @@ def test_deferred_statements_travel_with_the_next_one_or_the_commit() -> None:
 
     assert len(round_trips) == 3
     assert stored() == [1, 2]
+
+
+def test_process_that_freezes_after_a_pipeline_loses_its_locks() -> None:
+    def freeze_with_a_lock() -> None:
+        prepared.defer("SET LOCAL idle_in_transaction_session_timeout = 100")
+        prepared.execute("SELECT pg_advisory_xact_lock(1), pg_sleep(0.05)")
+        wait_until(lambda: other.execute("SELECT pg_try_advisory_xact_lock(1)").fetchone() == (True,))
+
+    with (
+        psycopg.connect(**connection.get_connection_params(), autocommit=True) as other,
+        pytest.raises((InternalError, OperationalError)),
+        transaction.atomic(),
+    ):
+        freeze_with_a_lock()
+
+
+def test_pipeline_can_exceed_the_socket_buffers_in_both_directions() -> None:
+    large = "x" * 8_000_000
+    with transaction.atomic():
+        first = prepared.defer("SELECT %s::text", [large])
+        assert prepared.execute("SELECT %s::text", [large]) == first() == [(large,)]
 
 
 def test_empty_transaction_sends_nothing() -> None:
