@@ -31,7 +31,7 @@ from spark.history import DAY_MS, SCHEMA
 from tasks import spark_jobs
 from tools.bench.cpu_time import CpuMeter
 from tools.bench.harness import Bench
-from tools.bench.last_release import SIDES, start_versions
+from tools.bench.last_release import start_versions
 from tools.bench.results import Comparison
 from tools.sandbox import LiveNode
 
@@ -44,6 +44,8 @@ CALM_RATE, OVERLOADED_RATE = 3_000.0, 7_000.0
 HOT_KEYS = 8
 EARLIER_DAYS = 6
 TIMEOUT_SECONDS = 3_600
+COMMIT = "ebc741ff"
+SIDES = (f"0.4.1 ({COMMIT})", "Now")
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
@@ -56,7 +58,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     yesterday = datetime.now(UTC).date() - timedelta(days=1)
     write_month(settings.SCALABLE_SPARK_STORAGE, last_day=yesterday, extra_topics=1_000)
 
-    with start_versions(bench) as versions:
+    with start_versions(bench, COMMIT) as versions:
         (before,), (now,) = versions.interleave("nightly jobs", measure_night, warm_up_rounds=0)
     capacity.get_report()  # This fails if the job has skipped that part.
 
