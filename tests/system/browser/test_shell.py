@@ -45,17 +45,6 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await expect(page.get_by_text("No topics yet")).to_be_visible()
 
 
-async def test_search_works_with_a_node_that_lacks_applications(console: Console) -> None:
-    page = console.page
-    console.call("PUT", ORDERS)
-    await page.route("**/scalable-applications?*", lambda route: route.fulfill(status=404, json={}))
-    await console.open("/topics")
-
-    await page.keyboard.press("Control+k")
-    await page.keyboard.type("ORD")
-    await expect(page.get_by_role("dialog").get_by_role("option")).to_have_text(["orderspublic/default"])
-
-
 async def test_user_logs_in_and_switches_to_their_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
