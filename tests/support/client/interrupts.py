@@ -2,7 +2,7 @@
 
 import linecache
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
 from types import FrameType
@@ -33,15 +33,23 @@ def interrupt_at(step: int, call: Callable[[], Any]) -> Any:
             raise Interrupt
         return trace
 
-    previous, hook = sys.gettrace(), sys.unraisablehook
-    sys.settrace(trace)
-    try:
-        return call()
-    except Interrupt:
-        return INTERRUPTED
-    finally:
-        sys.settrace(previous)
-        sys.unraisablehook = hook  # Unlike a signal, a trace function can skip an assignment in `finally`.
+    def run() -> Iterator[Any]:
+        previous, hook = sys.gettrace(), sys.unraisablehook
+        sys.settrace(trace)
+        try:
+            result = call()
+        except Interrupt:
+            result = INTERRUPTED
+        finally:
+            sys.settrace(previous)
+            # Unlike a signal, a trace function can skip an assignment in `finally`.
+            sys.unraisablehook = hook
+        yield result
+
+    # A trace function can also skip the end of an `except` block, which would leave `sys.exception()` set
+    # for all later tests. A generator has its own exception state, which ends with it.
+    (outcome,) = run()
+    return outcome
 
 
 def interrupt_each_line(call: Callable[[], Any], check: Callable[[], None] = lambda: None) -> Any:
