@@ -28,7 +28,7 @@ def hold_back_faults(findings: list[Finding]) -> list[Finding]:
         finding
         for finding in findings
         if finding.kind != "service"
-        or (finding.details["cause"], finding.details["status"]) not in NEW_FAULTS
+        or (finding.details["cause"], finding.details.get("status")) not in NEW_FAULTS
     ]
 
     if len(found_by_all) < len(findings) and versions.list_older_processes("0.6.0"):
