@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import ssl
 import time
 from collections.abc import Mapping
@@ -34,7 +35,7 @@ class RawResult:
 
     @property
     def statuses(self) -> tuple[int, ...]:
-        return tuple(int(part[:3]) for part in self.response.split(b"HTTP/1.1 ")[1:])
+        return tuple(int(status) for status in re.findall(rb"HTTP/1\.1 (\d{3})", self.response))
 
     @property
     def code(self) -> str:

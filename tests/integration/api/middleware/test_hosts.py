@@ -40,7 +40,7 @@ def test_pipelined_websocket_upgrade_is_rejected(processes: ProcessFactory) -> N
     first = request("/admin/v2/tenants", own, node.headers)
     socket = request("/ws/v2/scalable/topics/public/default", own, {**node.headers, **UPGRADE})
     results = asyncio.run(send_all_raw(node, {"both": RawRequest(first.sent + socket.sent)}))
-    assert results["both"].statuses == (200, 404)
+    assert results["both"].statuses == (200, 426)
 
 
 @pytest.mark.fresh_servers
