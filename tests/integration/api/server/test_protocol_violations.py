@@ -112,7 +112,7 @@ def test_request_with_body_is_not_upgraded(processes: ProcessFactory) -> None:
         for what, headers in WITH_BODY.items()
     }
     ends = asyncio.run(send_all_raw(node, requests))
-    assert {what: end.statuses for what, end in ends.items()} == dict.fromkeys(WITH_BODY, (404,))
+    assert {what: end.statuses for what, end in ends.items()} == dict.fromkeys(WITH_BODY, (426,))
 
 
 def test_incomplete_message_times_out(processes: ProcessFactory) -> None:
