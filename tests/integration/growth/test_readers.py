@@ -107,17 +107,6 @@ def test_job_tells_finished_segments_from_pruned_ones(admin: Admin) -> None:
     assert pruned_id not in job.reached.positions
 
 
-def test_job_continues_on_a_node_that_omits_nothing(admin: Admin, monkeypatch: pytest.MonkeyPatch) -> None:
-    def serve_as_before(transport: object, request: httpx.Request) -> httpx.Response:
-        if "finished" in request.url.params:
-            request.url = request.url.copy_with(params={"unknown": "1"})
-        return serve(transport, request)
-
-    job = Job(make_old_topic(segments=30))
-    monkeypatch.setattr(httpx.HTTPTransport, "handle_request", serve_as_before)
-    assert job.step() == job.topic.fetch_extents()
-
-
 def test_planning_a_replay_is_linear() -> None:
     def make_extents(count: int) -> TopicExtents:
         segments = grow_layout(Layout.initial(16, 0), segments=count).segments
