@@ -50,7 +50,8 @@ def _update(tokens: Collection[TokenKey], *, condition: str, changes: str) -> se
             JOIN unnest(%s::text[], %s::text[]) AS seen (token_id, role) USING (token_id, role)
             WHERE {condition}
         ), locked AS (
-            SELECT id FROM scalable_servicetoken WHERE id IN (SELECT id FROM due) FOR UPDATE SKIP LOCKED
+            SELECT id FROM scalable_servicetoken
+            WHERE id = ANY (ARRAY(SELECT id FROM due)) FOR UPDATE SKIP LOCKED
         ), updated AS (
             UPDATE scalable_servicetoken SET {changes} WHERE id IN (SELECT id FROM locked)
         )
