@@ -11,7 +11,8 @@
  * @property {?string} [scope]
  * @property {(values: object) => Promise<any>} [preview] Returns nodes, or null if there is nothing to show.
  *   The form can be submitted once they are shown.
- * @property {string} [confirmText] Text that the user must type to confirm. Implies `danger`.
+ * @property {string|((values: object) => ?string)} [confirmText] Text that the user must type to confirm.
+ *   Implies `danger`. A function is called after each preview, and returns null if nothing needs confirming.
  * @property {boolean} [danger]
  * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several
  *   requests.
@@ -53,19 +54,18 @@ export function actionDialog({ title, wide, ...action }) {
 export function actionForm(action) {
   const { permission, scope, confirmText, send = (values) => api.send(action.request(values)) } = action;
   const fields = (action.fields ?? []).map(createField);
-  const confirmations = confirmText ? [confirmationField(confirmText)] : [];
+  const confirmation = h("div", { class: "contents" });
   const preview = h("div", { class: "preview", role: "status" });
   const problem = h("div", { class: "notice", role: "alert" });
   const commands = h("div", { class: "stack" });
-  const variant = action.danger || confirmText ? "primary danger" : "primary";
-  const submitButton = button(action.submitLabel, { type: "submit", variant, permission, scope });
+  const submitButton = button(action.submitLabel, { type: "submit", variant: "primary", permission, scope });
   const form = h(
     "form",
     { class: "form", novalidate: true, onsubmit: submit },
     action.description && h("div", { class: "muted" }, action.description),
     h("div", { class: "contents", oninput: update }, layOut(fields)),
     preview,
-    confirmations.map((field) => field.element),
+    confirmation,
     problem,
     h("details", {}, h("summary", {}, action.cli ? "CLI and curl" : "curl"), commands),
     h("div", { class: "row form-buttons" }, action.buttons, submitButton),
@@ -73,6 +73,14 @@ export function actionForm(action) {
   const schedulePreview = debounce(loadPreview);
   const pending = { preview: false, request: false };
   let latestEdit = 0;
+  let confirmations = [];
+
+  /** The field starts empty, because what the user has typed confirmed an earlier preview. */
+  function askToConfirm(text) {
+    confirmations = text ? [confirmationField(text)] : [];
+    confirmation.replaceChildren(...confirmations.map((field) => field.element));
+    submitButton.classList.toggle("danger", Boolean(action.danger || text));
+  }
 
   function setPending(changes) {
     Object.assign(pending, changes);
@@ -103,6 +111,7 @@ export function actionForm(action) {
     if (!action.preview) return;
     setPending({ preview: Boolean(values) });
     preview.classList.add("stale");
+    if (typeof confirmText === "function") askToConfirm(null);
     if (!values || !preview.hasChildNodes()) render(preview, values && "Loading preview…");
     if (values) schedulePreview(values, latestEdit);
   }
@@ -116,6 +125,7 @@ export function actionForm(action) {
       render(commands, equivalents(action.request(values), action.cli?.(values)));
       preview.classList.remove("stale");
       preview.replaceChildren(...(content ? [h("div", { class: "stack" }, content)] : []));
+      if (typeof confirmText === "function") askToConfirm(confirmText(values));
       setPending({ preview: false });
     } catch (error) {
       if (edit !== latestEdit) return;
@@ -151,6 +161,7 @@ export function actionForm(action) {
     }
   }
 
+  askToConfirm(typeof confirmText === "function" ? null : confirmText);
   update();
   return form;
 }
