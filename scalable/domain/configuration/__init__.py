@@ -1,0 +1,1 @@
+"""Settings, and the changes to them. See docs/design/configuration.md."""

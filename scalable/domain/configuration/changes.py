@@ -1,0 +1,207 @@
+"""A change of one setting, and what it means for the present configuration."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Literal, NamedTuple
+
+from msgspec import UNSET
+
+from scalable.domain.access import validate_role
+from scalable.domain.configuration.settings import (
+    GRANT,
+    NEW_SUBSCRIPTION,
+    NEW_TOPIC,
+    POLICY,
+    SETTINGS,
+    Setting,
+    SettingLevel,
+)
+from scalable.domain.errors import InvalidParameter
+from scalable.domain.names import NamespaceName, SettingScope, TopicName, validate_part
+from scalable.domain.replication import reject_reserved
+from scalable.domain.retention import Resolved, resolve
+
+MAX_CHANGES = 10_000
+
+Status = Literal["pending", "unchanged", "conflict", "applied", "failed"]
+
+
+class Address(NamedTuple):
+    """Where one value is set."""
+
+    scope: SettingScope
+    setting: Setting
+    subscription: str | None = None
+    role: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """Sets one value of a namespace, a topic, a topic's `subscription` or a `role`'s grant.
+
+    The values are plain, and None means "not set". If `old` or the topic's `incarnation` is given and is no
+    longer true, the change conflicts.
+    """
+
+    scope: SettingScope
+    setting: Setting
+    new: Any
+    old: Any = UNSET
+    subscription: str | None = None
+    role: str | None = None
+    incarnation: int | None = None
+
+    @property
+    def address(self) -> Address:
+        return Address(self.scope, self.setting, self.subscription, self.role)
+
+    @property
+    def level(self) -> SettingLevel:
+        return level_of(self.scope) if self.subscription is None else "subscription"
+
+    @property
+    def is_creation(self) -> bool:
+        return self.setting in {NEW_TOPIC, NEW_SUBSCRIPTION}
+
+    def __str__(self) -> str:
+        member = self.subscription or self.role
+        return f"{self.setting.name} of {self.scope.path}" + (f" ({member})" if member else "")
+
+    def validated(self) -> "Change":
+        """Check all that does not depend on the state, and bring the new value into its normal form."""
+        name = self.setting.name
+        lacks_topic = self.subscription is not None and not isinstance(self.scope, TopicName)
+        if lacks_topic or self.level not in self.setting.levels:
+            problem = f"it applies to a {' or '.join(self.setting.levels)}"
+            raise InvalidParameter(parameter="setting", value=name, problem=problem)
+        if (self.setting is GRANT) != (self.role is not None):
+            raise InvalidParameter(
+                parameter="role", value=self.role, problem="grants, and only they, have a role"
+            )
+        if self.new is None and (self.is_creation or self.level == "subscription"):
+            raise InvalidParameter(parameter=name, value=None, problem="a change cannot remove it")
+
+        if self.role is not None:
+            validate_role(self.role)
+        if self.subscription is not None:
+            reject_reserved(validate_part(self.subscription, "subscription"))
+        return replace(self, new=self.setting.validate(self.new))
+
+
+def level_of(scope: SettingScope) -> Literal["namespace", "topic"]:
+    return "topic" if isinstance(scope, TopicName) else "namespace"
+
+
+def namespace_of(scope: SettingScope) -> NamespaceName:
+    return NamespaceName(scope.tenant, scope.namespace)
+
+
+def parse_scope(text: str) -> SettingScope:
+    """Parse `tenant/namespace` or a topic's name. Raises InvalidName."""
+    return NamespaceName.parse(text) if text.count("/") == 1 else TopicName.resolve(text)
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """What some topics and their namespaces set. `ids` has those that exist."""
+
+    values: Mapping[Address, Any]
+    ids: Mapping[SettingScope, int]
+    defaults: Mapping[Setting, Any]
+
+    def get(self, address: Address) -> Any:
+        return self.values.get(address)
+
+    def resolve(self, address: Address) -> Resolved[Any]:
+        """Return the value in effect for a topic or namespace, and where it is set."""
+        own = self.get(address) if isinstance(address.scope, TopicName) else None
+        inherited = self.get(Address(namespace_of(address.scope), address.setting))
+        return resolve(own, inherited, self.defaults.get(address.setting))
+
+    def after(self, changes: Iterable[Change]) -> "Configuration":
+        values = dict(self.values)
+        for change in changes:
+            stored = self.get(change.address)
+            if not (change.is_creation and stored):
+                values[change.address] = change.setting.complete(change.new, stored)
+        return replace(self, values=values)
+
+    def judge(self, change: Change) -> Status:
+        """Return whether a change is pending, is not needed, or conflicts with another's change."""
+        if change.incarnation not in {None, self.ids.get(change.scope)}:
+            return "conflict"
+
+        stored = self.get(change.address)
+        if change.is_creation:
+            return "unchanged" if stored else "pending"
+        if change.setting.complete(change.new, stored) == stored:
+            return "unchanged"
+        return "pending" if change.old is UNSET or _is_expected(change, stored) else "conflict"
+
+    def describe(self, address: Address) -> str:
+        """Put a value into words, such as "14 days" or "1 day (default)"."""
+        setting = address.setting
+        value = self.get(address)
+        if value and setting is NEW_TOPIC:
+            return "topic"
+        if value and setting is NEW_SUBSCRIPTION:
+            return f"{value['type'].lower()} subscription"
+        if value is not None or address.subscription or setting.name not in SETTINGS:
+            return setting.describe(value)
+
+        inherited = self.resolve(address)
+        source = "from the namespace" if inherited.source == "namespace" else "default"
+        return f"{setting.describe(inherited.value)} ({source})"
+
+
+def _is_expected(change: Change, stored: Any) -> bool:
+    old = change.old
+    if isinstance(old, list):
+        old = sorted(old, key=str) or None
+    elif old is None or isinstance(old, dict):
+        old = change.setting.complete(old, stored)
+    return bool(old == stored)
+
+
+# The order of a list
+
+
+def order_safely(changes: Iterable[Change], before: Configuration, after: Configuration) -> list[Change]:
+    """Order changes so that no state on the way deletes what both `before` and `after` keep.
+
+    All changes that keep more come before all that keep less. Until then, each topic keeps at least what it
+    kept before, and from then on, at least what it will keep in the end. This holds however the settings
+    combine, such as a quota's limit with its action.
+    """
+    return sorted(changes, key=lambda change: _find_position(change, before, after))
+
+
+_TOPICS, _KEEP_MORE, _SUBSCRIPTIONS, _KEEP_LESS, _POLICIES, _GRANTS = range(6)
+
+
+def _find_position(change: Change, before: Configuration, after: Configuration) -> tuple[int, int]:
+    """Return a change's stage, and its place within the stage."""
+    setting = change.setting
+    if setting is NEW_TOPIC:
+        return _TOPICS, 0
+    if setting is NEW_SUBSCRIPTION:
+        # It must hold its messages before retention gets shorter, and must not meet the old backlog quota.
+        return _SUBSCRIPTIONS, 0 if change.new["holdsPruning"] else 1
+    if setting is POLICY:
+        # A topic's policy is validated together with its namespace's.
+        return _POLICIES, 0 if change.level == "namespace" else 1
+    if setting is GRANT:
+        # A permission that moves to another scope must not be missing in between.
+        only_adds = set(before.get(change.address) or ()) <= set(change.new or ())
+        return _GRANTS, 0 if only_adds else 1
+    if change.level == "subscription":
+        return _SUBSCRIPTIONS, 2
+
+    old_rank = setting.type.rank(before.resolve(change.address).value)
+    new_rank = setting.type.rank(after.resolve(change.address).value)
+    stage = _KEEP_MORE if new_rank >= old_rank else _KEEP_LESS
+
+    # A topic must not inherit a value that is not meant for it.
+    if change.level == "namespace":
+        return stage, 1
+    return stage, 2 if change.new is None else 0

@@ -1,0 +1,1 @@
+"""Read settings, and preview or apply lists of changes. See docs/design/configuration.md."""
