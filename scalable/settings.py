@@ -707,6 +707,7 @@ REST_TAGS = (
     "Jobs",
     "Webhooks",
     "Tenants and namespaces",
+    "Configuration",
     "Attached Pulsar clusters",
     "Access",
     "Segments (system)",

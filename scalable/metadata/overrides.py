@@ -9,21 +9,6 @@ from scalable.metadata import namespaces, topics
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import Namespace, Topic
 
-Switch = Literal["auto_create_topics", "deduplication"]
-"""The columns that only namespaces have."""
-Column = (
-    Switch
-    | Literal[
-        "auto_scale_policy",
-        "quota",
-        "retention_seconds",
-        "schema_strategy",
-        "session_grace_seconds",
-        "storage_backend",
-        "thresholds",
-    ]
-)
-
 
 @dataclass(frozen=True, slots=True)
 class Overrides:
@@ -33,7 +18,7 @@ class Overrides:
     and so does an empty string.
     """
 
-    column: Column
+    column: str
     level: Literal["topic", "namespace"]
     key: int
     topic: Any
@@ -48,7 +33,7 @@ class Overrides:
         return replace(self, **{self.level: value})
 
 
-def read(scope: SettingScope, column: Column) -> Overrides:
+def read(scope: SettingScope, column: str) -> Overrides:
     """Raises TopicNotFound or NamespaceNotFound."""
     if isinstance(scope, TopicName):
         return read_incarnation(get_incarnation(scope), column)
@@ -59,14 +44,14 @@ def read(scope: SettingScope, column: Column) -> Overrides:
     raise NamespaceNotFound(namespace=str(scope))
 
 
-def read_incarnation(incarnation: int, column: Column) -> Overrides:
+def read_incarnation(incarnation: int, column: str) -> Overrides:
     """Raises TopicNotFound."""
     for own, inherited in Topic.objects.filter(pk=incarnation).values_list(column, f"namespace__{column}"):
         return Overrides(column, "topic", incarnation, own, inherited)
     raise TopicNotFound(topic=f"#{incarnation}")
 
 
-def lock(scope: SettingScope, column: Column) -> Overrides:
+def lock(scope: SettingScope, column: str) -> Overrides:
     """Lock the topic or namespace, then read the setting. Raises TopicNotFound or NamespaceNotFound."""
     if isinstance(scope, TopicName):
         return read_incarnation(topics.lock(scope).incarnation, column)

@@ -19,12 +19,12 @@ from scalable.domain.autoscale.policy import (
     validate,
 )
 from scalable.domain.autoscale.schedules import admit_one_time_schedules
-from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, SettingSource, resolve
+from scalable.domain.configuration.settings import RETENTION, Setting
+from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.retention import Resolved, SettingSource, resolve
 from scalable.metadata import autoscale, namespaces, overrides, retention, topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.overrides import Overrides, Switch
+from scalable.metadata.overrides import Overrides
 from scalable.services import audit, limits
 
 # Resolve autoscale policies against the server's defaults
@@ -120,10 +120,7 @@ def _write_policy(
         topics.read(scope).check_epoch(expected_epoch)
 
     if override is not None:
-        max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
-        if limited and max_segments > _find_max_segments(stored):
-            limits.check_max_segments(scope, max_segments)
-        override = admit_windows(override, stored=stored.own, max_segments=max_segments)
+        override = admit_policy(scope, override, stored, limited=limited)
 
     audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
     overrides.write(stored, override)
@@ -135,6 +132,16 @@ def _write_policy(
     else:
         autoscale.schedule_namespace(stored.key)
         events.publish(events.NamespacePolicyChanged(scope.tenant, scope.namespace))
+
+
+def admit_policy(
+    scope: SettingScope, override: Mapping[str, Any], stored: Overrides, *, limited: bool
+) -> dict[str, Any]:
+    """Check a parsed override that replaces the stored one, and return what to store."""
+    max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
+    if limited and max_segments > _find_max_segments(stored):
+        limits.check_max_segments(scope, max_segments)
+    return admit_windows(override, stored=stored.own, max_segments=max_segments)
 
 
 def _find_max_segments(stored: Overrides) -> int:
@@ -155,68 +162,41 @@ def get_settings(*, tenant: str, namespace: str) -> namespaces.NamespaceSettings
     return namespaces.read_settings(tenant, namespace)
 
 
-# Retention and session grace. A topic overrides its namespace, which overrides the server default.
-
-MAX_SECONDS = 100 * 366 * 24 * 3600
+# The settings that have a column of their own. A topic overrides its namespace, and that the default.
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """A duration in seconds. `field` is its name in JSON, and `default` names its Django setting."""
-
-    name: str
-    column: overrides.Column
-    field: str
-    default: str
-    allows_forever: bool = False
-
-    def resolve(self, stored: Overrides) -> Resolved[Any]:
-        return resolve(stored.topic, stored.namespace, getattr(settings, self.default))
-
-    def validate(self, seconds: float) -> None:
-        is_forever = self.allows_forever and seconds == INFINITE_RETENTION_SECONDS
-        if not (is_forever or 0 <= seconds <= MAX_SECONDS):
-            forever = "-1 (forever) or " if self.allows_forever else ""
-            problem = f"it must be {forever}between 0 and {MAX_SECONDS}"
-            raise InvalidParameter(parameter=self.field, value=seconds, problem=problem)
+def get_default(setting: Setting) -> Any:
+    return getattr(settings, setting.server_default) if setting.server_default else setting.default
 
 
-RETENTION = Setting(
-    "retention", "retention_seconds", "retentionSeconds", "SCALABLE_RETENTION_SECONDS", allows_forever=True
-)
-"""How long a topic keeps consumed messages."""
-
-SESSION_GRACE = Setting(
-    "session_grace", "session_grace_seconds", "sessionGraceSeconds", "SCALABLE_SESSION_GRACE_SECONDS"
-)
-"""How long a disconnected consumer keeps its segments."""
+def resolve_setting(setting: Setting, stored: Overrides) -> Resolved[Any]:
+    return resolve(stored.topic, stored.namespace, get_default(setting))
 
 
 @dataclass(frozen=True, slots=True)
 class InheritedSetting:
-    """The override of a topic or namespace (None if it inherits) and the value in effect, in seconds."""
+    """The override of a topic or namespace (None if it inherits) and the value in effect."""
 
-    override: float | None
-    effective: Resolved[float]
+    override: Any
+    effective: Resolved[Any]
 
 
 def get_setting(*, scope: SettingScope, setting: Setting) -> InheritedSetting:
     """Raises TopicNotFound or NamespaceNotFound."""
     stored = overrides.read(scope, setting.column)
-    return InheritedSetting(stored.own, setting.resolve(stored))
+    return InheritedSetting(stored.own, resolve_setting(setting, stored))
 
 
 @transaction.atomic
-def set_setting(*, scope: SettingScope, setting: Setting, seconds: float | None) -> None:
+def set_setting(*, scope: SettingScope, setting: Setting, value: object) -> None:
     """Override a setting. None inherits. Raises TopicNotFound, NamespaceNotFound or InvalidParameter."""
-    if seconds is not None:
-        setting.validate(seconds)
+    value = setting.validate(value)
 
     stored = overrides.lock(scope, setting.column)
     before = {setting.field: stored.own}
-    after = {setting.field: seconds}
-    audit.record(f"{stored.level}.{setting.name}", scope, before=before, after=after)
-    overrides.write(stored, seconds)
+    after = {setting.field: value}
+    audit.record(f"{stored.level}.{setting.action}", scope, before=before, after=after)
+    overrides.write(stored, value)
 
     if setting is RETENTION and isinstance(scope, TopicName):
         retention.sweep_soon(stored.key)
@@ -224,29 +204,12 @@ def set_setting(*, scope: SettingScope, setting: Setting, seconds: float | None)
 
 def resolve_retention(*, incarnation: int) -> Resolved[int]:
     """Return the retention in effect for a topic. Raises TopicNotFound."""
-    return RETENTION.resolve(overrides.read_incarnation(incarnation, RETENTION.column))
+    return resolve_setting(RETENTION, overrides.read_incarnation(incarnation, RETENTION.column))
 
 
 def extend_default_retention(*, incarnation: int, seconds: int) -> None:
     """Raise a new topic's retention to `seconds` if it inherits a shorter, positive server default."""
     stored = overrides.read_incarnation(incarnation, RETENTION.column)
-    current = RETENTION.resolve(stored)
+    current = resolve_setting(RETENTION, stored)
     if current.source is SettingSource.DEFAULT and 0 < current.value < seconds:
         overrides.write(stored, seconds)
-
-
-# Switches of a namespace
-
-
-def get_switch(*, name: NamespaceName, switch: Switch) -> bool | None:
-    """Return None if the server's default applies. Raises NamespaceNotFound."""
-    value: bool | None = overrides.read(name, switch).own
-    return value
-
-
-@transaction.atomic
-def set_switch(*, name: NamespaceName, switch: Switch, value: bool | None) -> None:
-    """Raises NamespaceNotFound."""
-    stored = overrides.lock(name, switch)
-    audit.record(f"namespace.{switch}", name, before={"enabled": stored.own}, after={"enabled": value})
-    overrides.write(stored, value)

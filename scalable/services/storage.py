@@ -53,7 +53,7 @@ def resolve_policy(scope: SettingScope) -> StoragePolicy:
 def set_policy(*, scope: SettingScope, backend: StorageBackend | None) -> None:
     """None inherits. Raises TopicNotFound, NamespaceNotFound, InvalidParameter or PulsarNotConfigured."""
     stored = overrides.lock(scope, "storage_backend")
-    _validate(scope.tenant, backend)
+    validate_backend(scope.tenant, backend)
     audit.record(
         f"{stored.level}.storage", scope, before={"backend": stored.own or None}, after={"backend": backend}
     )
@@ -70,7 +70,7 @@ def _resolve(scope: SettingScope, stored: overrides.Overrides) -> StoragePolicy:
     )
 
 
-def _validate(tenant: str, backend: StorageBackend | None) -> None:
+def validate_backend(tenant: str, backend: StorageBackend | None) -> None:
     if backend == "pulsar":
         if tenant == SYSTEM_TENANT:
             raise InvalidParameter(

@@ -10,6 +10,7 @@ from typing import Literal, TypeVar
 
 from django.db import connection
 
+from scalable.domain.configuration.settings import RETENTION
 from scalable.services import policies
 from tests.support.topology import make_topic
 from tools.old_topic import OldTopic, add_history
@@ -41,7 +42,7 @@ def make_old_topic(
 ) -> OldTopic:
     """Create a topic that keeps its history for a day, as by default."""
     topic = make_topic(name, segments=ACTIVE_SEGMENTS)
-    policies.set_setting(scope=topic.name, setting=policies.RETENTION, seconds=86_400)
+    policies.set_setting(scope=topic.name, setting=RETENTION, value=86_400)
     return add_history(topic.name, segments=segments, messages_per_segment=messages_per_segment)
 
 

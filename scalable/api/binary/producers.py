@@ -34,6 +34,7 @@ from scalable.api.sessions.producer import (
 )
 from scalable.domain import errors
 from scalable.domain.access import Permission
+from scalable.domain.configuration.settings import DEDUPLICATION
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.producers import AccessMode
@@ -231,7 +232,7 @@ class Producer:
             commit_order.start_commit_timestamps(name=name)
 
         namespace = NamespaceName(name.tenant, name.namespace)
-        has_policy = bool(policies.get_switch(name=namespace, switch="deduplication"))
+        has_policy = bool(policies.get_setting(scope=namespace, setting=DEDUPLICATION).override)
         return record, has_policy
 
     async def _claim(self, incarnation: int, name: str, *, is_named: bool, everywhere: bool) -> None:

@@ -16,8 +16,8 @@ from scalable.api.rest import access, stats, subscriptions, topics
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE
 from scalable.api.rest.router import Router
 from scalable.api.rest.settings import PulsarRetentionBody, parse_retention_seconds, serialize_retention
-from scalable.api.rest.topics import Properties, merge_properties
 from scalable.domain.access import Level, Permission, Subject
+from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.errors import (
     FeatureUnsupported,
     NamespaceNotFound,
@@ -35,6 +35,7 @@ from scalable.domain.partitions import (
     partition_names,
     reject_partition,
 )
+from scalable.domain.properties import Properties, merge_properties
 from scalable.domain.replication import reject_reserved
 from scalable.node.listeners import choose_listener, find_listener, reject_listener_name
 from scalable.node.runtime import node
@@ -255,7 +256,7 @@ class AppliedQuery(Query):
 @api.get(f"{TOPIC}/retention", Permission.LOOKUP, errors=[TopicNotFound])
 def get_classic_retention(topic: TopicName, query: AppliedQuery) -> PulsarRetentionBody | None:
     """Get a topic's retention override in minutes (204 if there is none)."""
-    retention = policies.get_setting(scope=topic, setting=policies.RETENTION)
+    retention = policies.get_setting(scope=topic, setting=RETENTION)
     seconds = retention.effective.value if query.applied else retention.override
     return None if seconds is None else serialize_retention(seconds)
 
@@ -263,13 +264,13 @@ def get_classic_retention(topic: TopicName, query: AppliedQuery) -> PulsarRetent
 @api.post(f"{TOPIC}/retention", Permission.ADMIN, errors=[TopicNotFound], audit="topic.retention")
 def set_classic_retention(topic: TopicName, body: PulsarRetentionBody) -> None:
     """Set a topic's retention in minutes."""
-    policies.set_setting(scope=topic, setting=policies.RETENTION, seconds=parse_retention_seconds(body))
+    policies.set_setting(scope=topic, setting=RETENTION, value=parse_retention_seconds(body))
 
 
 @api.delete(f"{TOPIC}/retention", Permission.ADMIN, errors=[TopicNotFound], audit="topic.retention")
 def remove_classic_retention(topic: TopicName) -> None:
     """Remove a topic's retention override."""
-    policies.set_setting(scope=topic, setting=policies.RETENTION, seconds=None)
+    policies.set_setting(scope=topic, setting=RETENTION, value=None)
 
 
 @api.like(access.get_topic_permissions, "GET", f"{TOPIC}/permissions")

@@ -9,6 +9,7 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.common import TOPIC, TopicSelectorQuery
 from scalable.api.rest.router import Options, Router
 from scalable.domain.access import Permission, Subject
+from scalable.domain.configuration.settings import MAX_THRESHOLD
 from scalable.domain.diagnosis import KINDS, OFF, Problem, ProblemKind
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
@@ -24,7 +25,7 @@ PROBLEMS = "admin/v2/scalable-problems"
 THRESHOLDS = f"{TOPIC}/thresholds"
 _CHANGE: Options = {"errors": [TopicNotFound], "audit": "topic.thresholds", "namespace_too": True}
 
-Threshold = Annotated[int, Meta(ge=OFF, le=2**31 - 1)]
+Threshold = Annotated[int, Meta(ge=OFF, le=MAX_THRESHOLD)]
 
 
 class ProblemsQuery(TopicSelectorQuery):

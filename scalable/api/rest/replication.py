@@ -11,7 +11,6 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_BIGINT, SUBSCRIPTION, TOPIC, TopicSelectorQuery, count_stored
 from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
-from scalable.api.rest.topics import Properties
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import (
     BatchInvalid,
@@ -43,6 +42,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.failover import NOT_CHECKED, NOTES
 from scalable.domain.names import SettingScope, TopicName, validate_part
+from scalable.domain.properties import Properties
 from scalable.domain.replication import validate_peer_name
 from scalable.domain.subscriptions.standby import PeerReport
 from scalable.metadata.replication import peers as peer_metadata

@@ -10,6 +10,13 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE, TOPIC
 from scalable.api.rest.router import Options, Router
 from scalable.domain.access import Permission, Subject
+from scalable.domain.configuration.settings import (
+    AUTO_CREATE_TOPICS,
+    DEDUPLICATION,
+    MAX_SECONDS,
+    RETENTION,
+    SESSION_GRACE,
+)
 from scalable.domain.errors import InvalidParameter, NamespaceNotFound, PulsarNotConfigured, TopicNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.quotas import UNLIMITED, QuotaAction
@@ -18,7 +25,7 @@ from scalable.pulsar.client import is_configured
 from scalable.services import policies
 from scalable.services import quotas as quota_service
 from scalable.services import storage as storage_service
-from scalable.services.policies import MAX_SECONDS, InheritedSetting
+from scalable.services.policies import InheritedSetting
 from scalable.services.quotas import NamespaceReport, TopicReport
 from scalable.services.storage import StorageReport
 from scalable.wire import rest
@@ -35,7 +42,7 @@ Seconds = Annotated[int, Meta(ge=UNLIMITED, le=MAX_SECONDS)]
 @api.get(f"{TOPIC}/retentionPolicy", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_retention(scope: SettingScope) -> rest.RetentionSetting:
     """Get the retention of a topic."""
-    retention = policies.get_setting(scope=scope, setting=policies.RETENTION)
+    retention = policies.get_setting(scope=scope, setting=RETENTION)
     seconds = None if retention.override is None else int(retention.override)
     return {"retentionSeconds": seconds, "effective": _serialize_effective(retention)}
 
@@ -59,7 +66,7 @@ class RetentionBody(Body):
 )
 def set_retention(scope: SettingScope, body: RetentionBody) -> None:
     """Set the retention of a topic."""
-    policies.set_setting(scope=scope, setting=policies.RETENTION, seconds=body.retention_seconds)
+    policies.set_setting(scope=scope, setting=RETENTION, value=body.retention_seconds)
 
 
 @api.delete(
@@ -71,13 +78,13 @@ def set_retention(scope: SettingScope, body: RetentionBody) -> None:
 )
 def remove_retention(scope: SettingScope) -> None:
     """Remove the retention override of a topic."""
-    policies.set_setting(scope=scope, setting=policies.RETENTION, seconds=None)
+    policies.set_setting(scope=scope, setting=RETENTION, value=None)
 
 
 @api.get(f"{TOPIC}/sessionGrace", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_session_grace(scope: SettingScope) -> rest.SessionGraceSetting:
     """Get the session grace of a topic."""
-    grace = policies.get_setting(scope=scope, setting=policies.SESSION_GRACE)
+    grace = policies.get_setting(scope=scope, setting=SESSION_GRACE)
     return {"sessionGraceSeconds": grace.override, "effective": _serialize_effective(grace)}
 
 
@@ -96,7 +103,7 @@ class SessionGraceBody(Body):
 )
 def set_session_grace(scope: SettingScope, body: SessionGraceBody) -> None:
     """Set the session grace of a topic."""
-    policies.set_setting(scope=scope, setting=policies.SESSION_GRACE, seconds=body.session_grace_seconds)
+    policies.set_setting(scope=scope, setting=SESSION_GRACE, value=body.session_grace_seconds)
 
 
 @api.delete(
@@ -108,7 +115,7 @@ def set_session_grace(scope: SettingScope, body: SessionGraceBody) -> None:
 )
 def remove_session_grace(scope: SettingScope) -> None:
     """Remove the session grace override of a topic."""
-    policies.set_setting(scope=scope, setting=policies.SESSION_GRACE, seconds=None)
+    policies.set_setting(scope=scope, setting=SESSION_GRACE, value=None)
 
 
 # Storage backend
@@ -272,8 +279,8 @@ def remove_namespace_quota(namespace: NamespaceName, subject: Subject) -> None:
 
 # Switches of a namespace, with Pulsar's paths
 
-AUTO_CREATION = f"{NAMESPACE}/autoTopicCreation"
-DEDUPLICATION = f"{NAMESPACE}/deduplication"
+AUTO_CREATION_PATH = f"{NAMESPACE}/autoTopicCreation"
+DEDUPLICATION_PATH = f"{NAMESPACE}/deduplication"
 _SWITCH: Options = {"errors": [NamespaceNotFound], "tag": "Tenants and namespaces", "needs_topics": False}
 _SET_AUTO_CREATION: Options = {**_SWITCH, "audit": "namespace.auto_create_topics"}
 _SET_DEDUPLICATION: Options = {**_SWITCH, "audit": "namespace.deduplication"}
@@ -287,41 +294,42 @@ class AutoCreationBody(Body):
     default_num_partitions: Literal[0] | None = None
 
 
-@api.get(AUTO_CREATION, Permission.LOOKUP, **_SWITCH)
+@api.get(AUTO_CREATION_PATH, Permission.LOOKUP, **_SWITCH)
 def get_auto_creation(namespace: NamespaceName) -> AutoCreationBody | None:
     """Get whether a client's lookup creates a missing topic (204 if the server's default applies)."""
-    enabled = policies.get_switch(name=namespace, switch="auto_create_topics")
+    enabled = policies.get_setting(scope=namespace, setting=AUTO_CREATE_TOPICS).override
     return None if enabled is None else AutoCreationBody(allow_auto_topic_creation=enabled)
 
 
-@api.post(AUTO_CREATION, Permission.ADMIN, **_SET_AUTO_CREATION)
+@api.post(AUTO_CREATION_PATH, Permission.ADMIN, **_SET_AUTO_CREATION)
 def set_auto_creation(namespace: NamespaceName, body: AutoCreationBody) -> None:
     """Set whether a client's lookup creates a missing topic."""
-    policies.set_switch(name=namespace, switch="auto_create_topics", value=body.allow_auto_topic_creation)
+    policies.set_setting(scope=namespace, setting=AUTO_CREATE_TOPICS, value=body.allow_auto_topic_creation)
 
 
-@api.delete(AUTO_CREATION, Permission.ADMIN, **_SET_AUTO_CREATION)
+@api.delete(AUTO_CREATION_PATH, Permission.ADMIN, **_SET_AUTO_CREATION)
 def remove_auto_creation(namespace: NamespaceName) -> None:
     """Let the server's default decide whether topics are created automatically."""
-    policies.set_switch(name=namespace, switch="auto_create_topics", value=None)
+    policies.set_setting(scope=namespace, setting=AUTO_CREATE_TOPICS, value=None)
 
 
-@api.get(DEDUPLICATION, Permission.LOOKUP, **_SWITCH)
+@api.get(DEDUPLICATION_PATH, Permission.LOOKUP, **_SWITCH)
 def get_deduplication(namespace: NamespaceName) -> bool | None:
     """Get whether Pulsar producers are deduplicated by sequence id (204 if it is not set)."""
-    return policies.get_switch(name=namespace, switch="deduplication")
+    enabled: bool | None = policies.get_setting(scope=namespace, setting=DEDUPLICATION).override
+    return enabled
 
 
-@api.post(DEDUPLICATION, Permission.ADMIN, **_SET_DEDUPLICATION)
+@api.post(DEDUPLICATION_PATH, Permission.ADMIN, **_SET_DEDUPLICATION)
 def set_deduplication(namespace: NamespaceName, body: bool) -> None:
     """Set whether Pulsar producers that connect from now on are deduplicated by sequence id."""
-    policies.set_switch(name=namespace, switch="deduplication", value=body)
+    policies.set_setting(scope=namespace, setting=DEDUPLICATION, value=body)
 
 
-@api.delete(DEDUPLICATION, Permission.ADMIN, **_SET_DEDUPLICATION)
+@api.delete(DEDUPLICATION_PATH, Permission.ADMIN, **_SET_DEDUPLICATION)
 def remove_deduplication(namespace: NamespaceName) -> None:
     """Remove a namespace's deduplication policy, which turns it off."""
-    policies.set_switch(name=namespace, switch="deduplication", value=None)
+    policies.set_setting(scope=namespace, setting=DEDUPLICATION, value=None)
 
 
 # Endpoints that only Apache Pulsar's admin client and CLI need
@@ -339,7 +347,7 @@ class PulsarRetentionBody(Body):
 @api.get(f"{NAMESPACE}/retention", Permission.LOOKUP, errors=[NamespaceNotFound], tag="Pulsar tools")
 def get_pulsar_retention(namespace: NamespaceName) -> PulsarRetentionBody | None:
     """Get a namespace's retention override in minutes (204 if there is none)."""
-    seconds = policies.get_setting(scope=namespace, setting=policies.RETENTION).override
+    seconds = policies.get_setting(scope=namespace, setting=RETENTION).override
     return None if seconds is None else serialize_retention(seconds)
 
 
@@ -360,7 +368,7 @@ def serialize_retention(seconds: float) -> PulsarRetentionBody:
 )
 def set_pulsar_retention(namespace: NamespaceName, body: PulsarRetentionBody) -> None:
     """Set a namespace's retention in minutes."""
-    policies.set_setting(scope=namespace, setting=policies.RETENTION, seconds=parse_retention_seconds(body))
+    policies.set_setting(scope=namespace, setting=RETENTION, value=parse_retention_seconds(body))
 
 
 def parse_retention_seconds(body: PulsarRetentionBody) -> int:
@@ -382,4 +390,4 @@ def parse_retention_seconds(body: PulsarRetentionBody) -> int:
 )
 def remove_pulsar_retention(namespace: NamespaceName) -> None:
     """Remove a namespace's retention override."""
-    policies.set_setting(scope=namespace, setting=policies.RETENTION, seconds=None)
+    policies.set_setting(scope=namespace, setting=RETENTION, value=None)

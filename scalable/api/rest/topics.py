@@ -47,8 +47,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.partitions import PARTITIONS_PROPERTY
-from scalable.domain.subscriptions import dead_letters
+from scalable.domain.properties import KEPT_PROPERTIES, Properties, merge_properties
 from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.topics import ListedStats
 from scalable.services.access import grants
@@ -62,13 +61,7 @@ api = Router("Topics")
 
 MAX_KEY_CHARACTERS = 4_096
 MAX_HASH = 0xFFFF_FFFF
-MAX_PROPERTIES = 100
-KEPT_PROPERTIES = (PARTITIONS_PROPERTY, dead_letters.TOPIC_PROPERTY)
-"""The server and the workers set these, so a user who replaces the properties may not know of them."""
 
-PropertyKey = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
-PropertyValue = Annotated[str, Meta(max_length=4096, pattern=r"^[^\x00]*$")]
-Properties = Annotated[dict[PropertyKey, PropertyValue], Meta(max_length=MAX_PROPERTIES)]
 LineageSize = Annotated[int, Meta(ge=0, le=10_000)]
 
 
@@ -310,14 +303,6 @@ def set_properties(topic: TopicName, query: EpochQuery, body: Properties) -> Non
         return merge_properties(kept_properties, body)
 
     topics.change_properties(name=topic, change=change, expected_epoch=query.epoch)
-
-
-def merge_properties(properties: Mapping[str, str], added: Mapping[str, str]) -> Properties:
-    merged = {**properties, **added}
-    if len(merged) > MAX_PROPERTIES:
-        problem = f"a topic can have at most {MAX_PROPERTIES}"
-        raise InvalidParameter(parameter="properties", value=len(merged), problem=problem)
-    return merged
 
 
 class LocateQuery(Query):

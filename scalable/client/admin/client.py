@@ -14,6 +14,7 @@ from scalable.client.admin.attached import AttachmentAdmin
 from scalable.client.admin.autoscale import AutoscaleAdmin
 from scalable.client.admin.capacity import CapacityAdmin
 from scalable.client.admin.cluster import ClusterAdmin
+from scalable.client.admin.configuration import ConfigurationAdmin
 from scalable.client.admin.diagnosis import DiagnosisAdmin
 from scalable.client.admin.http import (
     LOAD_ROOT,
@@ -86,6 +87,7 @@ class Admin(
     LayoutAdmin,
     TenantAdmin,
     SettingsAdmin,
+    ConfigurationAdmin,
     LimitAdmin,
     ReplicationAdmin,
     AutoscaleAdmin,

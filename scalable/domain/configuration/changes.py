@@ -56,6 +56,12 @@ class Change:
         return Address(self.scope, self.setting, self.subscription, self.role)
 
     @property
+    def topic(self) -> TopicName:
+        """The scope of a change that namespaces cannot have."""
+        assert isinstance(self.scope, TopicName)
+        return self.scope
+
+    @property
     def level(self) -> SettingLevel:
         return level_of(self.scope) if self.subscription is None else "subscription"
 
@@ -173,13 +179,20 @@ def order_safely(changes: Iterable[Change], before: Configuration, after: Config
     kept before, and from then on, at least what it will keep in the end. This holds however the settings
     combine, such as a quota's limit with its action.
     """
-    return sorted(changes, key=lambda change: _find_position(change, before, after))
+
+    def find_position(change: Change) -> tuple[bool, tuple[int, int]]:
+        # A new topic has nothing to lose, and should start with the namespace's new settings. Grants come
+        # last, because the caller may give up its own.
+        is_late = change.scope not in before.ids or change.setting is GRANT
+        return is_late, _find_stage(change, before, after)
+
+    return sorted(changes, key=find_position)
 
 
 _TOPICS, _KEEP_MORE, _SUBSCRIPTIONS, _KEEP_LESS, _POLICIES, _GRANTS = range(6)
 
 
-def _find_position(change: Change, before: Configuration, after: Configuration) -> tuple[int, int]:
+def _find_stage(change: Change, before: Configuration, after: Configuration) -> tuple[int, int]:
     """Return a change's stage, and its place within the stage."""
     setting = change.setting
     if setting is NEW_TOPIC:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -19,6 +19,7 @@ from scalable.domain.configuration.units import COUNT, DURATION, PERCENT, SIZE
 from scalable.domain.configuration.values import Choice, Fields, Names, Quantity, Switch, ValueType, convert
 from scalable.domain.diagnosis import Thresholds
 from scalable.domain.errors import InvalidParameter, UnknownField
+from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.properties import SERVER_PROPERTIES, Properties
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
@@ -26,6 +27,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 
 MAX_SECONDS = 100 * 366 * 24 * 3600
 MAX_BYTES = 2**63 - 1
+MAX_THRESHOLD = 2**31 - 1
 
 SettingLevel = Literal["namespace", "topic", "subscription"]
 Group = Literal["time", "quota", "threshold", "storage", "schema", "clients", "subscription", "other"]
@@ -85,7 +87,7 @@ class Setting:
         value = row.get(self.column)
         if self.key:
             value = (value or {}).get(self.key)
-        return None if value in ("", {}, []) else value
+        return None if value in ("", {}, [], ()) else value
 
     def complete(self, value: Any, stored: Any) -> Any:
         """Return what is stored once `value` has replaced `stored`."""
@@ -185,7 +187,7 @@ def _declare_threshold(name: str, label: str, explanation: str, quantity: Quanti
         name,
         label,
         explanation,
-        replace(quantity, unlimited="off"),
+        replace(quantity, maximum=min(quantity.maximum, MAX_THRESHOLD), unlimited="off"),
         group="threshold",
         default=getattr(Thresholds(), key),
         column="thresholds",
@@ -219,7 +221,7 @@ _declare_threshold(
     "deadLetterThreshold",
     "Dead letters",
     "The unhandled messages of a dead-letter topic.",
-    Quantity("count", COUNT, MAX_SECONDS),
+    Quantity("count", COUNT, MAX_THRESHOLD),
     key="dead_letters",
 )
 _declare_threshold(
@@ -333,7 +335,7 @@ REPLICATED = _declare_for_subscription(
 
 
 class NewTopic(msgspec.Struct, forbid_unknown_fields=True):
-    segments: int = 1
+    segments: Annotated[int, msgspec.Meta(ge=1, le=KEYSPACE_SIZE)] = 1
     properties: Properties = {}
 
 

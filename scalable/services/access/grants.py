@@ -106,6 +106,12 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
             authorization.publish_rules_change()
 
 
+def lock(*, scope: Scope, role: str) -> None:
+    """Keep others from setting or removing a role's grant until the commit."""
+    _lock_scopes(scope)
+    access.lock_role_grants({role})
+
+
 def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
     """Remove the grants for these (scope, role) pairs. Missing grants are ignored."""
     with transaction.atomic():

@@ -4,6 +4,8 @@ from collections.abc import Mapping
 
 from django.db import transaction
 
+from scalable.domain.configuration.settings import SETTINGS
+from scalable.domain.configuration.values import Quantity
 from scalable.domain.diagnosis import Thresholds
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import SettingScope
@@ -11,7 +13,11 @@ from scalable.metadata import overrides
 from scalable.services import audit
 from scalable.services.quotas import to_json
 
-MAY_BE_ZERO = {"blockedSeconds", "overloadSeconds"}
+MAY_BE_ZERO = {
+    setting.field
+    for setting in SETTINGS.values()
+    if isinstance(setting.type, Quantity) and setting.type.minimum == 0
+}
 """At zero, the other thresholds would make a problem of every topic."""
 
 

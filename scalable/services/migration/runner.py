@@ -30,6 +30,7 @@ from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.migration import MigrationState, migrated_layout, source_name
 from scalable.domain.names import NamespaceName
 from scalable.domain.partitions import declare_partitions
+from scalable.domain.properties import MIGRATION_PROPERTY
 from scalable.domain.schemas import SchemaVersion
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
@@ -337,7 +338,6 @@ def check_complete(migration: MigrationRecord, index: int, partition: Partition)
 
 # Completion
 
-SOURCE_PROPERTY = "migratedFrom"
 RANGES_PER_STATEMENT = 1_000
 
 
@@ -364,7 +364,7 @@ def complete(
         insert_topic(
             name=migration.topic,
             layout=layout,
-            properties={SOURCE_PROPERTY: source, **declare_partitions(declared_partitions)},
+            properties={MIGRATION_PROPERTY: source, **declare_partitions(declared_partitions)},
             created_at=now,
             incarnation=migration.incarnation,
             actor=details.actor,

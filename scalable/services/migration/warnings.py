@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
+from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.errors import CutOverRefused
 from scalable.domain.migration import MigrationWarning
 from scalable.domain.names import NamespaceName, TopicName
@@ -12,7 +13,7 @@ from scalable.metadata import namespaces, overrides, quotas
 from scalable.metadata.migration import MigrationDetails
 from scalable.pulsar.source import Partition, Policies
 from scalable.pulsar.source_reader import Page
-from scalable.services.policies import RETENTION
+from scalable.services.policies import get_setting
 from scalable.services.schemas import find_problem
 
 
@@ -104,7 +105,7 @@ def _compare_lifetimes(
 ) -> Iterator[MigrationWarning]:
     """A duration of `inf` means that there is no limit, and None that Pulsar does not report it."""
     ttl_seconds = quota.message_ttl_seconds or inf
-    retention_seconds = RETENTION.resolve(overrides.read(namespace, RETENTION.column)).value
+    retention_seconds = get_setting(scope=namespace, setting=RETENTION).effective.value
 
     # Unlike in Pulsar, a TTL also deletes acknowledged messages.
     kept_seconds = min(inf if retention_seconds < 0 else retention_seconds, ttl_seconds)

@@ -3,6 +3,7 @@
 from django.db import transaction
 
 from scalable.domain.access import Subject
+from scalable.domain.configuration.settings import MAX_SECONDS, RETENTION
 from scalable.domain.failover import (
     MAX_DEAD_LETTER_TOPICS,
     MAX_DESCRIBED_SUBSCRIPTIONS,
@@ -66,15 +67,15 @@ def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> No
     # The server itself sets the retention of a new dead-letter topic.
     is_topic_default = retention.topic in (None, dead_letters.RETENTION_SECONDS)
     is_retention_unset = retention.namespace is None and is_topic_default
-    current_seconds = policies.RETENTION.resolve(retention).value
+    current_seconds = policies.resolve_setting(RETENTION, retention).value
     if is_retention_unset and keeps_longer(original.retention_seconds, current_seconds):
-        seconds = min(original.retention_seconds, policies.MAX_SECONDS)
-        policies.set_setting(scope=name, setting=policies.RETENTION, seconds=seconds)
+        seconds = min(original.retention_seconds, MAX_SECONDS)
+        policies.set_setting(scope=name, setting=RETENTION, value=seconds)
 
     quota = overrides.read(name, "quota")
     is_ttl_unset = all("message_ttl_seconds" not in (level or {}) for level in (quota.topic, quota.namespace))
     if is_ttl_unset and original.message_ttl_seconds is not None:
-        changes = {"message_ttl_seconds": min(original.message_ttl_seconds, policies.MAX_SECONDS)}
+        changes = {"message_ttl_seconds": min(original.message_ttl_seconds, MAX_SECONDS)}
         quotas.set_quota(scope=name, changes=changes, subject=Subject(role))
 
     strategy = overrides.read(name, "schema_strategy")

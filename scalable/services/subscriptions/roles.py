@@ -80,19 +80,23 @@ def assign(
     locked = subscriptions.lock(subscription_id)
     new_roles = _parse(roles)
     require(subject, name, locked)
-
-    if not new_roles:
-        raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
-    # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
-    if subject is not None and not _may_use(subject, name, new_roles):
-        problem = f"only an administrator or another of its roles can remove {subject.role}"
-        raise InvalidParameter(parameter="roles", value=list(new_roles), problem=problem)
+    check_replacement(subject, name, new_roles)
 
     if new_roles == locked.roles:
         return locked
     updated = _write(name, locked, new_roles)
     authorization.publish_rules_change()
     return updated
+
+
+def check_replacement(subject: Subject | None, name: TopicName, new_roles: Collection[str]) -> None:
+    """Raise InvalidParameter unless the subject may give its subscription to exactly these roles."""
+    if not new_roles:
+        raise InvalidParameter(parameter="roles", value=[], problem="specify at least one role")
+    # Otherwise a role could acknowledge messages and then pass the subscription off as another role's.
+    if subject is not None and not _may_use(subject, name, new_roles):
+        problem = f"only an administrator or another of its roles can remove {subject.role}"
+        raise InvalidParameter(parameter="roles", value=list(new_roles), problem=problem)
 
 
 def _may_use(subject: Subject, name: TopicName, roles: Collection[str]) -> bool:

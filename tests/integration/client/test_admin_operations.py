@@ -135,6 +135,10 @@ CALLS: dict[str, Call] = {
     "listSilences": lambda admin: admin.list_silences(NAMESPACE),
     "endSilence": lambda admin: admin.end_silence(1),
     "getDiagnosis": lambda admin: admin.get_diagnosis(topic=TOPIC, kind="lag"),
+    "listSettingDeclarations": lambda admin: admin.list_setting_declarations(),
+    "getSettings": lambda admin: admin.get_settings(TOPIC),
+    "getNamespaceSettings": lambda admin: admin.get_settings(NamespaceName.parse(NAMESPACE)),
+    "applyChanges": lambda admin: admin.preview_changes([]),
     "getThresholds": lambda admin: admin.get_thresholds(TOPIC),
     "acknowledgeLoss": lambda admin: admin.acknowledge_loss(TOPIC),
     "setThresholds": lambda admin: admin.set_thresholds(TOPIC, lag_seconds=60),
@@ -363,6 +367,7 @@ CALLS: dict[str, Call] = {
 SPECIAL_BODIES = {
     "batches": b"",
     "backlog": b"0",
+    "settings": b'{"settings": []}',
     "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
     "checkpointAt": b'{"incarnation": 1, "positions": {}}',

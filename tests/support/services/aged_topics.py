@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from django.db.models import F
 
+from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
@@ -34,7 +35,7 @@ def split(topic: TopicRecord, segment_id: int) -> None:
 
 
 def set_retention(topic: TopicRecord, seconds: int | None) -> None:
-    policies.set_setting(scope=topic.name, setting=policies.RETENTION, seconds=seconds)
+    policies.set_setting(scope=topic.name, setting=RETENTION, value=seconds)
 
 
 def age(topic: TopicRecord, *, seconds: float, segment_id: int = 0) -> None:

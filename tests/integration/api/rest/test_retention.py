@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from scalable.client import Admin
+from scalable.domain.configuration.settings import RETENTION, SESSION_GRACE
 from scalable.domain.errors import (
     InvalidParameter,
     MalformedBody,
@@ -63,22 +64,18 @@ def test_retention_and_session_grace_are_independent(rest: Rest, path: str) -> N
 def test_services_reject_invalid_retention(db: None, seconds: int) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        policies.set_setting(scope=topic_name("kept"), setting=policies.RETENTION, seconds=seconds)
+        policies.set_setting(scope=topic_name("kept"), setting=RETENTION, value=seconds)
     with pytest.raises(InvalidParameter):
-        policies.set_setting(
-            scope=NamespaceName("public", "default"), setting=policies.RETENTION, seconds=seconds
-        )
+        policies.set_setting(scope=NamespaceName("public", "default"), setting=RETENTION, value=seconds)
 
 
 @pytest.mark.parametrize("seconds", [-0.5, float("nan")])
 def test_services_reject_invalid_session_grace(db: None, seconds: float) -> None:
     make_topic("kept")
     with pytest.raises(InvalidParameter):
-        policies.set_setting(scope=topic_name("kept"), setting=policies.SESSION_GRACE, seconds=seconds)
+        policies.set_setting(scope=topic_name("kept"), setting=SESSION_GRACE, value=seconds)
     with pytest.raises(InvalidParameter):
-        policies.set_setting(
-            scope=NamespaceName("public", "default"), setting=policies.SESSION_GRACE, seconds=seconds
-        )
+        policies.set_setting(scope=NamespaceName("public", "default"), setting=SESSION_GRACE, value=seconds)
 
 
 def test_namespace_lifecycle(db: None) -> None:

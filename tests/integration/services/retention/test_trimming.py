@@ -3,6 +3,7 @@
 import pytest
 from django.db import connection
 
+from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.retention import Resolved, SettingSource
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -184,7 +185,7 @@ def test_read_of_trimmed_offset_resumes_at_start() -> None:
 
 def test_load_samples_are_retained_for_one_hour() -> None:
     samples = topics.get_topic(name=SAMPLES_TOPIC)
-    effective = policies.get_setting(scope=SAMPLES_TOPIC, setting=policies.RETENTION).effective
+    effective = policies.get_setting(scope=SAMPLES_TOPIC, setting=RETENTION).effective
     assert effective == Resolved(HOUR, SettingSource.NAMESPACE)
     for number in range(5):
         append(samples, 1, f"sample {number}")

@@ -1,0 +1,187 @@
+"""List the declared settings, and preview or apply changes to them."""
+
+from typing import Annotated, Any, cast
+
+from msgspec import UNSET, Meta
+
+from scalable.api.core.json_limits import JsonLimit
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import TOPIC, Identifier
+from scalable.api.rest.effects import serialize_effect
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.configuration.changes import MAX_CHANGES, Address, Change, level_of, parse_scope
+from scalable.domain.configuration.settings import SETTINGS, Setting, find_setting, list_settings
+from scalable.domain.configuration.values import Choice, Quantity
+from scalable.domain.errors import (
+    ChangeConflict,
+    ChangeHarmful,
+    LimitExceeded,
+    MalformedPolicy,
+    NamespaceNotFound,
+    OwnedByPulsar,
+    PolicyInvalid,
+    PulsarNotConfigured,
+    ScalingWindowEnded,
+    SubscriptionForbidden,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+    TopicNotFound,
+)
+from scalable.domain.names import SettingScope, TopicName
+from scalable.services.configuration import changes
+from scalable.services.configuration.changes import Outcome, Report
+from scalable.services.configuration.settings import read_settings
+from scalable.wire import rest
+
+api = Router("Configuration")
+
+CONFIGURATION = "admin/v2/configuration"
+CHANGE_ERRORS = (
+    NamespaceNotFound,
+    TopicNotFound,
+    SubscriptionNotFound,
+    SubscriptionForbidden,
+    SubscriptionTypeMismatch,
+    MalformedPolicy,
+    OwnedByPulsar,
+    PolicyInvalid,
+    ScalingWindowEnded,
+    PulsarNotConfigured,
+    LimitExceeded,
+    ChangeConflict,
+    ChangeHarmful,
+)
+
+
+@api.get(f"{CONFIGURATION}/settings", Permission.AUTHENTICATED, needs_topics=False)
+def list_setting_declarations() -> rest.SettingDeclarations:
+    """List the settings that namespaces, topics and subscriptions have."""
+    return {"settings": [_serialize_declaration(setting) for setting in SETTINGS.values()]}
+
+
+def _serialize_declaration(setting: Setting) -> rest.SettingDeclaration:
+    quantity = setting.type if isinstance(setting.type, Quantity) else None
+    return {
+        "name": setting.name,
+        "label": setting.label,
+        "help": setting.help,
+        "group": setting.group,
+        "levels": list(setting.levels),
+        "permission": setting.permission.value,
+        "type": setting.type.kind,
+        "choices": dict(setting.type.labels) if isinstance(setting.type, Choice) else None,
+        "unlimited": quantity.unlimited if quantity else None,
+        "example": quantity.units.example if quantity else None,
+        "field": setting.field,
+    }
+
+
+@api.get(
+    f"{TOPIC}/settings", Permission.LOOKUP, errors=[TopicNotFound, NamespaceNotFound], namespace_too=True
+)
+def get_settings(scope: SettingScope) -> rest.SettingValues:
+    """Get all settings of a topic, and where each is set."""
+    present = read_settings(scope=scope)
+
+    values: list[rest.SettingValue] = []
+    for setting in list_settings(level_of(scope)):
+        address = Address(scope, setting)
+        effective = present.resolve(address)
+        values.append(
+            {
+                **_serialize_declaration(setting),
+                "own": present.get(address),
+                "value": effective.value,
+                "text": setting.describe(effective.value),
+                "source": effective.source.value,
+            }
+        )
+    return {"incarnation": present.ids[scope] if isinstance(scope, TopicName) else None, "settings": values}
+
+
+class ChangeBody(Body):
+    """One change. `SettingChange` explains the fields."""
+
+    target: str
+    setting: str
+    new: Any
+    old: Any = UNSET
+    subscription: str | None = None
+    role: str | None = None
+    incarnation: Identifier | None = None
+
+    def to_change(self) -> Change:
+        scope = parse_scope(self.target)
+        setting = find_setting(self.setting)
+        return Change(scope, setting, self.new, self.old, self.subscription, self.role, self.incarnation)
+
+
+class ChangeListBody(Body):
+    """Changes in any order. A list that deletes or blocks anything needs `allowDisruption`."""
+
+    changes: Annotated[list[ChangeBody], Meta(max_length=MAX_CHANGES)]
+    allow_disruption: bool = False
+
+
+class ApplyChangesQuery(Query):
+    """`preview` counts the effects, and changes nothing."""
+
+    preview: bool = False
+
+
+@api.post(
+    f"{CONFIGURATION}/changes",
+    Permission.AUTHENTICATED,
+    errors=CHANGE_ERRORS,
+    audit=changes.APPLY_ACTION,
+    body_limit=JsonLimit(values=20 * MAX_CHANGES, keys=15 * MAX_CHANGES),
+    replayable=False,  # A list is safe to repeat, and repeating it is how a client finishes it.
+)
+def apply_changes(query: ApplyChangesQuery, body: ChangeListBody, subject: Subject) -> rest.ChangeReport:
+    """Preview or apply a list of changes (each needs the permission of its own endpoint)."""
+    listed = []
+    for index, entry in enumerate(body.changes):
+        with changes.blame(index):
+            listed.append(entry.to_change())
+
+    if query.preview:
+        return serialize_report(changes.preview(changes=listed, subject=subject))
+    return serialize_report(
+        changes.apply(changes=listed, subject=subject, allow_disruption=body.allow_disruption)
+    )
+
+
+def serialize_report(report: Report) -> rest.ChangeReport:
+    return {
+        "changes": [_serialize_outcome(outcome) for outcome in report.outcomes],
+        "harmful": any(outcome.is_harmful for outcome in report.outcomes),
+        "complete": all(outcome.status in {"applied", "unchanged"} for outcome in report.outcomes),
+        "error": cast("rest.Error", report.error.to_json()) if report.error else None,
+    }
+
+
+def _serialize_outcome(outcome: Outcome) -> rest.ChangeOutcome:
+    return {
+        "change": serialize_change(outcome.change),
+        "label": outcome.change.setting.label,
+        "oldText": outcome.old_text,
+        "newText": outcome.new_text,
+        "status": outcome.status,
+        "harmful": outcome.is_harmful,
+        "effects": [serialize_effect(effect) for effect in outcome.effects],
+    }
+
+
+def serialize_change(change: Change) -> rest.SettingChange:
+    serialized: rest.SettingChange = {
+        "target": change.scope.path,
+        "setting": change.setting.name,
+        "new": change.new,
+        "subscription": change.subscription,
+        "role": change.role,
+        "incarnation": change.incarnation,
+    }
+    if change.old is not UNSET:
+        serialized["old"] = change.old
+    return serialized

@@ -1,0 +1,103 @@
+"""Refuse a list of changes before any of it is made. The setters check again, under their locks."""
+
+from dataclasses import astuple
+
+from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached import require_local
+from scalable.domain.configuration.changes import Address, Change, Configuration, level_of, namespace_of
+from scalable.domain.configuration.settings import (
+    EXCLUSIVE,
+    GRANT,
+    NEW_SUBSCRIPTION,
+    NEW_TOPIC,
+    POLICY,
+    PROPERTIES,
+    REPLICATED,
+    ROLES,
+    STORAGE_BACKEND,
+)
+from scalable.domain.errors import (
+    SubscriptionForbidden,
+    SubscriptionNotFound,
+    SubscriptionTypeMismatch,
+    TopicNotFound,
+)
+from scalable.domain.names import TopicName
+from scalable.metadata.overrides import Overrides
+from scalable.services import limits, policies, storage
+from scalable.services.access import authorization, grants
+from scalable.services.subscriptions import roles
+
+
+def authorize(change: Change, subject: Subject) -> None:
+    """Require what the setting's own endpoint requires. This reveals nothing about the target."""
+    permission = change.setting.permission
+    if permission is Permission.SUPERUSER:  # An administrator may repeat the present value.
+        permission = Permission.ADMIN
+    authorization.require(subject=subject, permission=permission, scope=Scope(*astuple(change.scope)))
+
+    if change.setting not in {POLICY, GRANT}:
+        require_local(change.scope.tenant)
+
+
+def check(change: Change, subject: Subject, before: Configuration, after: Configuration) -> None:
+    """Check an authorized change against the states before and after its whole list."""
+    needs_topic = isinstance(change.scope, TopicName) and change.setting is not GRANT
+    if needs_topic and not after.get(Address(change.scope, NEW_TOPIC)):
+        raise TopicNotFound(topic=str(change.scope))
+    if change.subscription is not None:
+        _check_subscription(change, change.subscription, subject, before, after)
+    if before.judge(change) != "pending":
+        return
+
+    if change.setting.permission is Permission.SUPERUSER:
+        authorization.require(subject=subject, permission=Permission.SUPERUSER)
+    if change.new is not None:
+        _check_value(change, subject, before, after)
+
+
+def _check_value(change: Change, subject: Subject, before: Configuration, after: Configuration) -> None:
+    scope = change.scope
+    value = after.get(change.address)
+
+    if change.role is not None:
+        grants.check_grantor(subject=subject, scope=Scope(*astuple(scope)), role=change.role, actions=value)
+    elif change.setting is NEW_TOPIC:
+        # The limit on segments depends on the namespace's policy, which the list may change.
+        limits.check_new_topic(change.topic, segments=1, properties=value["properties"])
+    elif change.setting is PROPERTIES:
+        PROPERTIES.validate(value)  # The server's own properties count too.
+    elif change.setting is STORAGE_BACKEND:
+        storage.validate_backend(scope.tenant, value)
+    elif change.setting is POLICY:
+        inherited = after.get(Address(namespace_of(scope), POLICY))
+        stored = Overrides(POLICY.column, level_of(scope), before.ids.get(scope, 0), None, inherited)
+        stored = stored.with_own(before.get(change.address))
+        policies.admit_policy(scope, value, stored, limited=not subject.superuser)
+
+
+def _check_subscription(
+    change: Change, name: str, subject: Subject, before: Configuration, after: Configuration
+) -> None:
+    address = Address(change.scope, NEW_SUBSCRIPTION, name)
+    if not after.get(address):
+        raise SubscriptionNotFound(subscription=name)
+
+    present_roles = before.get(Address(change.scope, ROLES, name)) or ()
+    if before.get(address) and not roles.may_use(subject, Scope(*astuple(change.scope)), present_roles):
+        raise SubscriptionForbidden(role=subject.role, subscription=name)
+
+    wanted = change.new if change.is_creation else {change.setting.name: change.new}
+    if change.is_creation:
+        roles.choose(subject, change.topic, name, wanted["roles"], joining=False)
+    elif change.setting is ROLES:
+        roles.check_replacement(subject, change.topic, change.new)
+
+    kind = after.get(address)["type"]
+    required_kind = wanted.get("type", kind)
+    if wanted.get(EXCLUSIVE.name):
+        required_kind = "STREAM"
+    elif wanted.get(REPLICATED.name) and kind == "CHECKPOINT":
+        required_kind = "STREAM or QUEUE"
+    if kind != required_kind:
+        raise SubscriptionTypeMismatch(subscription=name, current_type=kind, requested_type=required_kind)

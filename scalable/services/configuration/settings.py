@@ -1,0 +1,28 @@
+"""Read the present values of declared settings."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from scalable.domain.configuration.changes import Address, Configuration, level_of
+from scalable.domain.configuration.settings import SETTINGS, Setting, list_settings
+from scalable.domain.errors import TopicNotFound
+from scalable.domain.names import SettingScope
+from scalable.metadata import configuration
+from scalable.services.policies import get_default
+
+
+def read_defaults() -> dict[Setting, Any]:
+    return {setting: get_default(setting) for setting in SETTINGS.values()}
+
+
+def read_values(addresses: Iterable[Address]) -> Configuration:
+    """Raises NamespaceNotFound."""
+    return configuration.read(addresses, defaults=read_defaults())
+
+
+def read_settings(*, scope: SettingScope) -> Configuration:
+    """Return all settings of a topic or namespace. Raises TopicNotFound or NamespaceNotFound."""
+    present = read_values(Address(scope, setting) for setting in list_settings(level_of(scope)))
+    if scope not in present.ids:
+        raise TopicNotFound(topic=str(scope))
+    return present

@@ -1,0 +1,88 @@
+"""Declared settings, and lists of changes to them."""
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+from scalable.wire.rest.common import Error
+from scalable.wire.rest.effects import Effect
+
+
+class SettingDeclaration(TypedDict):
+    """A setting. Durations are in seconds and sizes in bytes.
+
+    `unlimited` is the word for -1, if that is allowed. `field` is its name in the setting's own endpoint.
+    """
+
+    name: str
+    label: str
+    help: str
+    group: str
+    levels: list[Literal["namespace", "topic", "subscription"]]
+    permission: str
+    type: str
+    choices: dict[str, str] | None
+    unlimited: str | None
+    example: str | None
+    field: str
+
+
+class SettingDeclarations(TypedDict):
+    """The settings of namespaces, topics and subscriptions."""
+
+    settings: list[SettingDeclaration]
+
+
+class SettingValue(SettingDeclaration):
+    """`own` is null if the setting is inherited. `value` is in effect, and `text` has it in words."""
+
+    own: Any
+    value: Any
+    text: str
+    source: Literal["topic", "namespace", "default"]
+
+
+class SettingValues(TypedDict):
+    """The settings of a topic or namespace. Only a topic has an `incarnation`."""
+
+    incarnation: int | None
+    settings: list[SettingValue]
+
+
+class SettingChange(TypedDict):
+    """Sets a value of `target`, which is `tenant/namespace` or a topic. A `new` value of null removes it.
+
+    `setting` is a declared setting, `autoScalePolicy`, `properties`, the `grant` of a `role`, or `topic` or
+    `subscription` to create one. A quantity can also be text, such as "14 days". The change conflicts if
+    `old` or the topic's `incarnation` is given and is no longer true.
+    """
+
+    target: str
+    setting: str
+    new: Any
+    old: NotRequired[Any]
+    subscription: NotRequired[str | None]
+    role: NotRequired[str | None]
+    incarnation: NotRequired[int | None]
+
+
+class ChangeOutcome(TypedDict):
+    """What a change does. Apply `change` to get a conflict if someone else has changed the value since."""
+
+    change: SettingChange
+    label: str
+    oldText: str
+    newText: str
+    status: Literal["pending", "unchanged", "conflict", "applied", "failed"]
+    harmful: bool
+    effects: list[Effect]
+
+
+class ChangeReport(TypedDict):
+    """The outcomes of a list, in its order. It is `complete` if no change remains to be made.
+
+    Applying stops at an `error`, or after 15 seconds. Send the same list again to make the other changes.
+    """
+
+    changes: list[ChangeOutcome]
+    harmful: bool
+    complete: bool
+    error: Error | None
