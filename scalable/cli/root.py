@@ -15,6 +15,7 @@ from scalable.cli.commands import (
     audit,
     autoscale,
     cluster,
+    configuration,
     consume,
     diagnosis,
     jobs,
@@ -166,6 +167,7 @@ command.add_command(operations.operations)
 command.add_command(access.mappings)
 command.add_command(access.permissions)
 command.add_command(produce.produce)
+command.add_command(configuration.settings)
 command.add_command(settings.retention)
 command.add_command(settings.session_grace)
 command.add_command(settings.quotas)

@@ -10,6 +10,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.changes import review, setting_change
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
@@ -20,6 +21,7 @@ from scalable.cli.params import (
     Target,
     epoch_option,
     pairs_to_dict,
+    preview_option,
     read_json,
     target_argument,
     target_field,
@@ -29,6 +31,7 @@ from scalable.cli.params import (
 )
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import DecisionKind
+from scalable.domain.configuration.settings import POLICY
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 from scalable.wire import rest
@@ -60,6 +63,7 @@ def get_policy(invocation: Invocation, admin: Admin, target: Target) -> None:
 @click.option("--json", "text", help="The policy as a JSON object, or - to read it from stdin.")
 @click.option("--merge", is_flag=True, help="Keep existing fields that are not specified.")
 @epoch_option
+@preview_option
 @with_admin
 def set_policy(
     invocation: Invocation,
@@ -69,6 +73,7 @@ def set_policy(
     text: str | None,
     merge: bool,
     expected_epoch: int | None,
+    preview: bool,
 ) -> None:
     """Replace the policy override of a topic or namespace.
 
@@ -83,6 +88,7 @@ def set_policy(
     previous = admin.get_policy(target) or {}
     if merge:
         override = {**previous, **override}
+    review(admin, [setting_change(target, POLICY, override)], preview=preview)
     admin.set_policy(target, override, expected_epoch=expected_epoch)
 
     removed_fields = {name: value for name, value in previous.items() if name not in override}
@@ -206,10 +212,14 @@ def _check_epoch(target: Target, expected_epoch: int | None) -> None:
 @autoscale.command("remove-policy")
 @target_argument
 @epoch_option
+@preview_option
 @with_admin
-def remove_policy(invocation: Invocation, admin: Admin, target: Target, expected_epoch: int | None) -> None:
+def remove_policy(
+    invocation: Invocation, admin: Admin, target: Target, expected_epoch: int | None, preview: bool
+) -> None:
     """Make a topic or namespace inherit its policy."""
     _check_epoch(target, expected_epoch)
+    review(admin, [setting_change(target, POLICY, None)], preview=preview)
     admin.remove_policy(target, expected_epoch=expected_epoch)
     invocation.output.done(f"Removed the policy of {target}", **target_field(target))
 

@@ -7,10 +7,19 @@ from typing import Any
 
 import click
 
+from scalable.cli.changes import column_changes, column_removals, review
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.params import DURATION, TARGET, Target, limit_option, target_argument, target_field
+from scalable.cli.params import (
+    DURATION,
+    TARGET,
+    Target,
+    limit_option,
+    preview_option,
+    target_argument,
+    target_field,
+)
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.diagnosis import KINDS, OFF, ProblemKind
@@ -145,14 +154,18 @@ def get_thresholds(invocation: Invocation, admin: Admin, target: Target) -> None
 @click.option("--dead-letters", type=NUMBER, help="The number of unhandled dead letters.")
 @click.option("--quota-percent", type=NUMBER, help="The used share of a storage or backlog quota.")
 @click.option("--replication-lag", "replication_lag_seconds", type=AGE, help="How far a peer is behind.")
+@preview_option
 @with_admin
-def set_thresholds(invocation: Invocation, admin: Admin, /, target: Target, **values: int | None) -> None:
+def set_thresholds(
+    invocation: Invocation, admin: Admin, /, target: Target, preview: bool, **values: int | None
+) -> None:
     """Change thresholds of a topic or namespace.
 
     Omitted thresholds are unchanged, and the value "off" disables one.
     """
     if all(value is None for value in values.values()):
         raise click.UsageError("Pass at least one threshold, such as --lag 5m.")
+    review(admin, column_changes(target, "thresholds", values), preview=preview)
     admin.set_thresholds(target, **values)
     invocation.output.done(f"Set the thresholds of {target}", **target_field(target))
 
@@ -160,9 +173,13 @@ def set_thresholds(invocation: Invocation, admin: Admin, /, target: Target, **va
 @thresholds.command("remove")
 @target_argument
 @click.option("--only", multiple=True, help="Remove only this threshold, such as lagSeconds. Repeatable.")
+@preview_option
 @with_admin
-def remove_thresholds(invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
+def remove_thresholds(
+    invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...], preview: bool
+) -> None:
     """Make a topic or namespace inherit its thresholds."""
+    review(admin, column_removals(target, "thresholds", only), preview=preview)
     admin.remove_thresholds(target, only=only or None)
     invocation.output.done(
         f"Removed {', '.join(only) or 'the thresholds'} of {target}", **target_field(target)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import click
 
+from scalable.cli.changes import review, setting_change
 from scalable.cli.commands.watch import watch_namespace
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import (
     NAMESPACE,
     limit_option,
+    preview_option,
     yes_option,
 )
 from scalable.client import Admin
+from scalable.domain.configuration.settings import AUTO_CREATE_TOPICS, DEDUPLICATION
+from scalable.domain.names import NamespaceName
 
 namespace_argument = click.argument("namespace", type=NAMESPACE)
 
@@ -81,10 +85,18 @@ switch_argument = click.argument("state", type=click.Choice(list(SWITCH)), requi
 @namespaces.command("auto-creation")
 @namespace_argument
 @switch_argument
+@preview_option
 @with_admin
-def auto_creation(invocation: Invocation, admin: Admin, namespace: str, state: str | None) -> None:
+def auto_creation(
+    invocation: Invocation, admin: Admin, namespace: str, state: str | None, preview: bool
+) -> None:
     """Show or set whether a client's lookup creates a missing topic."""
     if state is not None:
+        review(
+            admin,
+            [setting_change(NamespaceName.parse(namespace), AUTO_CREATE_TOPICS, SWITCH[state])],
+            preview=preview,
+        )
         admin.set_auto_creation(namespace, SWITCH[state])
     invocation.output.document({"autoCreation": admin.get_auto_creation(namespace)})
 
@@ -92,10 +104,18 @@ def auto_creation(invocation: Invocation, admin: Admin, namespace: str, state: s
 @namespaces.command()
 @namespace_argument
 @switch_argument
+@preview_option
 @with_admin
-def deduplication(invocation: Invocation, admin: Admin, namespace: str, state: str | None) -> None:
+def deduplication(
+    invocation: Invocation, admin: Admin, namespace: str, state: str | None, preview: bool
+) -> None:
     """Show or set whether Pulsar producers are deduplicated by sequence id."""
     if state is not None:
+        review(
+            admin,
+            [setting_change(NamespaceName.parse(namespace), DEDUPLICATION, SWITCH[state])],
+            preview=preview,
+        )
         admin.set_deduplication(namespace, SWITCH[state])
     invocation.output.document({"deduplication": admin.get_deduplication(namespace)})
 

@@ -6,17 +6,20 @@ from typing import TextIO, cast
 
 import click
 
+from scalable.cli.changes import review, setting_change
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import (
     Target,
     import_object,
     limit_option,
+    preview_option,
     target_argument,
     topic_argument,
     yes_option,
 )
 from scalable.client import Admin
 from scalable.client.serializers import Serializer, TypedSerializer
+from scalable.domain.configuration.settings import SCHEMA_STRATEGY
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import SchemaType, Strategy
 
@@ -124,9 +127,12 @@ def prune(invocation: Invocation, admin: Admin, topic: TopicName, force: bool, y
     metavar="STRATEGY",
     help="One of Pulsar's strategies, such as BACKWARD or FULL. UNDEFINED inherits it.",
 )
+@preview_option
 @with_admin
-def strategy(invocation: Invocation, admin: Admin, target: Target, chosen: str | None) -> None:
+def strategy(invocation: Invocation, admin: Admin, target: Target, chosen: str | None, preview: bool) -> None:
     """Show or set which new schemas a topic or namespace accepts."""
     if chosen is not None:
+        own = None if chosen == Strategy.UNDEFINED else chosen
+        review(admin, [setting_change(target, SCHEMA_STRATEGY, own)], preview=preview)
         admin.set_schema_strategy(target, chosen)
     invocation.output.document({"strategy": admin.get_schema_strategy(target)})

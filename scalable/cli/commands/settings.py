@@ -8,14 +8,17 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.changes import column_changes, column_removals, disruption_option, review, setting_change
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import (
     DURATION,
     Target,
+    preview_option,
     target_argument,
     target_field,
 )
 from scalable.client import Admin
+from scalable.domain.configuration.settings import RETENTION, SESSION_GRACE, STORAGE_BACKEND
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.storage import StorageBackend
@@ -42,23 +45,44 @@ def get_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
 @target_argument
 @click.option("--time", "duration", type=DURATION, help="How long to keep consumed messages, such as 7d.")
 @click.option("--forever", is_flag=True, help="Never delete messages.")
+@preview_option
+@disruption_option
 @with_admin
 def set_retention(
-    invocation: Invocation, admin: Admin, target: Target, duration: float | None, forever: bool
+    invocation: Invocation,
+    admin: Admin,
+    target: Target,
+    duration: float | None,
+    forever: bool,
+    preview: bool,
+    allow_disruption: bool,
 ) -> None:
     """Set the retention of a topic or namespace."""
     if forever == (duration is not None):
         raise click.UsageError("Pass either --time or --forever.")
     seconds = FOREVER if duration is None else int(duration)
+    review(
+        admin,
+        [setting_change(target, RETENTION, seconds)],
+        preview=preview,
+        allow_disruption=allow_disruption,
+    )
     admin.set_retention(target, seconds)
     invocation.output.done(f"Set the retention of {target}", **target_field(target))
 
 
 @retention.command("remove")
 @target_argument
+@preview_option
+@disruption_option
 @with_admin
-def remove_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
+def remove_retention(
+    invocation: Invocation, admin: Admin, target: Target, preview: bool, allow_disruption: bool
+) -> None:
     """Make a topic or namespace inherit its retention."""
+    review(
+        admin, [setting_change(target, RETENTION, None)], preview=preview, allow_disruption=allow_disruption
+    )
     admin.remove_retention(target)
     invocation.output.done(f"Removed the retention of {target}", **target_field(target))
 
@@ -79,18 +103,24 @@ def get_session_grace(invocation: Invocation, admin: Admin, target: Target) -> N
 @session_grace.command("set")
 @target_argument
 @click.option("--time", "seconds", type=DURATION, required=True, help="The grace period, such as 30s.")
+@preview_option
 @with_admin
-def set_session_grace(invocation: Invocation, admin: Admin, target: Target, seconds: float) -> None:
+def set_session_grace(
+    invocation: Invocation, admin: Admin, target: Target, seconds: float, preview: bool
+) -> None:
     """Set the session grace of a topic or namespace."""
+    review(admin, [setting_change(target, SESSION_GRACE, seconds)], preview=preview)
     admin.set_session_grace(target, seconds)
     invocation.output.done(f"Set the session grace of {target}", **target_field(target))
 
 
 @session_grace.command("remove")
 @target_argument
+@preview_option
 @with_admin
-def remove_session_grace(invocation: Invocation, admin: Admin, target: Target) -> None:
+def remove_session_grace(invocation: Invocation, admin: Admin, target: Target, preview: bool) -> None:
     """Make a topic or namespace inherit its session grace."""
+    review(admin, [setting_change(target, SESSION_GRACE, None)], preview=preview)
     admin.remove_session_grace(target)
     invocation.output.done(f"Removed the session grace of {target}", **target_field(target))
 
@@ -158,9 +188,18 @@ def get_quota(invocation: Invocation, admin: Admin, target: Target) -> None:
     type=AGE,
     help="Delete subscriptions that have had no consumer for this long.",
 )
+@preview_option
+@disruption_option
 @with_admin
 def set_quota(
-    invocation: Invocation, admin: Admin, /, target: Target, total_storage: int | None, **limits: Any
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    target: Target,
+    total_storage: int | None,
+    preview: bool,
+    allow_disruption: bool,
+    **limits: Any,
 ) -> None:
     """Change limits of a topic or namespace.
 
@@ -171,16 +210,28 @@ def set_quota(
     if total_storage is not None and isinstance(target, TopicName):
         raise click.UsageError("--total-storage applies to a namespace. Use --storage for a topic.")
 
-    admin.set_quota(target, total_storage_bytes=total_storage, **limits)
+    limits["total_storage_bytes"] = total_storage
+    review(admin, column_changes(target, "quota", limits), preview=preview, allow_disruption=allow_disruption)
+    admin.set_quota(target, **limits)
     invocation.output.done(f"Set the quota of {target}", **target_field(target))
 
 
 @quotas.command("remove")
 @target_argument
 @click.option("--only", multiple=True, help="Remove only this limit, such as storageBytes. Repeatable.")
+@preview_option
+@disruption_option
 @with_admin
-def remove_quota(invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...]) -> None:
+def remove_quota(
+    invocation: Invocation,
+    admin: Admin,
+    target: Target,
+    only: tuple[str, ...],
+    preview: bool,
+    allow_disruption: bool,
+) -> None:
     """Remove the limits that a topic or namespace sets."""
+    review(admin, column_removals(target, "quota", only), preview=preview, allow_disruption=allow_disruption)
     admin.remove_quota(target, only=only or None)
     invocation.output.done(f"Removed {', '.join(only) or 'the quota'} of {target}", **target_field(target))
 
@@ -209,20 +260,26 @@ def get_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
     type=click.Choice(get_args(StorageBackend)),
     help="Where to store new messages.",
 )
+@preview_option
 @with_admin
-def set_storage(invocation: Invocation, admin: Admin, target: Target, backend: StorageBackend) -> None:
+def set_storage(
+    invocation: Invocation, admin: Admin, target: Target, backend: StorageBackend, preview: bool
+) -> None:
     """Select the backend of a topic or namespace.
 
     Stored messages stay where they are. Producers and consumers keep running.
     """
+    review(admin, [setting_change(target, STORAGE_BACKEND, backend)], preview=preview)
     admin.set_storage_policy(target, backend)
     invocation.output.done(f"Set the storage backend of {target} to {backend}", **target_field(target))
 
 
 @storage.command("remove")
 @target_argument
+@preview_option
 @with_admin
-def remove_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
+def remove_storage(invocation: Invocation, admin: Admin, target: Target, preview: bool) -> None:
     """Make a topic or namespace inherit its backend."""
+    review(admin, [setting_change(target, STORAGE_BACKEND, None)], preview=preview)
     admin.remove_storage_policy(target)
     invocation.output.done(f"Removed the storage policy of {target}", **target_field(target))

@@ -8,6 +8,7 @@ from typing import IO, Any
 
 import click
 
+from scalable.cli.changes import disruption_option, review, setting_change
 from scalable.cli.commands.messages import edit_options, read_edited
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import format_hashes, format_timestamp
@@ -22,6 +23,7 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
+from scalable.domain.configuration.settings import ROLES
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
@@ -294,14 +296,25 @@ def set_exclusive(
 @topic_argument
 @subscription_option
 @click.argument("roles", nargs=-1, required=True)
+@preview_option
+@disruption_option
 @with_admin
 def set_roles(
-    invocation: Invocation, admin: Admin, topic: TopicName, subscription: str, roles: tuple[str, ...]
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    roles: tuple[str, ...],
+    preview: bool,
+    allow_disruption: bool,
 ) -> None:
     """Replace the roles that may use a subscription.
 
     They also need the consume permission. '*' stands for every role that has it.
     """
+    change = setting_change(topic, ROLES, list(roles))
+    change["subscription"] = subscription
+    review(admin, [change], preview=preview, allow_disruption=allow_disruption)
     admin.set_subscription_roles(topic, subscription, roles)
     message = f"Gave {subscription} to {', '.join(roles)}"
     invocation.output.done(message, topic=str(topic), subscription=subscription, roles=list(roles))

@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 import click
 
+from scalable.cli.changes import review, setting_change
 from scalable.cli.commands import migration
 from scalable.cli.commands.watch import watch
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
@@ -20,12 +21,14 @@ from scalable.cli.params import (
     filter_option,
     limit_option,
     pairs_to_dict,
+    preview_option,
     property_option,
     topic_argument,
     yes_option,
 )
 from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
+from scalable.domain.configuration.settings import PROPERTIES
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.wire import rest
@@ -244,6 +247,7 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
 @click.argument("pairs", type=PAIR, nargs=-1, metavar="[KEY=VALUE]...")
 @click.option("--clear", is_flag=True, help="Remove all properties.")
 @epoch_option
+@preview_option
 @with_admin
 def set_properties(
     invocation: Invocation,
@@ -252,6 +256,7 @@ def set_properties(
     pairs: tuple[tuple[str, str], ...],
     clear: bool,
     expected_epoch: int | None,
+    preview: bool,
 ) -> None:
     """Replace a topic's properties.
 
@@ -260,6 +265,7 @@ def set_properties(
     if bool(pairs) == clear:
         raise click.UsageError("Pass either KEY=VALUE pairs or --clear.")
     values = pairs_to_dict(pairs)
+    review(admin, [setting_change(topic, PROPERTIES, values)], preview=preview)
     admin.set_properties(topic, values, expected_epoch=expected_epoch)
     invocation.output.done(f"Set the properties of {topic}", topic=str(topic), properties=values)
 

@@ -1,0 +1,96 @@
+"""The `settings` commands, which work for every declared setting of a topic or namespace."""
+
+from __future__ import annotations
+
+import click
+
+from scalable.cli import changes
+from scalable.cli.changes import disruption_option
+from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.params import Target, preview_option, target_argument
+from scalable.client import Admin
+from scalable.wire import rest
+
+SWITCHES = {"on": True, "true": True, "off": False, "false": False}
+
+
+@click.group()
+def settings() -> None:
+    """Show and change any setting of a topic or namespace."""
+
+
+@settings.command("list")
+@with_admin
+def list_settings(invocation: Invocation, admin: Admin) -> None:
+    """List the names of the settings, and what each one does."""
+    invocation.output.rows(admin.list_setting_declarations(), ("name", "levels", "help"), empty="No settings")
+
+
+@settings.command("get")
+@target_argument
+@with_admin
+def get_settings(invocation: Invocation, admin: Admin, target: Target) -> None:
+    """Show the settings of a topic or namespace, and where each is set."""
+    invocation.output.rows(
+        admin.get_settings(target)["settings"], ("name", "text", "source"), empty="No settings"
+    )
+
+
+@settings.command("set")
+@target_argument
+@click.argument("name")
+@click.argument("value")
+@preview_option
+@disruption_option
+@with_admin
+def set_setting(
+    invocation: Invocation,
+    admin: Admin,
+    target: Target,
+    name: str,
+    value: str,
+    preview: bool,
+    allow_disruption: bool,
+) -> None:
+    """Change one setting.
+
+    Write VALUE as in a configuration file, such as "14 days", 10GB, forever or on.
+    """
+    types = {setting["name"]: setting["type"] for setting in admin.list_setting_declarations()}
+    new = SWITCHES.get(value.lower(), value) if types.get(name) == "switch" else value
+
+    change: rest.SettingChange = {"target": target.path, "setting": name, "new": new}
+    _run(invocation, admin, [change], preview=preview, allow_disruption=allow_disruption)
+
+
+@settings.command("remove")
+@target_argument
+@click.argument("name")
+@preview_option
+@disruption_option
+@with_admin
+def remove_setting(
+    invocation: Invocation, admin: Admin, target: Target, name: str, preview: bool, allow_disruption: bool
+) -> None:
+    """Make a topic or namespace inherit a setting."""
+    change: rest.SettingChange = {"target": target.path, "setting": name, "new": None}
+    _run(invocation, admin, [change], preview=preview, allow_disruption=allow_disruption)
+
+
+def _run(
+    invocation: Invocation,
+    admin: Admin,
+    wanted: list[rest.SettingChange],
+    *,
+    preview: bool,
+    allow_disruption: bool,
+) -> None:
+    report = admin.preview_changes(wanted)
+    if not preview:
+        if report["harmful"] and not allow_disruption and changes.is_interactive():
+            changes.confirm_harm(report)
+            allow_disruption = True
+
+        previewed = [outcome["change"] for outcome in report["changes"]]
+        report = admin.apply_changes(previewed, allow_disruption=allow_disruption)
+    changes.show_report(invocation.output, report)
