@@ -14,6 +14,7 @@ from django.utils import timezone
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
+from scalable.domain.configuration.settings import AUTO_CREATE_TOPICS
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.segments import Segment, place_segments
@@ -31,7 +32,7 @@ from scalable.metadata.watch import (
     TopicList,
 )
 from scalable.services import load
-from scalable.services.policies import get_switch, resolve_auto_scale_policy
+from scalable.services.policies import get_setting, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
@@ -159,8 +160,8 @@ def _may_create(name: TopicName) -> bool:
 
     policy = None
     with suppress(NamespaceNotFound):
-        policy = get_switch(name=NamespaceName(name.tenant, name.namespace), switch="auto_create_topics")
-    return bool(settings.SCALABLE_AUTO_CREATE_TOPICS) if policy is None else policy
+        namespace = NamespaceName(name.tenant, name.namespace)
+    return bool(get_setting(scope=namespace, setting=AUTO_CREATE_TOPICS).effective.value)
 
 
 def topology(*, incarnation: int, detail: bool = False, known: Topology | None = None) -> Topology | None:
