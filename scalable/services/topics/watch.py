@@ -32,7 +32,7 @@ from scalable.metadata.watch import (
     TopicList,
 )
 from scalable.services import load
-from scalable.services.policies import get_setting, resolve_auto_scale_policy
+from scalable.services.policies import get_default, get_setting, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
@@ -158,10 +158,11 @@ def _may_create(name: TopicName) -> bool:
     if settings.SCALABLE_READ_ONLY or name.tenant == SYSTEM_TENANT or is_attached(name.tenant):
         return False
 
-    policy = None
-    with suppress(NamespaceNotFound):
-        namespace = NamespaceName(name.tenant, name.namespace)
-    return bool(get_setting(scope=namespace, setting=AUTO_CREATE_TOPICS).effective.value)
+    namespace = NamespaceName(name.tenant, name.namespace)
+    try:
+        return bool(get_setting(scope=namespace, setting=AUTO_CREATE_TOPICS).effective.value)
+    except NamespaceNotFound:
+        return bool(get_default(AUTO_CREATE_TOPICS))
 
 
 def topology(*, incarnation: int, detail: bool = False, known: Topology | None = None) -> Topology | None:
