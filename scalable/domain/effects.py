@@ -38,11 +38,11 @@ _SENTENCES: dict[EffectKind, str] = {
     "rejects_producers": "rejects producers, because the {detail} quota is already reached",
     "expires_subscription": "deletes the subscription {subscription} with its backlog of {count} {detail}",
     "revokes_permission": "takes a permission from {detail}",
-    "unknown": "may delete or block messages that were not counted{detail}",
+    "unknown": "may delete or block messages that were not counted",
     "deletes_acknowledged": "deletes {count} acknowledged message{s}",
     "more": "has {count} more harmful effect{s}",
     "at_risk": "will delete {count} waiting message{s} later, unless {subscription} catches up in time",
-    "keeps_override": "does not apply, because the topic keeps its own value",
+    "keeps_override": "does not apply, because the topic keeps its own value ({detail})",
 }
 
 

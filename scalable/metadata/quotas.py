@@ -1,27 +1,28 @@
 """Queries for quota settings and for the counts of what they deleted."""
 
 import threading
+from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from cachetools import TTLCache
 from django.conf import settings
 from django.db import connection
-from django.db.models import F, Q, QuerySet
+from django.db.models import Exists, F, OuterRef, Q, QuerySet
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import TopicNotFound
-from scalable.domain.names import TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.quotas import Quota
 from scalable.domain.storage import StoragePolicy, resolve_storage
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.clock import optional_milliseconds
-from scalable.models import Namespace, RetiredCount, Subscription, Topic
+from scalable.models import AttachedTopic, Namespace, RetiredCount, Subscription, Topic
 from scalable.utils import prepared
 
 COUNTERS = ("dropped_messages", "expired_messages", "trimmed_messages", "expired_subscriptions")
@@ -74,6 +75,31 @@ def read(incarnation: int) -> QuotaRecord:
 
 def read_many(incarnations: Collection[int]) -> list[QuotaRecord]:
     return _to_records(Topic.objects.filter(pk__in=incarnations))
+
+
+class TopicSettings(NamedTuple):
+    """A topic with its own columns and those of its namespace."""
+
+    topic: QuotaRecord
+    own: Mapping[str, Any]
+    inherited: Mapping[str, Any]
+
+
+def read_settings(scopes: Collection[SettingScope]) -> list[TopicSettings]:
+    """Return the topics in these scopes, except those of attached clusters, which are never swept."""
+    names: dict[tuple[str, str], list[str]] = defaultdict(list)
+    condition = Q(pk__in=[])
+    for scope in scopes:
+        if isinstance(scope, TopicName):
+            names[scope.tenant, scope.namespace].append(scope.name)
+        else:
+            condition |= Q(namespace__tenant=scope.tenant, namespace__name=scope.namespace)
+    for (tenant, namespace), topic_names in names.items():
+        condition |= Q(namespace__tenant=tenant, namespace__name=namespace, name__in=topic_names)
+
+    is_attached = Exists(AttachedTopic.objects.filter(topic=OuterRef("pk")))
+    rows = Topic.objects.filter(condition, ~is_attached).select_related("namespace").order_by("pk")
+    return [TopicSettings(_to_record(row), vars(row), vars(row.namespace)) for row in rows]
 
 
 class QuotaCache:
@@ -218,21 +244,22 @@ def read_missed(incarnation: int) -> dict[str, int]:
 
 
 def _to_records(rows: QuerySet[Topic]) -> list[QuotaRecord]:
-    return [
-        QuotaRecord(
-            incarnation=row.pk,
-            namespace_id=row.namespace_id,
-            name=TopicName(row.namespace.tenant, row.namespace.name, row.name),
-            override=row.quota or {},
-            quota=Quota.resolve(row.quota, row.namespace.quota),
-            counters={name: getattr(row, name) for name in COUNTERS},
-            unsubscribed_at_ms=optional_milliseconds(row.unsubscribed_at),
-            storage=resolve_storage(
-                row.namespace.tenant,
-                topic=row.storage_backend,
-                namespace=row.namespace.storage_backend,
-                server=settings.SCALABLE_STORAGE_BACKEND,
-            ),
-        )
-        for row in rows.select_related("namespace")
-    ]
+    return [_to_record(row) for row in rows.select_related("namespace")]
+
+
+def _to_record(row: Topic) -> QuotaRecord:
+    return QuotaRecord(
+        incarnation=row.pk,
+        namespace_id=row.namespace_id,
+        name=TopicName(row.namespace.tenant, row.namespace.name, row.name),
+        override=row.quota or {},
+        quota=Quota.resolve(row.quota, row.namespace.quota),
+        counters={name: getattr(row, name) for name in COUNTERS},
+        unsubscribed_at_ms=optional_milliseconds(row.unsubscribed_at),
+        storage=resolve_storage(
+            row.namespace.tenant,
+            topic=row.storage_backend,
+            namespace=row.namespace.storage_backend,
+            server=settings.SCALABLE_STORAGE_BACKEND,
+        ),
+    )

@@ -39,6 +39,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/queue.sql",
     _PACKAGE / "storage/postgres/sql/clock.sql",
     _PACKAGE / "storage/postgres/sql/trim.sql",
+    _PACKAGE / "storage/postgres/sql/trim_preview.sql",
     _PACKAGE / "storage/postgres/sql/reservations.sql",
     _PACKAGE / "storage/postgres/sql/transactions.sql",
     _PACKAGE / "storage/postgres/sql/progress.sql",

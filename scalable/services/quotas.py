@@ -25,6 +25,7 @@ from scalable.domain.ranges import clip_ranges
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
+from scalable.domain.topics import Layout
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import overrides, stats, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
@@ -39,6 +40,7 @@ from scalable.services.access import authorization
 from scalable.services.limits import list_storage_limits, measure_tenant
 from scalable.services.retention import (
     Batches,
+    Constraints,
     count_divided_losses,
     delete_batches,
     queue_names,
@@ -660,9 +662,13 @@ def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batche
         incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True, segment_ids=among
     )
 
-    queues = queue_names(subscriptions.list_for_topic(topic.incarnation))
-    spare = Spare(queues=queues, due_after_ms=cutoff_ms)
+    spare = spare_unexpired(subscriptions.list_for_topic(topic.incarnation), cutoff_ms)
     return _oldest(topic, _search(search, among, ends, spare), spare=spare)
+
+
+def spare_unexpired(records: Sequence[SubscriptionRecord], cutoff_ms: int) -> Spare:
+    """The TTL of a delayed message starts when the message is due."""
+    return Spare(queues=queue_names(records), due_after_ms=cutoff_ms)
 
 
 def _plan_size(
@@ -732,31 +738,37 @@ def _oldest_acknowledged(
 
     A topic with unlimited retention keeps them, unless `despite_forever` is set.
     """
-
-    def select(ends: Mapping[int, int], spare: Spare = SPARE_NOTHING) -> Batches:
-        if on_disk:
-            ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
-        return _oldest(topic, _search(search, among, ends, spare), size_bytes, spare)
-
     constraints = read_constraints(topic.incarnation, among)
     if size_bytes <= 0 or (constraints.retention_seconds < 0 and not despite_forever):
         return {}
 
+    ends, spare = find_unneeded(topic, constraints, subscriptions.read_layout(topic.incarnation, among))
+    if on_disk:
+        ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
+    return _oldest(topic, _search(search, among, ends, spare), size_bytes, spare)
+
+
+def find_unneeded(
+    topic: QuotaRecord, constraints: Constraints, layout: Layout
+) -> tuple[Mapping[int, int], Spare]:
+    """Return the offset below which no subscription needs a segment's messages, and the exceptions."""
     if constraints.holders:
         without_retention = replace(constraints, retention_seconds=0)
-        segments = subscriptions.read_layout(topic.incarnation, among).segments
-        ends = {segment_id: without_retention.trim_point(segment) for segment_id, segment in segments.items()}
-        return select(ends, Spare(holders=constraints.spare.holders))
+        ends = {
+            segment_id: without_retention.trim_point(segment)
+            for segment_id, segment in layout.segments.items()
+        }
+        return ends, Spare(holders=constraints.spare.holders)
 
     if topic.unsubscribed_at_ms is None:
-        return select(constraints.expired_offsets, constraints.spare)
+        return constraints.expired_offsets, constraints.spare
 
     # The topic has no subscriptions. Messages stored before the last one was deleted are no longer needed.
     # Later messages are kept for a future subscriber.
     unneeded_ends = get_storage().offsets_at(
-        incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms, segment_ids=among
+        incarnation=topic.incarnation, time_ms=topic.unsubscribed_at_ms, segment_ids=layout.segments
     )
-    return select(unneeded_ends)
+    return unneeded_ends, SPARE_NOTHING
 
 
 def _search(search: TrimSearch, among: Among, ends: Mapping[int, int], spare: Spare) -> Batches:
@@ -857,22 +869,31 @@ def _plan_subscription_expiry(quotas: Mapping[int, Quota]) -> Iterator[Step]:
     consumers = stats.count_consumers(subscription_ids, list(quotas))
 
     for subscription_id, subscription in zip(subscription_ids, records, strict=True):
-        if is_reserved(subscription.name):
+        if not can_expire(subscription):
             continue
-        if subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning:
-            continue  # This subscription keeps the next redrive from publishing duplicates.
 
-        # The consumers of a replicated subscription may be on a peer.
-        if subscription.replicated or subscription.pause or subscription_id in consumers:
+        if is_in_use(subscription, consumers):
             if subscription_id in idle_ms:
                 yield partial(subscriptions.mark_active, subscription_id)
         elif subscription_id not in idle_ms:
             yield partial(subscriptions.mark_idle, subscription_id)
-        elif _is_overdue(idle_ms[subscription_id], quotas[subscription.incarnation]):
+        elif is_overdue(idle_ms[subscription_id], quotas[subscription.incarnation]):
             yield partial(_expire_subscription, subscription)
 
 
-def _is_overdue(idle_ms: int, quota: Quota) -> bool:
+def can_expire(subscription: SubscriptionRecord) -> bool:
+    # A redrive's subscription keeps the next redrive from publishing duplicates.
+    is_redrive = subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning
+    return not (is_redrive or is_reserved(subscription.name))
+
+
+def is_in_use(subscription: SubscriptionRecord, ids_with_consumers: Collection[int]) -> bool:
+    # The consumers of a replicated subscription may be on a peer.
+    has_consumers = subscription.replicated or subscription.subscription_id in ids_with_consumers
+    return has_consumers or subscription.pause is not None
+
+
+def is_overdue(idle_ms: int, quota: Quota) -> bool:
     if not quota.subscription_expiry_seconds:
         return False
     return idle_ms >= quota.subscription_expiry_seconds * 1000
@@ -883,7 +904,7 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
     topic = topics.lock_incarnation(subscription.incarnation)
     subscriptions.lock_many([subscription.subscription_id])
     idle_ms = subscriptions.read_idle_ms([subscription.subscription_id]).get(subscription.subscription_id, 0)
-    if not _is_overdue(idle_ms, quota_metadata.read(topic.incarnation).quota):
+    if not is_overdue(idle_ms, quota_metadata.read(topic.incarnation).quota):
         return  # A consumer has just connected.
 
     target = f"{topic.name}/subscriptions/{subscription.name}"

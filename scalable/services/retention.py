@@ -551,6 +551,10 @@ def queue_names(records: Sequence[SubscriptionRecord]) -> list[str]:
     return [record.name for record in records if record.type is SubscriptionType.QUEUE]
 
 
+def has_holding_queue(records: Sequence[SubscriptionRecord]) -> bool:
+    return any(record.holds_pruning and record.type is SubscriptionType.QUEUE for record in records)
+
+
 def find_settled(topic: TopicRecord) -> frozenset[int]:
     """Return the segments that would be pruned if it were not for delayed or unfinished jobs."""
     retention_seconds = resolve_retention(incarnation=topic.incarnation).value
@@ -610,8 +614,7 @@ def read_constraints(incarnation: int, segment_ids: Collection[int] | None = Non
         )
 
     delayed: frozenset[int] = frozenset()
-    has_queue = any(record.holds_pruning and record.type is SubscriptionType.QUEUE for record in records)
-    if not has_queue:
+    if not has_holding_queue(records):
         delayed = storage.find_delayed(
             incarnation=incarnation, segment_ids=segment_ids, due_after_ms=cutoff_ms
         )

@@ -24,6 +24,7 @@ from scalable.domain.names import TopicName
 from scalable.services import audit
 from scalable.services.configuration import checks, setters
 from scalable.services.configuration.settings import read_values
+from scalable.services.effects.preview import find_effects
 
 APPLY_ACTION = "configuration.apply"
 SECONDS_PER_CALL = 15.0
@@ -149,7 +150,7 @@ def _expect(change: Change, present: Configuration) -> Change:
 
 def _count_effects(outcomes: Sequence[Outcome], subject: Subject) -> None:
     pending = [outcome for outcome in outcomes if outcome.status == "pending"]
-    found: list[list[Effect]] = [[] for _ in pending]
+    found = find_effects(changes=[outcome.change for outcome in pending], subject=subject)
     for outcome, effects in zip(pending, found, strict=True):
         outcome.effects = effects
 

@@ -32,12 +32,15 @@ from scalable.utils.prepared import Query
 _Row = TypeVar("_Row")
 
 _SIZE = "(l.kept_bytes + segment_bytes_from(l.log_id, l.start_offset))"
-_SEGMENT_STATS = f"""
-SELECT l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},
+_STORE_COLUMNS = f"""
+       l.segment_id, l.start_offset, segment_end_offset(l), l.end_offset IS NOT NULL, {_SIZE},
        floor(extract(epoch FROM l.created_at) * 1000)::bigint,
        floor(extract(epoch FROM l.terminated_at) * 1000)::bigint, segment_stable_offset(l),
        segment_first_offset(l)
-FROM {{logs}} AS l
+"""
+_SEGMENT_STATS = f"SELECT {_STORE_COLUMNS} FROM {{logs}} AS l"
+_STATS_OF_TOPICS = f"""
+SELECT l.incarnation, {_STORE_COLUMNS} FROM segment_log l WHERE l.incarnation = ANY(%s::bigint[])
 """
 _GROUP_POSITIONS = "SELECT * FROM segment_group_positions(%s::bigint, %s::text)"
 _UNFINISHED_AT = """
@@ -153,8 +156,10 @@ FROM unnest(%(segment_ids)s::bigint[], %(offsets)s::bigint[]) AS wanted (id, at)
 JOIN segment_log l ON l.incarnation = %(incarnation)s AND l.segment_id = id
 CROSS JOIN LATERAL segment_last_batch(l.log_id, at) AS b
 """
-_BACKLOGS_OF_TOPICS = """
+_CURSORS_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_cursor_backlogs(id, NULL) AS found
+"""
+_BACKLOGS_OF_TOPICS = f"""{_CURSORS_OF_TOPICS}
 WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)
 """
 _USAGE_OF_TOPICS = """
@@ -199,6 +204,15 @@ class StorageStats(PostgresBase):
         """Return `stats` by segment id. They share a snapshot, so no transaction ends between two of them."""
         rows = run_on_logs(_SEGMENT_STATS, incarnation, segment_ids)
         return {segment_id: SegmentStats(*values) for segment_id, *values in rows}
+
+    def segment_stats_by_topic(
+        self, *, incarnations: Sequence[int]
+    ) -> Mapping[int, Mapping[int, SegmentStats]]:
+        """Return `segment_stats` for many topics."""
+        stores: dict[int, dict[int, SegmentStats]] = {incarnation: {} for incarnation in incarnations}
+        for incarnation, segment_id, *values in prepared.run(_STATS_OF_TOPICS, [list(stores)], prepare=False):
+            stores[incarnation][segment_id] = SegmentStats(*values)
+        return stores
 
     def read_group_positions(self, *, incarnation: int, subscription: str) -> GroupPositions:
         """Return the positions of a checkpoint group, whose cursors are never divided."""
@@ -266,9 +280,12 @@ class StorageStats(PostgresBase):
         rows = prepared.run(_HEADS, parameters, prepare=False)
         return {(segment_id, offset): Head(*values) for segment_id, offset, *values in rows}
 
-    def backlogs_by_topic(self, *, incarnations: Sequence[int]) -> Mapping[int, Sequence[CursorBacklog]]:
-        """Return `backlogs` for many topics, except in undivided, fully acknowledged segments."""
-        return self._read_topics(_BACKLOGS_OF_TOPICS, CursorBacklog, incarnations)
+    def backlogs_by_topic(
+        self, *, incarnations: Sequence[int], with_drained: bool = False
+    ) -> Mapping[int, Sequence[CursorBacklog]]:
+        """Return `backlogs` for many topics. Undivided, fully acknowledged segments need `with_drained`."""
+        statement = _CURSORS_OF_TOPICS if with_drained else _BACKLOGS_OF_TOPICS
+        return self._read_topics(statement, CursorBacklog, incarnations)
 
     def backlogs_by_subscription(
         self, keys: Mapping[tuple[int, str], Collection[int]]
