@@ -41,6 +41,7 @@ RESOURCE_ACTIONS = {
     "subscription.resume": "Subscription resumed",
     "subscription.seek": "Subscription reset",
     "subscription.type": "Subscription type changed",
+    "subscription.undo": "Reset or clearing undone",
     "topic.properties": "Properties changed",
 }
 """The audit actions on a topic or namespace whose results a role with `lookup` there can read."""

@@ -3,9 +3,11 @@
 from collections.abc import Collection, Mapping
 
 from django.db import connection
+from django.db.models import Max, Value
+from django.db.models.functions import Greatest
 
 from scalable.domain.segments import Segment
-from scalable.metadata.clock import ClockTimestamp, to_datetime
+from scalable.metadata.clock import ClockTimestamp, optional_milliseconds, to_datetime
 from scalable.metadata.segments import all_parents
 from scalable.models import (
     Assignment,
@@ -103,6 +105,24 @@ def read_expired(incarnation: int, *, sealed_by_ms: int) -> tuple[int, list[int]
 def sweep_soon(incarnation: int) -> None:
     """Make a topic due for the next sweep."""
     Topic.objects.filter(pk=incarnation).update(next_sweep_at=None)
+
+
+def raise_deleted_until(incarnation: int, stored_at_ms: int) -> None:
+    """Record that a locked topic has lost a message that was stored at this time."""
+    newest = Greatest("deleted_until", Value(to_datetime(stored_at_ms)))
+    Topic.objects.filter(pk=incarnation).update(deleted_until=newest)
+
+
+def read_deleted_until_ms(incarnation: int) -> int | None:
+    return optional_milliseconds(
+        Topic.objects.filter(pk=incarnation).values_list("deleted_until", flat=True).first()
+    )
+
+
+def read_pruned_until_ms(incarnation: int) -> int | None:
+    """Return when the last of the pruned segments that had messages was sealed."""
+    rows = PrunedSegment.objects.filter(topic_id=incarnation, end_offset__gt=0)
+    return optional_milliseconds(rows.aggregate(last=Max("sealed_at"))["last"])
 
 
 def write_idle_sweeps(incarnations: Collection[int], count: int, *, pause_seconds: float) -> None:

@@ -23,7 +23,7 @@ class Subscription(models.Model):
     An `exclusive` STREAM subscription assigns only whole segments. `was_shared` is set by a rejoin of ranges,
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
     `has_deferred` is set once such a consumer has set a delayed message aside.
-    `seek_id` is PostgreSQL's id of the last transaction that reset a cursor.
+    `seek_id` is PostgreSQL's id of the last transaction that reset a cursor. `last_move` is a `LastMove`.
     The `paused_` columns describe its `Pause`, if `paused_at` is set.
     """
 
@@ -51,6 +51,7 @@ class Subscription(models.Model):
     job_seen_at = models.DateTimeField(null=True)
     job_interval_ms = models.BigIntegerField(db_default=0)
     job_finished = models.BooleanField(db_default=False)
+    last_move = models.JSONField(null=True)
     idle_since = models.DateTimeField(null=True)
     paused_at = models.DateTimeField(null=True)
     paused_until = models.DateTimeField(null=True)

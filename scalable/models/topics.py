@@ -57,6 +57,7 @@ class Topic(models.Model):
     """A scalable topic. Its primary key, called the incarnation, is never reused.
 
     The segment counts and `msg_rate_in` are denormalized so that topic lists can be sorted by index.
+    `deleted_until` is when the newest of its deleted messages was stored.
     `unsubscribed_at` is when a subscription that retained messages was last deleted. `uses_reserve` marks a
     dead-letter topic that was created although a limit had been reached.
     """
@@ -87,6 +88,7 @@ class Topic(models.Model):
     expired_messages = models.PositiveBigIntegerField(db_default=0)
     trimmed_messages = models.PositiveBigIntegerField(db_default=0)
     expired_subscriptions = models.PositiveBigIntegerField(db_default=0)
+    deleted_until = models.DateTimeField(null=True)
     unsubscribed_at = models.DateTimeField(null=True)
     uses_reserve = models.BooleanField(db_default=False, default=False)
 

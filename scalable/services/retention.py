@@ -416,6 +416,7 @@ def _remove_segments(incarnation: int, layout: Layout, pruned: Sequence[int]) ->
     stores = get_storage().segment_stats(incarnation=incarnation, segment_ids=pruned)
     # A missing store must not block pruning.
     ends = {segment_id: stores[segment_id].end_offset if segment_id in stores else 0 for segment_id in pruned}
+    _record_deletion(incarnation, ends)
 
     for subscription_id in retention_metadata.delete_segment_state(incarnation, pruned):
         subscriptions.increment_generations([subscription_id])
@@ -515,6 +516,7 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
     topic_links = links.lock_for_topic(incarnation)
     preserve(records, batches)
 
+    _record_deletion(incarnation, {segment_id: ranges[-1][1] for segment_id, ranges in batches.items()})
     divided_losses = count_divided_losses(incarnation, batches)
     trimmed = get_storage().delete_batches(
         incarnation=incarnation, batches=batches, queues=queue_names(records)
@@ -539,6 +541,13 @@ def delete_batches(incarnation: int, batches: Batches) -> Deleted:
             detail = "The topic's quota or message TTL deleted messages before they were replicated."
             links.record_gap(link.link_id, GapCause.DROPPED, messages=count, detail=detail)
     return Deleted(sum(result.messages for result in trimmed.values()), unacknowledged)
+
+
+def _record_deletion(incarnation: int, ends: Mapping[int, int]) -> None:
+    """Note the time of the newest message below these offsets, so that a seek can say what is gone."""
+    last_positions = [(segment_id, end - 1) for segment_id, end in ends.items() if end]
+    if heads := get_storage().find_heads(incarnation=incarnation, positions=last_positions):
+        retention_metadata.raise_deleted_until(incarnation, max(head.stored_at_ms for head in heads.values()))
 
 
 def count_divided_losses(incarnation: int, batches: Batches) -> dict[tuple[int, str], int]:

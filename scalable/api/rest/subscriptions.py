@@ -62,6 +62,7 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNameReserved,
     TopicNotFound,
+    UndoUnavailable,
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -73,6 +74,7 @@ from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
+from scalable.domain.subscriptions.undo import LastMove
 from scalable.metadata.clock import MAX_TIME_MS
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -84,6 +86,7 @@ from scalable.node.runtime import node
 from scalable.services.access import authorization
 from scalable.services.controller import blocked_keys, checkpoints
 from scalable.services.controller.assignment import Unit
+from scalable.services.effects.seeks import SeekEffects, find_seek_effects, preview_undo
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
@@ -255,6 +258,7 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
     ranges = subscription_stats.read_progress(stats.subscription, stats.backlog)
     counts = blocked_keys.read_counts(stats.subscription, stats.backlog.set_aside)
+    last_move = seek_service.find_last_move(stats.subscription)
 
     return {
         **serialize_subscription_stats(stats, session_lookup(stats.subscription)),
@@ -267,7 +271,12 @@ def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
             {"consumer": wait.consumer, "reason": wait.reason, "count": wait.amount}
             for wait in blocked_keys.list_waits(stats.subscription, stats.backlog)
         ],
+        "lastMove": _serialize_move(last_move) if last_move else None,
     }
+
+
+def _serialize_move(move: LastMove) -> rest.LastMove:
+    return {"kind": move.kind, "movedAtMs": move.moved_at_ms}
 
 
 def _serialize_progress(progress: RangeProgress) -> rest.KeyRangeStats:
@@ -523,15 +532,15 @@ def seek(
     result = seek_service.seek(
         name=topic, subscription=subscription, start=start, preview=query.preview, subject=subject
     )
-    return _seek_response(result)
+    return _seek_response(result, start)
 
 
-def _seek_response(result: SeekResult) -> rest.SeekPreview | None:
+def _seek_response(result: SeekResult, start: Start | None = None) -> rest.SeekPreview | None:
     """Return the predicted effect of a preview, or None if the seek or skip was applied."""
-    return None if result.applied else serialize_seek_preview(result)
+    return None if result.applied else serialize_seek_preview(result, find_seek_effects(result, start))
 
 
-def serialize_seek_preview(result: SeekResult) -> rest.SeekPreview:
+def serialize_seek_preview(result: SeekResult, effects: SeekEffects) -> rest.SeekPreview:
     return {
         "epoch": result.epoch,
         "backlogBefore": result.backlog_before,
@@ -547,6 +556,44 @@ def serialize_seek_preview(result: SeekResult) -> rest.SeekPreview:
             }
             for segment in result.segments
         ],
+        "removedUntilMs": effects.removed_until_ms,
+        "expiringMessages": effects.expiring.count if effects.expiring else 0,
+        "warnings": effects.list_warnings(),
+    }
+
+
+class UndoQuery(Query):
+    """With the `movedAtMs` of a preview, the request fails if the subscription has been moved again."""
+
+    moved_at_ms: TimeMs | None = None
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/undo",
+    Permission.CONSUME,
+    errors=[*SEEK_ERRORS, UndoUnavailable],
+    audit="subscription.undo",
+)
+def undo_seek(
+    topic: TopicName, subscription: str, query: UndoQuery, subject: Subject
+) -> rest.UndoPreview | None:
+    """Seek to where the subscription was before its last reset, clearing or skip."""
+    if not query.preview:
+        seek_service.undo(
+            name=topic, subscription=subscription, moved_at_ms=query.moved_at_ms, subject=subject
+        )
+        return None
+
+    effects = preview_undo(
+        name=topic, subscription=subscription, moved_at_ms=query.moved_at_ms, subject=subject
+    )
+    return {
+        **serialize_seek_preview(effects.result, SeekEffects()),
+        "warnings": effects.list_warnings(),
+        "move": _serialize_move(effects.move),
+        "repeatedMessages": effects.repeated,
+        "removedMessages": effects.removed,
     }
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
-from typing import IO, Any
+from typing import IO, Any, cast
 
 import click
 
@@ -438,11 +438,12 @@ def seek(
         raise click.UsageError("--checkpoint must be a serialized checkpoint.")
 
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
-    effect = admin.seek(topic, subscription, start, preview=True) if peers else None
+    effect = admin.seek(topic, subscription, start, preview=True)
+    _show_warnings(invocation, effect)
     if effect and any(segment["toPosition"] > segment["fromPosition"] for segment in effect["segments"]):
         _confirm_skip(invocation, peers, ask=not (yes or preview))
 
-    prediction = admin.seek(topic, subscription, start, preview=preview)
+    prediction = effect if preview else admin.seek(topic, subscription, start)
     _show_result(invocation, f"Reset the position of {subscription}", prediction)
 
 
@@ -460,10 +461,44 @@ def clear_backlog(
     A replicated subscription also skips them on its peers, so the command asks first.
     """
     peers = _describe_peers(admin.get_subscription_replication(topic, subscription))
+    effect = admin.clear_backlog(topic, subscription, preview=True)
+    _show_warnings(invocation, effect)
     _confirm_skip(invocation, peers, ask=not (yes or preview))
 
-    prediction = admin.clear_backlog(topic, subscription, preview=preview)
+    prediction = effect if preview else admin.clear_backlog(topic, subscription)
     _show_result(invocation, f"Cleared the backlog of {subscription}", prediction)
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@preview_option
+@click.option("--allow-disruption", is_flag=True, help="Do not ask if finished messages would be repeated.")
+@with_admin
+def undo(
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    preview: bool,
+    allow_disruption: bool,
+) -> None:
+    """Undo the last reset, clearing or skip.
+
+    Messages that retention has deleted since then stay lost.
+    """
+    effect = cast("rest.UndoPreview", admin.undo_seek(topic, subscription, preview=True))
+    _show_warnings(invocation, effect)
+    if preview:
+        invocation.output.document(effect)
+        return
+
+    moved_at_ms = effect["move"]["movedAtMs"]
+    if effect["repeatedMessages"] and not allow_disruption:
+        click.confirm(f"Undo the move of {format_timestamp(moved_at_ms)} anyway?", abort=True, err=True)
+
+    admin.undo_seek(topic, subscription, moved_at_ms=moved_at_ms)
+    invocation.output.done(f"Undid the last move of {subscription}")
 
 
 @subscriptions.command()
@@ -655,6 +690,11 @@ def _confirm_redrive(
     if ask and peer:
         question = f"The consumers on {peer} get them only if this topic is replicated to it. Redrive here?"
         click.confirm(question, abort=True, err=True)
+
+
+def _show_warnings(invocation: Invocation, preview: rest.SeekPreview | None) -> None:
+    for warning in preview.get("warnings", ()) if preview else ():  # Servers before 0.6 send none.
+        invocation.output.warn(warning)
 
 
 def _show_result(invocation: Invocation, message: str, preview: rest.SeekPreview | None) -> None:

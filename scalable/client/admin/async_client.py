@@ -201,6 +201,7 @@ class AsyncAdmin:
     export_checkpoint = _to_async(Admin.export_checkpoint)
     import_checkpoint = _to_async(Admin.import_checkpoint)
     clear_backlog = _to_async(Admin.clear_backlog)
+    undo_seek = _to_async(Admin.undo_seek)
     skip = _to_async(Admin.skip)
     create_dead_letter_topic = _to_async(Admin.create_dead_letter_topic)
     redrive = _to_async(Admin.redrive)

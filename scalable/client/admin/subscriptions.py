@@ -318,6 +318,36 @@ class SubscriptionAdmin(RestClient):
         """
         return self._move(topic, subscription, "skip-all", {}, preview=preview)
 
+    def undo_seek(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        *,
+        moved_at_ms: int | None = None,
+        preview: bool = False,
+    ) -> rest.UndoPreview | None:
+        """Return a subscription to where it was before its last `seek`, `clear_backlog` or `skip`.
+
+        This can repeat finished messages, and cannot bring back deleted ones. The preview counts both.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            moved_at_ms: The time of the move that a preview has shown. No other move is then undone.
+            preview: Return the planned cursor moves without applying them.
+
+        Returns:
+            The planned moves if `preview` is set, otherwise `None`.
+
+        Raises:
+            SubscriptionNotFound: The subscription does not exist.
+            UndoUnavailable: No move is recorded, or the last one is not that of `moved_at_ms`.
+        """
+        params = {} if moved_at_ms is None else {"movedAtMs": moved_at_ms}
+        return cast(
+            "rest.UndoPreview | None", self._move(topic, subscription, "undo", params, preview=preview)
+        )
+
     def skip(
         self,
         topic: TopicName | str,

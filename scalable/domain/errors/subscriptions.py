@@ -41,6 +41,16 @@ class SubscriptionPaused(Conflict):
     subscription: str
 
 
+class UndoUnavailable(Conflict):
+    code = "undo_unavailable"
+    message_template = "Cannot undo a move of the subscription {subscription}: {problem}."
+    hint_template = (
+        "Only the last reset, clearing or skip can be undone, and only once. Seek to a time instead."
+    )
+    subscription: str
+    problem: str
+
+
 class PauseUnconfirmed(Conflict):
     code = "pause_unconfirmed"
     message_template = "Subscription {subscription} is paused, but a node may still be delivering messages."

@@ -18,6 +18,7 @@ See docs/design/ordered-delivery.md.
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from sys import maxsize
+from typing import Literal
 
 from django.db import transaction
 
@@ -28,6 +29,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
+    UndoUnavailable,
 )
 from scalable.domain.keyspace import bucket_hash
 from scalable.domain.names import TopicName, validate_part
@@ -37,6 +39,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import identify_delayed, identify_key
+from scalable.domain.subscriptions.undo import LastMove, Mark, SeekKind
 from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds
@@ -44,6 +47,7 @@ from scalable.metadata.pending import delete_suspects
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
+from scalable.metadata.undo import read_last_move, write_last_move
 from scalable.pulsar.client import is_configured
 from scalable.services import audit
 from scalable.services.decoding import Scan
@@ -96,6 +100,7 @@ class SeekResult:
     applied: bool
     epoch: int
     segments: tuple[SegmentMove, ...]
+    subscription: SubscriptionRecord = field(compare=False)
 
     @property
     def backlog_before(self) -> int:
@@ -121,6 +126,7 @@ class _Plan:
     skipped: Mapping[int, int] = field(default_factory=dict)
 
 
+_Verb = SeekKind | Literal["undo"]
 _Planner = Callable[[TopicRecord, SubscriptionRecord, Backlog], _Plan]
 
 
@@ -172,6 +178,43 @@ def skip(
     return _move(name, subscription, plan, verb="skip", preview=preview, subject=subject)
 
 
+def undo(
+    *,
+    name: TopicName,
+    subscription: str,
+    moved_at_ms: int | None = None,
+    preview: bool = False,
+    subject: Subject | None = None,
+) -> SeekResult:
+    """Seek to where the subscription was before its last move, as far as the messages are still stored.
+
+    Raises UndoUnavailable or an error of `seek`.
+    """
+
+    def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
+        move = require_last_move(record, moved_at_ms)
+        positions = {
+            segment_id: move.find_position(entry.segment) for segment_id, entry in backlog.segments.items()
+        }
+        return _plan_seek(record, backlog, positions, forward_only=False)
+
+    return _move(name, subscription, plan, verb="undo", preview=preview, subject=subject)
+
+
+def find_last_move(record: SubscriptionRecord) -> LastMove | None:
+    return read_last_move(record.subscription_id)
+
+
+def require_last_move(record: SubscriptionRecord, moved_at_ms: int | None) -> LastMove:
+    """Raise UndoUnavailable if there is none, or if the caller expects a move of another time."""
+    move = find_last_move(record)
+    if move is None:
+        raise UndoUnavailable(subscription=record.name, problem="none is recorded")
+    if moved_at_ms not in {None, move.moved_at_ms}:
+        raise UndoUnavailable(subscription=record.name, problem="it has been moved again")
+    return move
+
+
 def skip_message(
     *,
     name: TopicName,
@@ -214,7 +257,7 @@ def skip_message(
 
     remaining = backlog.unacknowledged
     remaining[segment_id] = max(0, remaining.get(segment_id, 0) - 1)
-    return _build_result(topic, backlog, _Plan({}, remaining), applied=not preview)
+    return _build_result(topic, record, backlog, _Plan({}, remaining), applied=not preview)
 
 
 def _acknowledge_message(locked: SubscriptionRecord, store: SegmentKey, offset: int, key_id: int) -> None:
@@ -319,7 +362,7 @@ def move_segment(*, name: TopicName, subscription: str, segment_id: int, start: 
         segment_plan = _plan_seek(record, segment_backlog, positions, forward_only=_is_end(start))
         return _Plan(segment_plan.moves, {**backlog.unacknowledged, **segment_plan.remaining})
 
-    verb = "clear_backlog" if start == "latest" else "seek"
+    verb: _Verb = "clear_backlog" if start == "latest" else "seek"
     return _move(name, subscription, plan, verb=verb, preview=False, subject=None)
 
 
@@ -347,7 +390,7 @@ def _move(
     subscription: str,
     planner: _Planner,
     *,
-    verb: str,
+    verb: _Verb,
     preview: bool,
     subject: Subject | None,
 ) -> SeekResult:
@@ -365,13 +408,13 @@ def _plan_and_move(
     subscription: str,
     planner: _Planner,
     *,
-    verb: str,
+    verb: _Verb,
     preview: bool,
     subject: Subject | None,
 ) -> SeekResult:
     """Make a plan with `planner`, apply it unless this is a `preview`, and return its effect.
 
-    The `verb` names the audit entry. "seek" restarts the delivery at the new positions. "skip" and
+    The `verb` names the audit entry. "seek" and "undo" restart the delivery at the new positions. "skip" and
     "clear_backlog" acknowledge the messages below them.
     """
     validate_part(subscription, "subscription")
@@ -380,7 +423,7 @@ def _plan_and_move(
         record = _require_seekable(subscriptions.find(topic.incarnation, subscription), subscription)
         roles.require(subject, name, record)
         backlog = read_backlog(record, topic.layout)
-        return _build_result(topic, backlog, planner(topic, record, backlog), applied=False)
+        return _build_result(topic, record, backlog, planner(topic, record, backlog), applied=False)
 
     with transaction.atomic():
         topic = topics.lock(name)
@@ -394,8 +437,22 @@ def _plan_and_move(
         # Both steps need the cursors before the move: a replicated subscription saves its progress for its
         # peers, and the statistics count the messages that are passed.
         progress.store_locked(locked, replay_ends=_replay_ends(plan, backlog))
-        quotas.add_skipped(locked.subscription_id, _count_skipped(topic, locked, plan, backlog))
-        if verb == "seek":
+        skipped = _count_skipped(topic, locked, plan, backlog)
+
+        if verb == "undo":
+            # An undo passes only what had been acknowledged. If it could be undone, a retry would skip again.
+            write_last_move(locked.subscription_id, None)
+        else:
+            quotas.add_skipped(locked.subscription_id, sum(skipped.values()))
+            # A repeated clearing, or the skip of one message, must not replace the checkpoint that matters.
+            is_single = verb == "skip" and sum(skipped.values()) == 1
+            if not is_single and (any(skipped.values()) or plan.remaining != backlog.unacknowledged):
+                marks = _mark_segments(locked, backlog, skipped)
+                write_last_move(
+                    locked.subscription_id, LastMove(verb, milliseconds(database_now()), topic.epoch, marks)
+                )
+
+        if verb in {"seek", "undo"}:
             _restart_at(locked, plan.moves)
         else:
             ends = {cursor: move.position for cursor, move in plan.moves.items() if move.position}
@@ -409,13 +466,37 @@ def _plan_and_move(
             before={str(segment_id): entry.position for segment_id, entry in backlog.segments.items()},
         )
         schedule_measurement_on_commit(topic.incarnation)
-        return _build_result(topic, backlog, plan, applied=True)
+        return _build_result(topic, locked, backlog, plan, applied=True)
+
+
+def _mark_segments(
+    subscription: SubscriptionRecord, backlog: Backlog, skipped: Mapping[int, int]
+) -> dict[int, Mark]:
+    """Describe the segments that have, or can still get, unacknowledged messages."""
+    spans = {
+        segment_id: range(min(entry.position, entry.stable_offset), entry.stable_offset)
+        for segment_id, entry in backlog.segments.items()
+        if not entry.cursors[0].terminated or entry.position < entry.end_offset
+    }
+    stored = get_storage().count_visible_many(
+        incarnation=subscription.incarnation, spans=spans, subscription=subscription.name
+    )
+    return {
+        segment_id: Mark(
+            span.start,
+            span.stop,
+            stored[segment_id],
+            backlog.segments[segment_id].messages,
+            skipped.get(segment_id, 0),
+        )
+        for segment_id, span in spans.items()
+    }
 
 
 def _count_skipped(
     topic: TopicRecord, subscription: SubscriptionRecord, plan: _Plan, backlog: Backlog
-) -> int:
-    """Lock the cursors that will move, and count the unacknowledged messages that they will pass."""
+) -> dict[int, int]:
+    """Lock the cursors that will move, and count the unacknowledged messages that they pass, by segment."""
     lock_cursors(subscription, topic.layout)
 
     # `starts` and `ends` have the positions before and after the move, by segment id.
@@ -436,7 +517,7 @@ def _count_skipped(
             # That count can be an estimate. A skip by count already knows its exact number.
             counts[segment_id] = plan.skipped.get(segment_id, count)
 
-    return sum(counts.values())
+    return counts
 
 
 def _replay_ends(plan: _Plan, backlog: Backlog) -> dict[int, int]:
@@ -618,7 +699,9 @@ class _Oldest:
         return position, taken_count
 
 
-def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied: bool) -> SeekResult:
+def _build_result(
+    topic: TopicRecord, subscription: SubscriptionRecord, backlog: Backlog, plan: _Plan, *, applied: bool
+) -> SeekResult:
     """Describe each segment before and after a plan. A divided segment shows its lowest position."""
     targets: dict[int, int] = {}
     for cursor, move in plan.moves.items():
@@ -636,4 +719,4 @@ def _build_result(topic: TopicRecord, backlog: Backlog, plan: _Plan, *, applied:
         )
         for segment_id, entry in backlog.segments.items()
     )
-    return SeekResult(applied, topic.epoch, segment_moves)
+    return SeekResult(applied, topic.epoch, segment_moves, subscription)

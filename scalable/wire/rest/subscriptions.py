@@ -5,6 +5,7 @@ from typing import Literal, NotRequired, TypedDict
 from scalable.domain.subscriptions.blocked_keys import KeyState, WaitReason
 from scalable.domain.subscriptions.pauses import WarningCode
 from scalable.domain.subscriptions.pending import Bound
+from scalable.domain.subscriptions.undo import SeekKind
 from scalable.wire.rest.common import (
     KeyRange,
     Leader,
@@ -184,6 +185,13 @@ class AcknowledgementWait(TypedDict):
     count: int
 
 
+class LastMove(TypedDict):
+    """A subscription's last reset, clearing or skip, which can be undone."""
+
+    kind: SeekKind
+    movedAtMs: int
+
+
 class SubscriptionDetails(SubscriptionStats):
     """A subscription and its key ranges. If `blockedLimitReached` names a limit, healthy keys wait too."""
 
@@ -193,6 +201,7 @@ class SubscriptionDetails(SubscriptionStats):
     failingKeys: int
     blockedLimitReached: Bound | None
     acknowledgementWaits: list[AcknowledgementWait]
+    lastMove: LastMove | None
 
 
 class BlockedKey(TypedDict):
@@ -265,12 +274,32 @@ class SegmentSeekPreview(TypedDict):
 
 
 class SeekPreview(TypedDict):
-    """The effect that a seek or skip would have."""
+    """The effect that a seek or skip would have.
+
+    If messages from the requested time on have been deleted, `removedUntilMs` is when the newest of them was
+    stored. `expiringMessages` counts the skipped messages that retention would delete at once, and is null if
+    they could not be counted. `warnings` has both in words.
+    """
 
     epoch: int
     backlogBefore: int
     backlogAfter: int
     segments: list[SegmentSeekPreview]
+    removedUntilMs: int | None
+    expiringMessages: int | None
+    warnings: list[str]
+
+
+class UndoPreview(SeekPreview):
+    """The effect of undoing a `move`.
+
+    `repeatedMessages` were finished, and would be delivered again. `removedMessages` were skipped, and have
+    been deleted since. After acknowledgements out of order, both can be too high.
+    """
+
+    move: LastMove
+    repeatedMessages: int
+    removedMessages: int
 
 
 class PeekedMessage(MessageLabels):

@@ -227,6 +227,7 @@ CALLS: dict[str, Call] = {
     "deleteSubscription": lambda admin: admin.delete_subscription(TOPIC, SUBSCRIPTION),
     "getAssignments": lambda admin: admin.get_assignments(TOPIC, SUBSCRIPTION),
     "seek": lambda admin: admin.seek(TOPIC, SUBSCRIPTION, 1),
+    "undoSeek": lambda admin: admin.undo_seek(TOPIC, SUBSCRIPTION),
     "clearBacklog": lambda admin: admin.clear_backlog(TOPIC, SUBSCRIPTION),
     "skip": lambda admin: admin.skip(TOPIC, SUBSCRIPTION, 1),
     "listLostBatches": lambda admin: admin.list_lost_batches(TOPIC),

@@ -29,6 +29,7 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "skip": ("POST", "/skip", None),
     "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),
     "releaseBlockedKey": ("POST", "/blockedKeys/release?keyId=0", None),
+    "undoSeek": ("POST", "/undo", None),
     "clearBacklog": ("POST", "/skip-all", None),
     "holdCheckpoint": ("PUT", "/checkpoint", None),
     "createDeadLetterTopic": ("PUT", "/deadLetterTopic", None),
@@ -78,6 +79,8 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
         origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
         Rest().call("POST", f"{NAMESPACE}/failed/messages", {"value": "invoice", "properties": origin})
     assert Rest("billing").call("PUT", f"{BILLING}?type={kind}").status_code == 204
+    if operation == "undoSeek":
+        Rest().call("POST", f"{BILLING}/skip-all")
     before = snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]
     assert Rest("stranger").error(method, BILLING + path, body) == FORBIDDEN
     assert (snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]) == before

@@ -13,6 +13,7 @@ import {
 } from "../stats/subscriptions.js";
 import { pauseAction, resumeAction } from "../subscriptions/pause.js";
 import { resetAction } from "../subscriptions/reset.js";
+import { undoAction } from "../subscriptions/undo.js";
 
 /** @param {Pick<Api.TopicSummary, "namespace"|"name">} summary */
 const fullName = ({ namespace, name }) => `${namespace}/${name}`;

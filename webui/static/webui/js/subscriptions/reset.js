@@ -61,7 +61,7 @@ const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 /** @param {Api.SubscriptionSummary} subscription */
 async function previewReset(subscription, values) {
   /** @type {Api.SeekPreview} */
-  const { segments, backlogBefore, backlogAfter } = await api.send(resetRequest(subscription, values, true));
+  const { segments, backlogBefore, backlogAfter, removedUntilMs, warnings = [] } = await api.send(resetRequest(subscription, values, true));
   const changes = segments.map((segment) => segment.backlogAfter - segment.backlogBefore);
   const replayed = sum(changes.filter((change) => change > 0));
   const skipped = sum(changes.filter((change) => change < 0).map(Math.abs));
@@ -72,8 +72,9 @@ async function previewReset(subscription, values) {
     skipped > 0 && `skips ${format.number(skipped)}`,
   ].filter(Boolean);
   const backlog = `backlog ${format.number(backlogBefore)} → ${format.number(backlogAfter)}`;
-  const note = effects.length > 0 ? [...effects, backlog].join(" · ") : "no change";
-  return { note, replayed, skipped, isForward };
+  const summary = effects.length > 0 ? [...effects, backlog] : ["no change"];
+  const note = [...summary, ...warnings].join(" · ");
+  return { note, replayed, skipped, isForward, isPartial: Boolean(removedUntilMs) };
 }
 
 async function summarizeResets(subscriptions, values, previews) {
@@ -84,6 +85,7 @@ async function summarizeResets(subscriptions, values, previews) {
   };
   const isSkipping = moves.some((move) => move.skipped > 0);
   const isReplaying = moves.some((move) => move.replayed > 0);
+  const partial = moves.filter((move) => move.isPartial).length;
   const refused = subscriptions.length - moves.length;
   // A replay applies only to this installation.
   const reachingPeers = subscriptions.filter(
@@ -92,6 +94,12 @@ async function summarizeResets(subscriptions, values, previews) {
 
   return [
     isReplaying && h("b", {}, `This replays ${describe("replayed")}.`),
+    partial > 0 &&
+      banner({
+        tone: "warning",
+        title: `The replay is incomplete for ${format.count(partial, "subscription")}.`,
+        text: "Retention or a limit has deleted some of the requested messages. See the list.",
+      }),
     isSkipping &&
       banner({
         tone: "warning",
@@ -111,7 +119,7 @@ export const resetAction = {
   icon: "rotate-ccw",
   permission: "consume",
   description:
-    "These subscriptions will receive all messages from this point on. Earlier messages count as acknowledged.",
+    "These subscriptions will receive the retained messages from this point on. Earlier messages count as acknowledged.",
   get fields() {
     return resetFields({ ...RESET_STARTS, latest: "The next new message" }, "time");
   },

@@ -4,6 +4,7 @@ import { openSetExclusive } from "../diagnosis/lag.js";
 import {
   actionDialog,
   api,
+  banner,
   button,
   can,
   facts,
@@ -19,6 +20,7 @@ import { peerWarning } from "../replication/shared_progress.js";
 import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
 import { pauseButton } from "../subscriptions/pause.js";
 import { resetFields, resetTime, timeField } from "../subscriptions/reset.js";
+import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -269,7 +271,7 @@ function openReplication(
 function openReset(name) {
   openMove(name, "seek", {
     title: "Reset subscription",
-    description: `Subscription ${name} will receive all messages from this point on. Earlier messages count as acknowledged.`,
+    description: `Subscription ${name} will receive the retained messages from this point on. Earlier messages count as acknowledged.`,
     fields: resetFields(),
     query: (values) => ({ timestamp: resetTime(values) }),
     cli: (values) => command("seek", name, "--time", isoTime(resetTime(values))),
@@ -302,7 +304,7 @@ function openSkip(name) {
 function openClear(name) {
   openMove(name, "skip-all", {
     title: "Clear backlog",
-    description: `Subscription ${name} will skip all its unacknowledged messages. Subscriptions with other names keep theirs.`,
+    description: `Subscription ${name} will skip all its unacknowledged messages. Subscriptions with other names keep theirs. You can undo this until retention deletes the messages.`,
     danger: true,
     cli: () => command("clear-backlog", name),
     successMessage: `Cleared the backlog of ${name}.`,
@@ -330,10 +332,44 @@ function openMove(name, endpoint, { query, ...action }) {
       // A replay applies only to this installation.
       const isForward = move.segments.some((segment) => segment.toPosition > segment.fromPosition);
       const reachesPeers = endpoint !== "seek" || isForward;
-      return [reachesPeers && (await peerWarning(topic.name, name)), describeMove(move)];
+      return [reachesPeers && (await peerWarning(topic.name, name)), showWarnings(move), describeMove(move)];
     },
   });
 }
+
+/** Name a subscription's last move, with a button that undoes it. @param {string} name @param {?Api.LastMove} move */
+export function lastMove(name, move) {
+  if (!move) return null;
+  return h(
+    "span",
+    { class: "row" },
+    h("span", { class: "muted" }, `· ${describeLastMove(move)}`),
+    button("Undo…", { permission: "consume", icon: "history", onclick: () => openUndo(name) }),
+  );
+}
+
+function openUndo(name) {
+  const subscription = { topic: topic.name, name };
+  /** @type {?Api.UndoPreview} */
+  let shown = null;
+  actionDialog({
+    title: "Undo the last move",
+    submitLabel: "Undo",
+    permission: "consume",
+    description: `In each segment, subscription ${name} returns to the oldest message that was unacknowledged then.`,
+    async preview() {
+      shown = await api.send(undoRequest(subscription, { preview: true }));
+      return [h("p", {}, `${describeLastMove(shown.move)}.`), showWarnings(shown), describeMove(shown)];
+    },
+    confirmText: () => (shown.repeatedMessages > 0 ? name : null),
+    request: () => undoRequest(subscription, { movedAtMs: shown?.move.movedAtMs }),
+    cli: () => command("undo", name),
+    successMessage: `Undid the last move of ${name}.`,
+  });
+}
+
+/** @param {Api.SeekPreview} preview */
+const showWarnings = ({ warnings = [] }) => warnings.map((title) => banner({ tone: "warning", title }));
 
 /** @param {Api.SeekPreview} preview */
 function describeMove({ backlogBefore, backlogAfter, segments }) {

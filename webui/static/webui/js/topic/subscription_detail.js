@@ -24,7 +24,7 @@ import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLink, hashShare, showKeyRanges } from "./key_ranges.js";
 import { topic } from "./store.js";
-import { subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
+import { lastMove, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
 
 const PAGE_SIZE = 10;
 const MAX_LISTED = 6;
@@ -131,7 +131,7 @@ function describeLosses({ missedMessages, skippedMessages }) {
 
 /** @param {string} name @param {Api.SubscriptionDetails} stats */
 function showStats(name, stats) {
-  render(byId("subscription-roles"), !config.attached && subscriptionRoles({ name, roles: stats.roles }));
+  render(byId("subscription-roles"), !config.attached && [subscriptionRoles({ name, roles: stats.roles }), lastMove(name, stats.lastMove)]);
   render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
   const owned = Map.groupBy(stats.keyRanges, (each) => each.owner);
   consumers.update(

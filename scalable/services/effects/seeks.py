@@ -1,0 +1,177 @@
+"""What the preview of a seek adds to its plan: the messages that are gone, would go or would repeat."""
+
+from dataclasses import dataclass, replace
+
+from scalable.domain.access import Subject
+from scalable.domain.effects import Effect, describe_count
+from scalable.domain.expiry import format_time
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.undo import LastMove, Mark
+from scalable.metadata import quotas, retention
+from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.services.decoding import Scan
+from scalable.services.effects.dry_run import Causes, Cut, DryRun, Proposal, examine, start_runs
+from scalable.services.effects.losses import list_effects
+from scalable.services.policies import resolve_retention
+from scalable.services.subscriptions import seek
+from scalable.services.subscriptions.cursors import AtTime, Start
+from scalable.services.subscriptions.seek import SeekResult
+from scalable.storage.registry import get_storage
+from scalable.storage.types import Spare
+
+
+@dataclass(frozen=True, slots=True)
+class SeekEffects:
+    """`expiring` describes the skipped messages that are already past the retention period."""
+
+    removed_until_ms: int | None = None
+    expiring: Effect | None = None
+
+    def list_warnings(self) -> list[str]:
+        warnings = []
+        if self.removed_until_ms is not None:
+            warnings.append(
+                "Retention or a limit has deleted messages that were stored until"
+                f" {format_time(self.removed_until_ms)}. They cannot be replayed."
+            )
+        if self.expiring:
+            count = describe_count(self.expiring.count or 0, self.expiring.precision).removesuffix(" of")
+            warnings.append(
+                f"Retention will delete {count} of the skipped messages within minutes."
+                " An undo cannot bring them back then."
+            )
+        return warnings
+
+
+@dataclass(frozen=True, slots=True)
+class UndoEffects:
+    result: SeekResult
+    move: LastMove
+    repeated: int
+    removed: int
+
+    def list_warnings(self) -> list[str]:
+        warnings = []
+        if self.removed:
+            warnings.append(
+                f"Retention or a limit has already deleted {self.removed:,} of the skipped messages."
+            )
+        if self.repeated:
+            warnings.append(f"This repeats {self.repeated:,} of the messages that consumers have finished.")
+        if self.result.subscription.replicated:
+            warnings.append(
+                "This applies only to this installation. Peers keep the skipped messages as acknowledged,"
+                " so consume them here."
+            )
+        return warnings
+
+
+def find_seek_effects(result: SeekResult, start: Start | None = None) -> SeekEffects:
+    """Explain a move that has not been applied. `start` is where a seek was asked to go."""
+    removed_until_ms = None
+    if isinstance(start, AtTime):
+        deleted_until_ms = _find_deleted_until_ms(result.subscription.incarnation)
+        if deleted_until_ms is not None and start.time_ms <= deleted_until_ms:
+            removed_until_ms = deleted_until_ms
+    return SeekEffects(removed_until_ms, _find_expiring(result))
+
+
+def _find_deleted_until_ms(incarnation: int) -> int | None:
+    """Return when the newest of a topic's deleted messages was stored, or None if it has them all."""
+    if (recorded_ms := retention.read_deleted_until_ms(incarnation)) is not None:
+        return recorded_ms
+
+    # Versions before 0.6 did not record the time. What they deleted is older than what they left.
+    stores = get_storage().segment_stats(incarnation=incarnation)
+    starts = {(segment_id, store.start_offset) for segment_id, store in stores.items() if store.start_offset}
+    heads = get_storage().find_heads(incarnation=incarnation, positions=starts)
+
+    bounds_ms = [head.stored_at_ms for head in heads.values()]
+    if len(heads) < len(starts):
+        retention_seconds = max(0, resolve_retention(incarnation=incarnation).value)
+        bounds_ms.append(milliseconds(database_now()) - retention_seconds * 1000)
+    if sealed_at_ms := retention.read_pruned_until_ms(incarnation):
+        bounds_ms.append(sealed_at_ms)
+    return max(bounds_ms, default=None)
+
+
+def _find_expiring(result: SeekResult) -> Effect | None:
+    """Run the retention rule as if the subscription had moved, and count what it then loses."""
+    record = result.subscription
+    targets = {
+        move.segment_id: move.to_position for move in result.segments if move.to_position > move.from_position
+    }
+    if not targets:
+        return None
+
+    topic = quotas.read(record.incarnation)
+    proposal = Proposal(topic, resolve_retention(incarnation=record.incarnation).value, topic.quota, Causes())
+    runs = start_runs([proposal], milliseconds(database_now()))
+    for candidates in examine([_cut_after_move(run, record, targets) for run in runs]):
+        candidates.delete()
+
+    for _, effect in list_effects(runs, Scan()):
+        if effect.subscription == record.name or effect.kind == "unknown":
+            return effect
+    return None
+
+
+def _cut_after_move(run: DryRun, record: SubscriptionRecord, targets: dict[int, int]) -> Cut:
+    cursors = dict(run.constraints.cursors)
+    for segment_id, target in targets.items():
+        if before := cursors.get((segment_id, record.name)):
+            moved = replace(before[0], position=target, next_offset=target, frontier=target)
+            cursors[segment_id, record.name] = [moved]
+
+    after = replace(run.constraints, cursors=cursors)
+    ends = {
+        segment_id: min(targets[segment_id], after.trim_point(segment))
+        for segment_id, segment in run.layout.segments.items()
+        if segment_id in targets
+    }
+
+    # The database still has the queue's unfinished jobs, which must not count as a reason to keep a batch.
+    holders, queues, due_after_ms = after.spare
+    spare = Spare(
+        holders=[name for name in holders if name != record.name],
+        queues=[name for name in queues if name != record.name],
+        due_after_ms=None if queues == [record.name] else due_after_ms,
+    )
+    return Cut(run, cause=0, ends=ends, spare=spare)
+
+
+def preview_undo(
+    *, name: TopicName, subscription: str, moved_at_ms: int | None, subject: Subject
+) -> UndoEffects:
+    """Raises the errors of `seek.undo`."""
+    result = seek.undo(
+        name=name, subscription=subscription, moved_at_ms=moved_at_ms, preview=True, subject=subject
+    )
+    move = seek.require_last_move(result.subscription, moved_at_ms)
+
+    marks = {segment.segment_id: move.marks.get(segment.segment_id, Mark()) for segment in result.segments}
+    spans = {
+        segment.segment_id: range(
+            segment.to_position, max(segment.to_position, marks[segment.segment_id].end)
+        )
+        for segment in result.segments
+    }
+    still_stored = get_storage().count_visible_many(
+        incarnation=result.subscription.incarnation, spans=spans, subscription=subscription
+    )
+
+    repeated = 0
+    for segment in result.segments:
+        # Undoing a rewind passes the replayed messages that are still waiting.
+        passed = max(0, segment.to_position - segment.from_position)
+        added_backlog = segment.backlog_after - max(0, segment.backlog_before - passed)
+        repeated += marks[segment.segment_id].count_repeated(
+            still_stored=still_stored[segment.segment_id], added_backlog=added_backlog
+        )
+
+    removed = sum(
+        mark.count_removed(still_stored=still_stored.get(segment_id, 0))
+        for segment_id, mark in move.marks.items()
+    )
+    return UndoEffects(result, move, repeated, removed)

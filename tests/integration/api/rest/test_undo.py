@@ -1,0 +1,148 @@
+"""Undo a reset or clearing, and say in a seek's preview what retention has deleted or will delete."""
+
+import time
+from typing import Any
+
+import pytest
+from django.db import connection
+
+from scalable.metadata.topics import TopicRecord
+from scalable.models import Subscription, Topic
+from scalable.services import retention
+from scalable.storage.registry import get_storage
+from scalable.storage.types import SegmentKey
+from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.aged_topics import acknowledge, age, set_retention, split, subscribe
+from tests.support.services.quotas import KINDS, send
+from tests.support.services.subscriptions import backlog
+from tests.support.topology import make_topic, read_all
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+SUBSCRIPTION = f"{NAMESPACE}/orders/subscriptions/s"
+UNAVAILABLE = (409, "undo_unavailable")
+HOUR = 3_600
+
+
+@pytest.fixture
+def topic(rest: Rest) -> TopicRecord:
+    created = make_topic("orders", segments=1)
+    set_retention(created, HOUR)
+    send(created, *range(10))
+    return created
+
+
+def move(action: str) -> None:
+    assert Rest().call("POST", f"{SUBSCRIPTION}/{action}").status_code == 204
+
+
+def preview(action: str, query: str = "") -> Any:
+    return Rest().call("POST", f"{SUBSCRIPTION}/{action}?preview=true{query}").json()
+
+
+def undo() -> tuple[int, int]:
+    """Undo as previewed, and return the numbers of repeated and of removed messages."""
+    effect = preview("undo")
+    move(f"undo?movedAtMs={effect['move']['movedAtMs']}")
+    assert Rest().json(SUBSCRIPTION)["msgBacklog"] == effect["backlogAfter"]
+    return effect["repeatedMessages"], effect["removedMessages"]
+
+
+def pass_two_hours() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 h'")
+
+
+@pytest.mark.parametrize("kind", ["stream", "divided", "queue"])
+def test_cleared_backlog_comes_back_across_splits(rest: Rest, topic: TopicRecord, kind: str) -> None:
+    split(topic, 0)
+    subscribe(topic, **KINDS[kind])
+    send(topic, *range(10, 15), segment_id=1)
+    acknowledge(topic, 10)
+    acknowledge(topic, 2, segment_id=1)
+    assert rest.error("POST", f"{SUBSCRIPTION}/undo") == UNAVAILABLE
+
+    move("skip-all")
+    move("skip-all")
+    assert rest.json(SUBSCRIPTION)["lastMove"]["kind"] == "clear_backlog"
+    assert preview("undo")["warnings"] == []
+    split(topic, 1)
+    send(topic, 15, 16, 17, segment_id=3)
+    acknowledge(topic, 1, segment_id=3)
+
+    assert undo() == (1, 0)
+    assert backlog(topic) == {0: 0, 1: 3, 2: 0, 3: 3, 4: 0}
+    assert rest.error("POST", f"{SUBSCRIPTION}/undo") == UNAVAILABLE
+
+
+@pytest.mark.parametrize("action", ["skip-all", "seek?timestamp=0", "skip?count=2"])
+def test_undo_repeats_the_jobs_behind_an_unfinished_one(topic: TopicRecord, action: str) -> None:
+    subscribe(topic, **KINDS["queue"])
+    key = SegmentKey(topic.incarnation, 0)
+    get_storage().acknowledge_ranges(key, subscription="s", generation=None, ranges=[(0, 2), (3, 7)])
+
+    move(action)
+    assert undo() == (4, 0)
+    assert backlog(topic) == {0: 8}
+
+
+def test_only_the_previewed_move_is_undone(rest: Rest, topic: TopicRecord) -> None:
+    subscribe(topic)
+    acknowledge(topic, 6)
+    move("seek?timestamp=0")
+    move("skip")
+    assert rest.error("POST", f"{SUBSCRIPTION}/undo?movedAtMs=1") == UNAVAILABLE
+
+    Subscription.objects.update(replicated=True)
+    (warning,) = preview("undo")["warnings"]
+    assert "Peers keep the skipped messages" in warning
+    assert undo() == (0, 0)
+    assert backlog(topic) == {0: 4}
+
+
+@pytest.mark.parametrize("kind", ["stream", "queue"])
+def test_clearing_says_what_retention_then_deletes(topic: TopicRecord, kind: str) -> None:
+    subscribe(topic, **KINDS[kind])
+    subscribe(topic, "other")
+    split(topic, 0)
+    send(topic, 10, 11, segment_id=1)
+    pass_two_hours()
+    age(topic, seconds=2 * HOUR)
+    send(topic, 12, 13, 14, segment_id=1)
+    acknowledge(topic, 4)
+    assert preview("skip-all")["warnings"] == []
+
+    acknowledge(topic, 10, cursor="other")
+    acknowledge(topic, 5, cursor="other", segment_id=1)
+    assert preview("skip-all")["expiringMessages"] == 8
+    move("skip-all")
+    retention.sweep_topic(incarnation=topic.incarnation)
+
+    assert undo() == (0, 8)
+    assert backlog(topic) == {1: 3, 2: 0}
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+def test_rewind_warns_only_if_requested_messages_are_gone(topic: TopicRecord, is_pruned: bool) -> None:
+    def rewind(hours: float) -> Any:
+        return preview("seek", f"&timestamp={int(time.time() - hours * HOUR) * 1000}")
+
+    subscribe(topic)
+    acknowledge(topic, 10)
+    pass_two_hours()
+    assert rewind(3)["warnings"] == []
+
+    if is_pruned:
+        split(topic, 0)
+        age(topic, seconds=HOUR)
+        retention.prune_topic(incarnation=topic.incarnation)
+    else:
+        retention.trim_topic(incarnation=topic.incarnation)
+    assert read_all(topic) == []
+
+    assert "cannot be replayed" in rewind(3)["warnings"][0]
+    assert rewind(1.5)["removedUntilMs"] is None
+
+    Topic.objects.update(deleted_until=None)  # Version 0.5 has deleted the messages.
+    assert rewind(3)["removedUntilMs"]
+    assert rewind(0.5)["removedUntilMs"] is None
