@@ -74,6 +74,7 @@ nav:
           - how-to/messages.md
           - how-to/search.md
           - how-to/pause.md
+          - how-to/undo.md
           - how-to/quotas.md
           - how-to/limits.md
       - Scale with load:
@@ -143,6 +144,7 @@ nav:
           - design/operations.md
           - design/retention.md
           - design/quotas.md
+          - design/effects.md
       - Producing and storage:
           - design/producers.md
           - design/group-commit.md

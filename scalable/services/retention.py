@@ -111,6 +111,11 @@ class Constraints:
         return [subscription for subscription in self.subscriptions if subscription.holds_pruning]
 
     @cached_property
+    def is_unsubscribed(self) -> bool:
+        """Replication does not count as a subscriber."""
+        return all(is_reserved(holder.name) for holder in self.holders)
+
+    @cached_property
     def spare(self) -> Spare:
         """A trim keeps unfinished jobs, and delayed messages, whose retention starts when they are due."""
         due_after_ms = self.now_ms - self.retention_seconds * 1000
@@ -155,10 +160,8 @@ class Constraints:
         """Return the offset below which the messages that `spare` does not cover can be deleted.
 
         Without a retention period or any subscription, messages are kept for the first subscriber.
-        Replication does not count as a subscriber.
         """
-        is_unsubscribed = all(is_reserved(holder.name) for holder in self.holders)
-        if self.retention_seconds < 0 or (self.retention_seconds == 0 and is_unsubscribed):
+        if self.retention_seconds < 0 or (self.retention_seconds == 0 and self.is_unsubscribed):
             return 0
 
         points = [self._needed_from(cursor) if cursor else 0 for cursor in self._cursors(segment)]

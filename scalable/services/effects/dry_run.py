@@ -50,6 +50,7 @@ class Proposal:
     quota: Quota
     causes: Causes
     new_subscriptions: Sequence[str] = ()
+    had_zero_retention: bool = False
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import reduce
+from sys import maxsize
 
 from scalable.domain.effects import Effect, EffectKind, Precision, least_precise
 from scalable.domain.errors import SegmentStoreMissing
@@ -96,6 +97,10 @@ class _Tally:
             is_new = not record.subscription_id
             listed = Listed(visible) if is_new else contents.unacknowledged.get(record.name, Listed())
             needed[record.name] = listed.offsets
+            if (
+                listed.offsets and not listed.is_complete
+            ):  # What was not listed must not count as acknowledged.
+                needed[record.name] = clip_ranges(visible, listed.offsets[0][0], maxsize)
             if not self._add_missed(record, segment_id, listed, passed):
                 precision = "about"
 

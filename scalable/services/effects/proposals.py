@@ -85,12 +85,14 @@ class FinalState:
         ends_forever = retention.cause if retention.old == INFINITE_RETENTION_SECONDS else None
         starts_forever = retention.cause if retention.new == INFINITE_RETENTION_SECONDS else None
         action = transitions[QUOTA_ACTION].cause
+        # A retention of zero keeps messages for the first subscriber, and a longer one does not.
+        ends_zero = retention.cause if retention.old == 0 < retention.new else None
 
         storage = _first(stricter(STORAGE_QUOTA), action, ends_forever, starts_forever)
         backlog = _first(stricter(BACKLOG_QUOTA), action, *new_holders.values())
         total_storage = _first(stricter(TOTAL_STORAGE_QUOTA), ends_forever)
         causes = Causes(
-            retention=stricter(RETENTION),
+            retention=_first(stricter(RETENTION), ends_zero),
             ttl=stricter(MESSAGE_TTL),
             storage=storage if quota.storage_bytes else None,
             backlog=backlog if quota.backlog_bytes else None,
@@ -98,7 +100,14 @@ class FinalState:
             tenant_storage=ends_forever,
             expiry=stricter(SUBSCRIPTION_EXPIRY),
         )
-        return Proposal(stored.topic, retention.new, quota, causes, list(new_holders))
+        return Proposal(
+            stored.topic,
+            retention.new,
+            quota,
+            causes,
+            list(new_holders),
+            had_zero_retention=retention.old == 0,
+        )
 
     def _resolve(self, stored: TopicSettings, setting: Setting) -> _Transition:
         topic = Address(stored.topic.name, setting)

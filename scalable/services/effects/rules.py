@@ -32,6 +32,9 @@ def _select(runs: Sequence[DryRun], rule: str) -> list[tuple[DryRun, int]]:
 def _cut_by_retention(runs: Sequence[DryRun]) -> Iterator[Cut]:
     for run, cause in _select(runs, "retention"):
         constraints = run.constraints
+        if run.proposal.had_zero_retention and not constraints.is_unsubscribed:
+            continue
+
         pruned = dict.fromkeys(RetentionState(run.layout, constraints).prunable, maxsize)
         yield Cut(run, cause, pruned, spares_holders=True)
 

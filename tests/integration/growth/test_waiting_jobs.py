@@ -8,6 +8,9 @@ from typing import Any
 import pytest
 from django.db import connection
 
+from scalable.domain.access import Subject
+from scalable.domain.configuration.changes import Change
+from scalable.domain.configuration.settings import MESSAGE_TTL
 from scalable.domain.replication import find_selectors
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -16,10 +19,11 @@ from scalable.metadata import pending, subscriptions
 from scalable.metadata.replication import progress
 from scalable.metadata.topics import TopicRecord
 from scalable.services import quotas, retention
+from scalable.services.effects.preview import find_effects
 from scalable.services.replication.subscriptions import synchronize
 from scalable.services.subscriptions.lifecycle import find_subscription
 from scalable.services.subscriptions.peek import peek
-from scalable.storage.postgres import trim_search
+from scalable.storage.postgres import trim_preview, trim_search
 from scalable.storage.pulsar import catalog
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorChange, KeyScan, NewStore, Ranges, SegmentKey, SequenceUse
@@ -350,3 +354,17 @@ def test_replicated_queue_reports_its_progress_in_steps(monkeypatch: pytest.Monk
     for _ in range(5):
         report(topic)
     assert report(topic) == [5, 500, 800, SIZES[0]]
+
+
+def test_preview_reads_a_bounded_number_of_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    for bound in ("EXAMINED_BATCHES", "SAMPLES", "LISTED_RANGES"):
+        monkeypatch.setattr(trim_preview, bound, 1)
+
+    def preview(topic: TopicRecord) -> None:
+        changes = [Change(topic.name, MESSAGE_TTL, 60)]
+        (effects,) = find_effects(changes=changes, subject=Subject("admin", superuser=True))
+        assert [(effect.subscription, effect.precision) for effect in effects] == [("s", "at_least")]
+
+    pair = [make_queue(size, "retrying") for size in SIZES]
+    look_empty()
+    assert_flat_in_database(pair, preview)

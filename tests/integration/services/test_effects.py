@@ -22,16 +22,16 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.effects import Effect
 from scalable.domain.errors import QuotaExceeded
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVEN
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Subscription, Topic
-from scalable.services import policies, quotas, retention
+from scalable.services import retention
 from scalable.services.access import grants
+from scalable.services.configuration import changes as change_service
 from scalable.services.effects import dry_run, preview
 from scalable.services.messages import streams
-from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.storage.postgres import trim_preview
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -50,6 +50,11 @@ ADMIN = Subject("admin", superuser=True)
 NAMESPACE = NamespaceName("public", "default")
 QUEUE = SubscriptionType.QUEUE
 HOUR = 3_600
+
+
+@pytest.fixture(autouse=True)
+def default_retention(settings: Any) -> None:
+    settings.SCALABLE_RETENTION_SECONDS = 24 * HOUR
 
 
 @pytest.fixture
@@ -99,15 +104,7 @@ def find(*changes: Change, subject: Subject = ADMIN) -> list[Effect]:
 
 
 def apply(*changes: Change) -> None:
-    for change in changes:
-        if change.setting is RETENTION:
-            policies.set_setting(scope=change.scope, setting=policies.RETENTION, seconds=change.new)
-        elif change.subscription and isinstance(change.scope, TopicName):
-            create_subscription(
-                name=change.scope, subscription=change.subscription, kind=SubscriptionType.STREAM
-            )
-        else:
-            quotas.set_quota(scope=change.scope, changes={change.setting.key: change.new}, subject=ADMIN)
+    assert change_service.apply(changes=changes, subject=ADMIN, allow_disruption=True).error is None
 
 
 def count_stored() -> int:
@@ -251,6 +248,20 @@ def test_zero_retention_prunes_only_the_sealed_segments_of_an_unsubscribed_topic
     split(topic, 0)
     send(topic, 2, segment_id=1)
     assert compare(Change(topic.name, RETENTION, 0), deletes=2) == [
+        "deletes 2 messages that no subscription has read"
+    ]
+
+
+def test_end_of_zero_retention_deletes_what_waited_for_a_first_subscriber(topic: TopicRecord) -> None:
+    apply(Change(NAMESPACE, RETENTION, 0))
+    subscribed = make_topic("subscribed", segments=1)
+    subscribe(subscribed)
+    for record in (topic, subscribed):
+        send(record, 0, 1)
+    acknowledge(subscribed, 1)  # The old retention would delete this message too.
+    pass_two_hours()
+
+    assert compare(Change(NAMESPACE, RETENTION, HOUR), deletes=3) == [
         "deletes 2 messages that no subscription has read"
     ]
 

@@ -182,6 +182,7 @@ export const subscriptionActions = {
     pauseAction,
     resetAction,
     resumeAction,
+    undoAction,
     {
       label: "Clear backlog",
       icon: "eraser",
