@@ -54,6 +54,13 @@ class Console:
         await self.open(f"/topics/public/default/{quote(name)}/{tab}".removesuffix("/"))
         await self.page.wait_for_selector("#live[data-status=live]")
 
+    async def choose_subscription_action(self, name: str) -> None:
+        """Press a button of the selected subscription, which may be in its menu."""
+        header = self.page.locator("#subscription-header")
+        if name not in {"Pause…", "Resume…", "Reset…"}:
+            await header.get_by_role("button", name="More").press("Enter")
+        await header.get_by_role("button", name=name).press("Enter")
+
     async def refresh(self) -> None:
         """Make the page's polls reload now."""
         await self.page.evaluate("() => document.dispatchEvent(new Event('visibilitychange'))")

@@ -136,7 +136,7 @@ async def test_standby_names_its_peer_before_a_backlog_is_cleared(console: Conso
     await console.screenshot("standby")
 
     for action in ("Skip…", "Clear backlog…"):
-        await page.locator("#subscription-header").get_by_role("button", name=action).click()
+        await console.choose_subscription_action(action)
         await expect(dialog).to_contain_text(warning)
         await console.screenshot("standby-dialog")
         await dialog.get_by_role("button", name="Cancel").click()

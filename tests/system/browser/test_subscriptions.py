@@ -52,7 +52,7 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
         ("Clear backlog…", 39, 0, "Drained"),
         ("Reset…", 0, 40, "Blocked until #0 drains (40 messages)"),
     ):
-        await page.get_by_role("button", name=action).press("Enter")
+        await console.choose_subscription_action(action)
         await expect(dialog).to_contain_text(f"The backlog goes from {before} to {after} messages.")
         assert console.call("GET", f"{ORDERS}/subscriptions/shop%2Fbilling")["msgBacklog"] == before
         await dialog.locator("[type=submit]").press("Enter")
@@ -63,13 +63,13 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     await dialog.locator("[type=submit]").click()
     await expect(page.get_by_role("button", name="Pause…")).to_be_visible()
 
-    await page.get_by_role("button", name="Roles…").click()
+    await console.choose_subscription_action("Roles…")
     await dialog.get_by_label("Roles", exact=True).fill("billing-app, user:ada")
     console.call("PUT", f"{ORDERS}/subscriptions/shop%2Fbilling/roles", ["audit"])
     await page.keyboard.press("Enter")
     await expect(page.locator("#subscription-roles")).to_contain_text("Belongs toauditbilling-appuser:ada")
 
-    await page.get_by_role("button", name="Delete…").click()
+    await console.choose_subscription_action("Delete…")
     await dialog.get_by_label("to confirm").fill("shop/billing")
     await page.keyboard.press("Enter")
     await expect(page.get_by_text("No subscriptions yet")).to_be_visible()

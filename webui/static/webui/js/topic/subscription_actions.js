@@ -15,6 +15,7 @@ import {
   pageUrl,
   params,
   pill,
+  toast,
 } from "../kit/index.js";
 import { peerWarning } from "../replication/shared_progress.js";
 import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
@@ -143,9 +144,9 @@ export function subscriptionButtons(subscription, replication) {
     permission: "consume",
     disabledReason: type === "CHECKPOINT" && "The application sets the position of a checkpoint group.",
   };
+  const report = (error) => toast(error.message, "danger");
+
   return [
-    !isInternal(name) &&
-      button("Application", { icon: "boxes", variant: "quiet", href: applicationUrl(name) }),
     // These load later. Their own element keeps `render` from reusing the other buttons for them.
     h(
       "span",
@@ -154,32 +155,37 @@ export function subscriptionButtons(subscription, replication) {
       replication?.standby && pill(`Standby of ${replication.activePeer}`, "accent"),
       replication?.conflict && pill("Replication conflict", "danger"),
     ),
-    type === "STREAM" &&
-      button(exclusive ? "Share segments…" : "Make exclusive…", {
-        permission: "consume",
-        icon: "columns-3",
-        onclick: () => openSetExclusive(topic.name, name, !exclusive),
-      }),
     pauseButton(subscription),
     button("Reset…", { ...move, icon: "rotate-ccw", onclick: () => openReset(name) }),
-    button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
-    button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
-    button("Delete…", {
-      permission: "consume",
-      icon: "trash-2",
-      variant: "danger",
-      onclick: () => openDelete(name),
-    }),
-    replication &&
+    menu("More", [
+      button("Skip…", { ...move, icon: "skip-forward", onclick: () => openSkip(name) }),
+      button("Clear backlog…", { ...move, icon: "eraser", onclick: () => openClear(name) }),
+      type === "STREAM" &&
+        button(exclusive ? "Share segments…" : "Make exclusive…", {
+          permission: "consume",
+          icon: "columns-3",
+          onclick: () => openSetExclusive(topic.name, name, !exclusive),
+        }),
+      button("Roles…", {
+        permission: "consume",
+        icon: "key-round",
+        onclick: () => openRoles(name).catch(report),
+      }),
       type !== "CHECKPOINT" &&
-      menu("More", [
-        button("Replication…", { icon: "globe", onclick: () => openReplication(name, replication) }),
-      ]),
+        button("Replication…", { icon: "globe", onclick: () => openReplication(name).catch(report) }),
+      !isInternal(name) && button("View the application", { icon: "boxes", href: applicationUrl(name) }),
+      button("Delete…", {
+        permission: "consume",
+        icon: "trash-2",
+        variant: "danger",
+        onclick: () => openDelete(name),
+      }),
+    ]),
   ];
 }
 
 /**
- * Show who may use a subscription, with a button to change that.
+ * Show who may use a subscription.
  * @param {Pick<Api.Subscription, "name"|"roles">} subscription
  */
 export function subscriptionRoles({ name, roles }) {
@@ -189,11 +195,12 @@ export function subscriptionRoles({ name, roles }) {
   return [
     h("span", { class: "muted" }, roles.length > 0 ? "Belongs to" : "Only administrators can use it"),
     roles.map(describe),
-    button("Roles…", { permission: "consume", icon: "key-round", onclick: () => openRoles(name, roles) }),
   ];
 }
 
-function openRoles(name, current) {
+async function openRoles(name) {
+  const { roles: current } = await api.get(topic.subscriptionPath(name));
+
   /** @returns {Api.Request} */
   const request = (body) => ({ method: "PUT", path: topic.subscriptionPath(name, "roles"), body });
   actionDialog({
@@ -226,11 +233,11 @@ function describePeer({ hasConsumers, reportedAtMs }) {
   return `${hasConsumers ? "Has consumers" : "No consumers"}, reported ${format.relative(reportedAtMs)}`;
 }
 
-/** @param {string} name @param {Api.SubscriptionReplication} replication */
-function openReplication(
-  name,
-  { replicated, createdByPeer, exchangedAtMs, conflict, truncated, peers = [] },
-) {
+/** @param {string} name */
+async function openReplication(name) {
+  const replication = await api.get(topic.subscriptionPath(name, "replication"));
+  const { replicated, createdByPeer, exchangedAtMs, conflict, truncated, peers = [] } = replication;
+
   actionDialog({
     title: `Replication of ${name}`,
     submitLabel: "Save",
