@@ -63,7 +63,6 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await expect(page.get_by_role("img", name="Use and limit by day")).to_have_accessible_name(
         "Use and limit by day. Each day's largest size: 900 kB. At this growth: 1.03 MB. Limit: 1 MB"
     )
-    await expect(page.locator("#sidebar [aria-current] .warning")).to_have_text("1")
     await expect(owners).to_have_text(["acme", "public"])
     await expect(page.locator("#usage tbody tr").first).to_contain_text("5 kB+25%")
     await expect(page.locator("#unused tbody tr")).to_contain_text(["old · acme/shop2 kB28 days"])

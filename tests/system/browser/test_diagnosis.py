@@ -31,12 +31,6 @@ TOPICS = {
     "replication": ("ledger", "Replication", "Replication to west has a gap"),
 }
 """The topic that has each kind of problem, its status in the list, and a part of the sentence."""
-BADGES = {
-    "Topics": "2 to check",
-    "Subscriptions": "1 lagging",
-    "Transactions": "1 blocking",
-    "Scaling": "1 blocked",
-}
 
 
 def send(console: Console, topic: str, count: int, query: str = "") -> None:
@@ -146,7 +140,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     await console.screenshot("thresholds")
 
     await console.open("/overview")
-    await expect(health).to_contain_text("6 problems")
+    await expect(page.locator("#problem-count")).to_have_text("6")
     await expect(attention.locator(".problem-toggle")).to_have_count(len(TOPICS))
     for toggle in await attention.locator(".problem-toggle").all():
         # A group that was the only one at first is already expanded.
@@ -154,8 +148,7 @@ async def test_each_problem_appears_everywhere_and_clears(
             await press(toggle)
     for _, _, sentence in TOPICS.values():
         await expect(attention).to_contain_text(sentence)
-    for title, badge in BADGES.items():
-        await expect(page.locator(f"#sidebar [data-page={title}]")).to_contain_text(badge)
+    await expect(health).to_contain_text("Services are running")
     await console.check_accessibility()
     await console.screenshot("needs-attention")
     await expect_outside_the_console(console, sorted(TOPICS))
@@ -163,7 +156,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     for name, status, _ in TOPICS.values():
         await expect(page.locator(f"tr[data-key='public/default/{name}']")).to_contain_text(status)
     await console.screenshot("topic-statuses")
-    await console.open("/subscriptions")
+    await console.open("/applications?view=subscriptions")
     await expect(page.locator("tr[data-key$=billing]")).to_contain_text("Lagging")
     await expect(page.locator("tr[data-key$=audit]")).to_contain_text("Blocked")
     for name, _, sentence in TOPICS.values():
@@ -190,6 +183,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     await page.get_by_role("dialog").get_by_label("Note").fill("The consumer is retired.")
     await page.keyboard.press("Enter")
     await expect(lag).to_contain_text("Silenced")
+    await expect(page.locator("#problem-count")).to_have_text("4")
     await press(attention.get_by_role("button", name="Overload: segment limit"))
     await press(attention.get_by_role("button", name="Raise limit"))
     await press(page.locator("dialog [type=submit]"))

@@ -146,7 +146,12 @@ async def test_send_browse_and_tail_messages(console: Console) -> None:
 
     await click(page, "Live tail")
     await expect(page.get_by_text("The tail keeps")).to_be_visible()
+    await click(page, "Hold still")
     console.call("POST", MESSAGES, orders(2))
+    async with page.expect_response("**/scalable-problems?*"):
+        await console.refresh()
+    await expect(rows).to_have_count(2)
+    await click(page, "Hold still")
     await expect(rows).to_contain_text(["0:55", "0:54", "0:53", "0:52"])
     console.call("POST", MESSAGES, orders(500))
     await expect(page.get_by_text("skipped ahead")).to_be_visible()

@@ -35,7 +35,6 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await run_sync(diagnose)
     await console.open("/scaling?kind=STILL_BLOCKED")
     await expect(page.locator("#blocked tbody tr")).to_have_text([re.compile("orders.*segment limit")])
-    await expect(page.locator("#sidebar [data-page=Scaling]")).to_contain_text("1 blocked")
     await expect(page.locator("#decisions")).to_contain_text(
         "Segment 0 receives 13,400 msg/s (split threshold: 11,500 msg/s). "
         "The topic has reached its limit of 1 segment."

@@ -74,7 +74,7 @@ async def test_user_logs_in_and_switches_to_their_namespace(console: Console) ->
     await expect(page).to_have_url(re.compile(r"/login\?next="))
 
 
-async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console) -> None:
+async def test_watch_reconnects_and_ends_with_the_topic(console: Console) -> None:
     page, status = console.page, console.page.locator("#topic-status")
     sockets: list[WebSocketRoute] = []
 
@@ -85,16 +85,12 @@ async def test_watch_reconnects_pauses_and_ends_with_the_topic(console: Console)
     await page.route_web_socket("**/lookup/**", forward)
     console.call("PUT", ORDERS)
     await console.open_topic("orders", "connect")
-    await page.click("#pause")
-    await expect(page.locator("#live")).to_have_text("Updates paused")
-    console.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
     async with page.expect_websocket() as reconnection:
         await sockets[0].close(code=1011)
     await reconnection.value
-    await expect(status).to_be_empty()
-    await page.click("#pause")
+    console.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
     await expect(status).to_have_text("Autoscaling off")
-    await expect(page.locator("#live")).to_have_text("Live")
+    await expect(page.locator("#live")).to_be_empty()
     console.call("DELETE", ORDERS)
     await expect(page.get_by_text("This topic was deleted.")).to_be_visible()
     await expect(page.locator("#actions")).to_be_hidden()

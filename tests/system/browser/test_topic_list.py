@@ -84,7 +84,7 @@ async def test_stale_list_shows_its_age(console: Console) -> None:
     console.call("PUT", "scalable/public/default/carts")
     await console.refresh()
     await expect(page.locator("tbody td:first-child a")).to_have_text(["carts", "orders"])
-    await expect(page.locator("#live")).to_have_text("Live")
+    await expect(page.locator("#live")).to_be_empty()
     await expect(link).to_be_focused()
 
 

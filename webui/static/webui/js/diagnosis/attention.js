@@ -3,7 +3,7 @@
 import { banner, format, h, pageUrl, render } from "../kit/index.js";
 import { createGroupList, groupProblems } from "./groups.js";
 import { uncertaintyBanner } from "./problems.js";
-import { watchAllProblems } from "./store.js";
+import { watchDiagnosis } from "./store.js";
 
 /** The list is longer only if more groups are critical. */
 const MAX_GROUPS = 10;
@@ -22,18 +22,17 @@ export function mountAttention(element) {
   function show() {
     const groups = groupProblems(diagnosis?.problems ?? []).sort((a, b) => urgency(b) - urgency(a));
     const shown = groups.filter((group, index) => index < MAX_GROUPS || urgency(group) === 2);
-    const omitted = (diagnosis?.total ?? 0) - shown.reduce((sum, group) => sum + group.open.length, 0);
+    const hasMore = shown.length < groups.length || Boolean(diagnosis?.nextOffset);
 
     render(
       element,
       shown.length > 0 && groupList(shown, { isOnly: shown.length === 1 }),
-      omitted > 0 &&
-        h("a", { href: pageUrl("problems", { range: null }) }, format.count(omitted, "more problem")),
+      hasMore && h("a", { href: pageUrl("problems", { range: null }) }, "More problems"),
       uncertaintyBanner(diagnosis) ?? (diagnosis.total === 0 && allClear(diagnosis)),
     );
   }
 
-  watchAllProblems((latest) => {
+  watchDiagnosis((latest) => {
     diagnosis = latest;
     show();
   });

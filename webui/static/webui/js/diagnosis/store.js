@@ -2,7 +2,6 @@
 
 import { api, config, poll, rootUrl } from "../kit/index.js";
 
-const SIDEBAR_LIMIT = 50;
 export const MAX_PROBLEMS = 1000;
 const TIMEOUT_MS = 6000;
 export const DATABASE_OUTAGE =
@@ -10,7 +9,6 @@ export const DATABASE_OUTAGE =
 
 const listeners = [];
 let latest, polling;
-let limit = SIDEBAR_LIMIT;
 
 /**
  * Call `listener` with each diagnosis, or with null if the request fails.
@@ -22,23 +20,13 @@ export function watchDiagnosis(listener) {
   polling ??= poll({ load, show: publish, onError: () => publish(null) });
 }
 
-/**
- * Like `watchDiagnosis`, but load as many problems as the API allows.
- * @param {(diagnosis: ?Api.Diagnosis) => void} listener
- */
-export function watchAllProblems(listener) {
-  limit = MAX_PROBLEMS;
-  polling?.refresh();
-  watchDiagnosis(listener);
-}
-
 function publish(diagnosis) {
   latest = diagnosis;
   for (const listener of listeners) listener(diagnosis);
 }
 
 async function load() {
-  const query = { namespace: config.namespace, limit };
+  const query = { namespace: config.namespace, limit: MAX_PROBLEMS };
   try {
     return await api.send({ path: "scalable-problems", query, timeoutMs: TIMEOUT_MS });
   } catch (error) {

@@ -9,11 +9,9 @@ import { params } from "./url.js";
 /** Dispatches "change" when `status` may have changed, and "refresh" when all sources should reload. */
 class LiveUpdates extends EventTarget {
   #sources = new Map();
-  paused = false;
 
   /** The worst status of any source, or undefined if the page has none. */
   get status() {
-    if (this.paused) return "paused";
     const statuses = new Set(this.#sources.values());
     return ["gone", "reconnecting", "stale", "connecting", "live"].find((status) => statuses.has(status));
   }
@@ -25,13 +23,7 @@ class LiveUpdates extends EventTarget {
     this.dispatchEvent(new Event("change"));
   }
 
-  setPaused(paused) {
-    this.paused = paused;
-    this.dispatchEvent(new Event("change"));
-    if (!paused) this.refresh();
-  }
-
-  /** Reload all data on the page, even while updates are paused. */
+  /** Reload all data on the page. */
   refresh() {
     this.dispatchEvent(new Event("refresh"));
   }
@@ -40,11 +32,11 @@ class LiveUpdates extends EventTarget {
 export const live = new LiveUpdates();
 
 document.addEventListener("visibilitychange", () => {
-  if (!document.hidden && !live.paused) live.refresh();
+  if (!document.hidden) live.refresh();
 });
 
 /**
- * Load data now and at an interval, except while updates are paused or the tab is hidden.
+ * Load data now and at an interval, except while the tab is hidden.
  * @template Data
  * @param {object} options
  * @param {() => Promise<Data>} options.load
@@ -81,7 +73,7 @@ export function poll({ load, show, element, dependsOn = [], intervalMs = 5000, o
   }
 
   function schedule() {
-    timer = setTimeout(() => (live.paused || document.hidden ? schedule() : refresh()), intervalMs);
+    timer = setTimeout(() => (document.hidden ? schedule() : refresh()), intervalMs);
   }
 
   async function refresh() {

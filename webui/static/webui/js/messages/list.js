@@ -66,6 +66,8 @@ let earlierCursors = [];
 let pageValueBytes;
 /** Stays true once a page has shown a dead letter, so that no filter hides their reasons. */
 let hasDeadLetters = false;
+/** Whether the user has stopped the live tail to read it. */
+let isTailHeld = false;
 /**
  * The table reads this array whenever it draws.
  * @type {import("../kit/table.js").Column<Api.BrowsedMessage>[]}
@@ -247,7 +249,7 @@ function empty() {
 function pager() {
   const note = (text) => h("span", { class: "muted small grow" }, text);
   if (mode() === "tail")
-    return note(`The tail keeps the newest ${TAIL_SIZE} messages. Pause live updates to hold it still.`);
+    return note(`The tail keeps the newest ${TAIL_SIZE} messages.`);
   const cursor = params.get("cursor");
   function next() {
     earlierCursors.push(cursor);
@@ -264,7 +266,7 @@ function pager() {
 }
 
 function show(result) {
-  if (result === page) return;
+  if (result === page || (isTailHeld && page)) return;
   replacePage(result);
   if (page instanceof Scan) page.run();
   else draw();
@@ -306,6 +308,19 @@ function loadPage(query) {
     cursor,
     onChange,
   }).step();
+}
+
+function loadTail(filters) {
+  if (isTailHeld && page) return page;
+  return readTail({ ...filters, maxValueBytes: valueBytes() }, page);
+}
+
+function holdButton() {
+  function toggle({ currentTarget }) {
+    isTailHeld = !isTailHeld;
+    currentTarget.ariaPressed = isTailHeld;
+  }
+  return button("Hold still", { key: "hold", "aria-pressed": isTailHeld, onclick: toggle });
 }
 
 function cliFilters({ key, text, field, property, reason, segmentId, offset, sinceMs, untilMs }) {
@@ -356,6 +371,7 @@ function listTools(filters) {
       value: mode(),
       onchange: (value) => params.set({ mode: value }),
     }),
+    mode() === "tail" && holdButton(),
     reasonFilter,
     h("span", { class: "grow" }),
     button("Refresh", { icon: "refresh-cw", onclick: reloadList }),
@@ -380,6 +396,7 @@ export function startList() {
   };
   const query = { ...filters, order: mode() === "oldest" ? "oldest" : "newest", count: PAGE_SIZE };
   const isTail = mode() === "tail";
+  isTailHeld = false;
 
   Object.assign(form.elements.namedItem("offset"), {
     disabled: segmentId === null,
@@ -394,7 +411,7 @@ export function startList() {
   pageValueBytes = valueBytes();
   polling = poll({
     element: byId("results"),
-    load: () => (isTail ? readTail({ ...filters, maxValueBytes: valueBytes() }, page) : loadPage(query)),
+    load: () => (isTail ? loadTail(filters) : loadPage(query)),
     show,
     dependsOn: ["cursor"],
     intervalMs: isTail ? TAIL_INTERVAL_MS : BROWSE_INTERVAL_MS,

@@ -11,7 +11,7 @@ import {
 import { createGroupList, groupProblems, isOpen } from "../diagnosis/groups.js";
 import { KIND_LABELS, problemTitle, uncertaintyBanner } from "../diagnosis/problems.js";
 import { isSilenced, mountSilences } from "../diagnosis/silences.js";
-import { MAX_PROBLEMS, watchAllProblems } from "../diagnosis/store.js";
+import { MAX_PROBLEMS, watchDiagnosis } from "../diagnosis/store.js";
 import { groupTrack, legend, mountAxis, periodStart } from "../diagnosis/timeline.js";
 import {
   api,
@@ -87,11 +87,10 @@ const note = (...content) => h("p", { class: "timeline-note row muted" }, conten
 
 /** @param {import("../diagnosis/groups.js").Group[]} groups */
 function section(title, groups, { isOnly, empty }) {
-  const count = groups.reduce((sum, group) => sum + group.shown.length, 0);
   return h(
     "section",
     { key: title },
-    h("h2", {}, title, count > 0 && h("span", { class: "muted" }, format.number(count))),
+    h("h2", {}, title),
     groups.length > 0 ? groupList(groups.slice(0, MAX_GROUPS), { isOnly }) : empty,
     groups.length > MAX_GROUPS && note(`And ${format.count(groups.length - MAX_GROUPS, "older group")}.`),
   );
@@ -173,7 +172,7 @@ poll({
   intervalMs: HISTORY_INTERVAL_MS,
 });
 
-watchAllProblems((latest) => {
+watchDiagnosis((latest) => {
   // A problem that has just ended or changed must not vanish until the next poll of the history.
   /** @param {Api.Problem} problem */
   const identify = (problem) => `${problem.id} ${periodStart(problem)}`;

@@ -181,7 +181,7 @@ function watch(name) {
       // Frames keep arriving, and must not clear an error about what the user has typed since.
       if (reason !== lastReason) field.setError(reason ?? "");
       lastReason = reason;
-      if (!live.paused) show();
+      show();
     },
   });
 }
@@ -197,7 +197,6 @@ form.addEventListener("submit", (event) => {
 });
 reset("public/default/orders");
 params.subscribe(["frames"], show);
-live.addEventListener("refresh", show);
 if (params.get("topic")) form.requestSubmit();
 const [firstTopic] = await suggest();
 if (firstTopic && !form.topic.value) {

@@ -1,10 +1,26 @@
-/** The summary of the diagnosis in the sidebar. */
+/** The diagnosis in the sidebar: the number of problems, and the health of the services. */
 
+import { groupProblems } from "../diagnosis/groups.js";
 import { severityTone } from "../diagnosis/problems.js";
 import { watchDiagnosis } from "../diagnosis/store.js";
 import { format, h, pageUrl, render } from "../kit/index.js";
 
 const MAX_SERVICES = 2;
+
+/** @param {{severity: string}[]} items */
+const worstTone = (items) =>
+  severityTone(items.some(({ severity }) => severity === "critical") ? "critical" : "warning");
+
+/** Count the open lines of the Problems page that are not silenced. */
+export function watchProblemCount(element) {
+  watchDiagnosis((diagnosis) => {
+    const groups = groupProblems(diagnosis?.problems ?? []).filter((group) => !group.isSilenced);
+    const more = diagnosis?.nextOffset ? "+" : "";
+
+    element.className = `pill ${worstTone(groups)}`;
+    render(element, (groups.length > 0 || more) && format.number(groups.length) + more);
+  });
+}
 
 export function watchHealth(element) {
   function display(tone, title, lines = []) {
@@ -21,20 +37,16 @@ export function watchHealth(element) {
 
   watchDiagnosis((diagnosis) => {
     if (!diagnosis) return display("", "Health unknown");
-    const { status, total, problems, checkedAtMs } = diagnosis;
+    const { status, problems, checkedAtMs } = diagnosis;
     if (status === "starting") return display("accent", "Starting", ["Waiting for some services"]);
-    if (status === "healthy")
-      return display(
-        "success",
-        "No problems",
-        checkedAtMs ? [`Checked ${format.relative(checkedAtMs)}`] : [],
-      );
-    const services = problems.filter(({ kind }) => kind === "service").slice(0, MAX_SERVICES);
-    const lines = services.map(({ summary }) => summary.split(". ")[0]);
-    display(
-      severityTone(status),
-      format.count(total, "problem"),
-      lines.length > 0 ? lines : ["View the timeline"],
-    );
+
+    const failures = problems.filter(({ kind }) => kind === "service");
+    if (failures.length > 0) {
+      const lines = failures.slice(0, MAX_SERVICES).map(({ summary }) => summary.split(". ")[0]);
+      return display(worstTone(failures), "Service unhealthy", lines);
+    }
+
+    const title = status === "healthy" ? "No problems" : "Services are running";
+    display("success", title, checkedAtMs ? [`Checked ${format.relative(checkedAtMs)}`] : []);
   });
 }

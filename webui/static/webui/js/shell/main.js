@@ -1,28 +1,26 @@
 /** Start the controls that every page shares. */
 
 import { byId, h, live, render } from "../kit/index.js";
-import { watchCounts } from "./counts.js";
-import { watchHealth } from "./health.js";
+import { watchHealth, watchProblemCount } from "./health.js";
 import { openChangePassword } from "./password.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";
 import { mountTimeRange } from "./time_range.js";
 
-const STATUSES = {
-  live: ["Live", "success"],
-  connecting: ["Connecting…", ""],
+/** A working connection has no label. Beside a name, "Live" would read as the state of that application. */
+const FAILURES = {
   reconnecting: ["Reconnecting…", "warning"],
   stale: ["Out of date", "warning"],
-  // Beside an application's name, "Paused" alone would claim that its deliveries have stopped.
-  paused: ["Updates paused", "accent"],
   gone: ["Disconnected", "danger"],
 };
 
 function showLiveStatus() {
-  const [text, tone] = STATUSES[live.status] ?? [];
-  Object.assign(byId("live"), { hidden: !text, className: text ? `pill ${tone}` : "" });
-  byId("live").dataset.status = live.status ?? "";
-  render(byId("live"), h("span", { class: "dot" }), text);
-  byId("pause").ariaPressed = String(live.paused);
+  const [text, tone] = FAILURES[live.status] ?? [];
+  const element = byId("live");
+
+  // Screen readers announce a failure only if its region was already on the page.
+  element.className = text ? `pill ${tone}` : "visually-hidden";
+  element.dataset.status = live.status ?? "";
+  render(element, text && [h("span", { class: "dot" }), text]);
 }
 
 mountTimeRange();
@@ -38,7 +36,6 @@ if (currentTab) {
 }
 
 live.addEventListener("change", showLiveStatus);
-byId("pause").addEventListener("click", () => live.setPaused(!live.paused));
 byId("switch-namespace").addEventListener("click", openNamespaceSwitcher);
 byId("open-search").addEventListener("click", openSearch);
 document.getElementById("change-password")?.addEventListener("click", openChangePassword);
@@ -48,4 +45,4 @@ addEventListener("keydown", (event) => {
   if (!document.querySelector("dialog[open]")) openSearch();
 });
 watchHealth(byId("health"));
-watchCounts();
+watchProblemCount(byId("problem-count"));

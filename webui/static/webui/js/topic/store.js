@@ -6,7 +6,6 @@ import { watchTopic } from "./watch.js";
 const changes = new EventTarget();
 const ready = Promise.withResolvers();
 const gone = Promise.withResolvers();
-let latest = null;
 let blockedReason;
 
 export const topic = {
@@ -15,7 +14,7 @@ export const topic = {
   shortName: config.topic.split("/")[2],
 
   /**
-   * Null until the first snapshot, and frozen while updates are paused.
+   * Null until the first snapshot.
    * @type {?import("./watch.js").TopicState}
    */
   state: null,
@@ -57,18 +56,12 @@ export const topic = {
   },
 };
 
-function publish() {
-  if (topic.state === latest) return;
-  topic.state = latest;
-  ready.resolve(latest);
-  changes.dispatchEvent(new Event("change"));
-}
-
-live.addEventListener("refresh", publish);
 watchTopic(topic.name, {
   onState(state) {
-    latest = state;
-    if (!live.paused || !topic.state) publish();
+    if (topic.state === state) return;
+    topic.state = state;
+    ready.resolve(state);
+    changes.dispatchEvent(new Event("change"));
   },
   onStatus(status, reason) {
     live.report(topic, status);
