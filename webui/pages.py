@@ -39,6 +39,10 @@ class Move:
     """The pages to which some of the old page's own views have gone instead, by their `view` parameter."""
 
 
+APPLICATION_VIEWS = (
+    Page("applications", "Applications"),
+    Page("subscriptions", "Subscriptions"),
+)
 SCALING_VIEWS = (
     Page("autoscaler", "Autoscaler", has_time_range=True),
     Page("operations", "Operations"),
@@ -59,8 +63,7 @@ SIDEBAR = {
         Page("overview", "Overview", "layout-dashboard", has_time_range=True),
         Page("problems", "Problems", "triangle-alert", has_time_range=True, needs_topics=False),
         Page("topics", "Topics", "layers"),
-        Page("applications", "Applications", "boxes"),
-        Page("subscriptions", "Subscriptions", "users"),
+        Page("applications", "Applications", "boxes", views=APPLICATION_VIEWS),
         Page("transactions", "Transactions", "git-commit-horizontal"),
         Page("scaling", "Scaling", "gauge", views=SCALING_VIEWS),
         Page("reports", "Capacity and usage", "chart-column"),
@@ -93,6 +96,7 @@ MOVED_PAGES: tuple[Move, ...] = (
     Move("autoscaler", "scaling"),
     Move("operations", "scaling", view="operations"),
     Move("schedules", "scaling", view="windows", other_slugs={"jobs": "cluster", "tasks": "cluster"}),
+    Move("subscriptions", "applications", view="subscriptions"),
     Move("watch", "docs", view="watch"),
 )
 

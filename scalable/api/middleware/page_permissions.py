@@ -34,7 +34,6 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
     "topics": Permission.AUTHENTICATED,
     "applications": Permission.AUTHENTICATED,
     "application": Permission.AUTHENTICATED,
-    "subscriptions": Permission.AUTHENTICATED,
     "transactions": Permission.AUTHENTICATED,
     "replication": Permission.AUTHENTICATED,
     "scaling": Permission.AUTHENTICATED,

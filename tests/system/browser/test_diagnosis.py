@@ -193,7 +193,7 @@ async def test_each_problem_appears_everywhere_and_clears(
     console.call("DELETE", f"{ROOT}/ledger/replication/peers/west/gaps")
     await expect(attention).to_contain_text("Nothing needs attention.")
     await expect(health).to_contain_text("No problems")
-    await expect(page.get_by_role("img", name="Segment DAG of public/default/clicks")).to_be_visible()
+    await expect(page.locator("#recent-scaling")).to_contain_text("clicks")
     await console.screenshot("all-clear")
     await expect_outside_the_console(console, [])
     await health.click()

@@ -56,7 +56,7 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await asyncio.to_thread(record_history)
 
     await console.open("/overview")
-    await expect(page.locator("#sidebar")).to_contain_text("1 lagging")
+    await expect(page.locator("#slowest tbody a")).to_have_text(["billing", "audit"])
     await expect(page.get_by_role("img", name="Backlog. Total: 900")).to_be_visible()
     await page.get_by_role("button", name="Bytes").click()
     await expect(page.get_by_role("img", name=re.compile("Throughput. In: .*B.s"))).to_be_visible()
@@ -65,7 +65,7 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await console.screenshot("overview")
     await console.check_accessibility()
 
-    await console.open("/subscriptions?lagging=true")
+    await console.open("/applications?view=subscriptions&lagging=true")
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("billing.*Lagging.*900")])
     await console.check_accessibility()
     await expect(page.get_by_role("columnheader", name="Suggested")).to_be_visible()
@@ -83,7 +83,8 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await console.screenshot("topics-by-lag")
     await console.open_topic("orders")
     await expect(page.locator("#diagnosis")).to_contain_text("900 unacknowledged messages and no consumers")
-    await expect(page.get_by_role("img", name="Backlog. audit: 0. billing: 900")).to_be_visible()
+    await expect(page.get_by_role("img", name="Backlog. audit: 0. billing: 900")).to_be_in_viewport(ratio=1)
+    await expect(page.locator(".dag-node")).to_be_in_viewport()
     await console.screenshot("topic-overview")
     await console.check_accessibility()
 

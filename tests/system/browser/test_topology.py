@@ -434,6 +434,7 @@ async def test_busy_topic_leaves_room_for_others_in_recent_scaling(console: Cons
     await console.open("/")
     await expect(console.page.locator(".recent-topic")).to_contain_text(["orders", "quiet"])
     await expect(console.page.locator(".recent-topic").first).to_contain_text("Merge")
+    await expect(console.page.locator(".small-dag").first.locator("text")).to_have_text(["#3", "#4", "#5"])
 
 
 @pytest.mark.slow

@@ -88,6 +88,7 @@ def test_pages_keep_the_path_prefix_and_a_strict_csp(admin_client: Client) -> No
         ("/schedules", "/scaling?view=windows", "windows"),
         ("/schedules?view=jobs", "/cluster?view=jobs", "jobs"),
         ("/schedules?view=tasks", "/cluster?view=tasks", "tasks"),
+        ("/subscriptions?lagging=true", "/applications?lagging=true&view=subscriptions", "subscriptions"),
         ("/watch?topic=orders", "/docs?topic=orders&view=watch", "watch"),
     ],
 )

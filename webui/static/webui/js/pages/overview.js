@@ -18,8 +18,8 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { mountRecentScaling } from "../scaling/recent.js";
+import { applicationColumns } from "../stats/applications.js";
 import { HISTORY_INTERVAL_MS, mountHistoryCharts, statsTiles } from "../stats/history.js";
-import { listColumns, subscriptionKey } from "../stats/subscriptions.js";
 import { createTopicButton } from "./create_topic.js";
 
 const TOP_COUNT = 5;
@@ -54,7 +54,7 @@ function show() {
 
 /**
  * Show the first few rows of a list, and link to the rest.
- * @param {Element} element @param {"topics"|"subscriptions"} resource @param {string} sort @param {any} options
+ * @param {Element} element @param {"topics"|"applications"} resource @param {string} sort @param {any} options
  */
 function ranking(element, resource, sort, options) {
   byId(`all-${resource}`).setAttribute("href", pageUrl(resource, { namespace, sort: `-${sort}` }));
@@ -102,18 +102,18 @@ ranking(byId("busiest"), "topics", "published", {
   empty: () =>
     emptyState({ icon: "layers", title: "No topics yet", text: "Create a topic to start sending messages." }),
 });
-const slowest = ranking(byId("slowest"), "subscriptions", "lag", {
-  label: "Subscriptions by lag",
-  key: subscriptionKey,
-  columns: ["name", "topic", "status", "backlog", "lag"].map((name) => ({
-    ...listColumns[name],
+const slowest = ranking(byId("slowest"), "applications", "lag", {
+  label: "Applications by lag",
+  key: ({ name }) => name,
+  columns: ["name", "status", "topics", "backlog", "lag"].map((name) => ({
+    ...applicationColumns[name],
     sort: undefined,
   })),
   empty: () =>
     emptyState({
-      icon: "users",
-      title: "No subscriptions yet",
-      text: "Start a consumer, or create one on a topic's Subscriptions tab.",
+      icon: "boxes",
+      title: "No applications yet",
+      text: "An application appears here when it subscribes to a topic.",
     }),
 });
 

@@ -1,120 +1,77 @@
-/** The topics that were split or merged last, each with a small DAG. */
+/** The topics that were split or merged last, each with a drawing of that operation. */
 
-import { api, config, format, h, poll, render, svg, timestamp, topicUrl } from "../kit/index.js";
-import { layOut } from "../topic/dag/layout.js";
-import { FULL_RANGE, Lineage } from "../topic/dag/lineage.js";
+import { api, config, h, poll, render, resourceName, svg, timestamp, topicUrl } from "../kit/index.js";
 import { topicName } from "./columns.js";
 import { describeOperation } from "./sentences.js";
 
 const MAX_TOPICS = 3;
-const PRUNED_SEGMENTS = 30;
+const MAX_ROWS = 3;
 const INTERVAL_MS = 10_000;
-const VIEW = { focus: FULL_RANGE, pinned: [], maxRows: 8, maxColumns: 4 };
-const [NODE_WIDTH, NODE_HEIGHT, COLUMN_WIDTH, ROW_HEIGHT] = [46, 16, 68, 20];
+const [NODE_WIDTH, NODE_HEIGHT, EDGE_WIDTH, ROW_HEIGHT] = [46, 16, 22, 20];
+const [WIDTH, HEIGHT] = [2 * NODE_WIDTH + EDGE_WIDTH, MAX_ROWS * ROW_HEIGHT];
 
 export function mountRecentScaling(element) {
-  /** By operation id. A lineage can be large, so it is loaded only when its topic has scaled again. */
-  let lineages = new Map();
+  const query = { namespace: config.namespace, status: "SUCCEEDED", latestPerTopic: true, limit: MAX_TOPICS };
+  const empty = () => h("p", { class: "muted" }, "No topic has been split or merged yet.");
 
-  async function load() {
-    const query = {
-      namespace: config.namespace,
-      status: "SUCCEEDED",
-      latestPerTopic: true,
-      limit: MAX_TOPICS,
-    };
-    const { operations } = await api.get("scalable-operations", query);
-    /**
-     * @returns {Promise<[operationId: any, lineage: any]>}
-     * @param {Api.Operation} operation
-     */
-    const entry = async (operation) => [
-      operation.operationId,
-      lineages.get(operation.operationId) ?? (await loadLineage(operation)),
-    ];
-    lineages = new Map(await Promise.all(operations.map(entry)));
-    return operations.map((operation) => [operation, lineages.get(operation.operationId)]);
-  }
-
-  function show(entries) {
-    const drawn = entries
-      .filter(([, lineage]) => lineage)
-      .map(([operation, lineage]) => tile(operation, lineage));
-    const text = "No topic has been split or merged yet.";
-    render(element, drawn.length > 0 ? drawn : h("p", { class: "muted" }, text));
-  }
-
-  poll({ element, load, show, intervalMs: INTERVAL_MS });
-}
-
-/**
- * Return null if the topic has just been deleted.
- * @param {Api.Operation} operation
- */
-async function loadLineage(operation) {
-  try {
-    return await api.get(api.path("scalable", topicName(operation), "lineage"), { pruned: PRUNED_SEGMENTS });
-  } catch (error) {
-    if (error.status === 404) return null;
-    throw error;
-  }
-}
-
-/** @param {Api.Operation} operation @param {Api.Lineage} lineage */
-function tile(operation, { epoch, nodes }) {
-  const name = topicName(operation);
-  const active = format.count(nodes.filter(({ state }) => state === "ACTIVE").length, "active segment");
-  const lineage = new Lineage(new Map(nodes.map((node) => [node.segmentId, { ...node, ...node.hashRange }])));
-  return h(
-    "div",
-    { class: "recent-topic", key: name },
-    h("a", { class: "truncate", href: topicUrl(name), title: name }, name),
-    h(
-      "p",
-      { class: "muted small" },
-      `${describeOperation(operation)} · `,
-      timestamp(operation.finishedAtMs),
-      ` · ${active}`,
-    ),
-    drawDag(layOut(lineage, { ...VIEW, epoch }), `Segment DAG of ${name}, with ${active}`),
-  );
-}
-
-function drawDag({ nodes, edges, columns, rows }, label) {
-  const [width, height] = [(columns - 1) * COLUMN_WIDTH + NODE_WIDTH, rows * ROW_HEIGHT];
-  return svg(
-    "svg",
-    {
-      class: "small-dag",
-      role: "img",
-      "aria-label": label,
-      width,
-      height,
-      viewBox: `0 0 ${width} ${height}`,
-    },
-    edges.map(drawEdge),
-    nodes.map(drawNode),
-  );
-}
-
-function drawEdge({ from, to }) {
-  const [x1, x2] = [from.column * COLUMN_WIDTH + NODE_WIDTH, to.column * COLUMN_WIDTH];
-  const [y1, rise] = [from.row * ROW_HEIGHT, (to.row - from.row) * ROW_HEIGHT];
-  const bend = COLUMN_WIDTH - NODE_WIDTH;
-  // The straight part runs in the row of the narrower node, which no other node occupies.
-  const bendX = from.generation > 0 && from.end - from.start < to.end - to.start ? x2 - bend : x1;
-  return svg("path", {
-    d: `M${x1},${y1} H${bendX} c${bend / 2},0 ${bend / 2},${rise} ${bend},${rise} H${x2}`,
+  poll({
+    element,
+    load: () => api.get("scalable-operations", query),
+    show: ({ operations }) => render(element, operations.length > 0 ? operations.map(tile) : empty()),
+    intervalMs: INTERVAL_MS,
   });
 }
 
-function drawNode({ kind, members, column, row }) {
-  const [x, y] = [column * COLUMN_WIDTH, row * ROW_HEIGHT];
-  const text = { folded: "earlier", group: `×${members.length}` }[kind] ?? `#${members[0].segmentId}`;
+/** @param {Api.Operation} operation */
+function tile(operation) {
+  const name = topicName(operation);
+  return h(
+    "div",
+    { class: "recent-topic", key: name },
+    drawOperation(operation),
+    h(
+      "div",
+      { class: "grow" },
+      resourceName(name, topicUrl(name)),
+      h("p", { class: "small" }, `${describeOperation(operation)} · `, timestamp(operation.finishedAtMs)),
+    ),
+  );
+}
+
+/** @param {Api.Operation} operation */
+function drawOperation({ plan }) {
+  const parents = layOutColumn(plan.parentIds);
+  const children = layOutColumn(plan.children.map((child) => child.segmentId));
+
+  return svg(
+    "svg",
+    { class: "small-dag", "aria-hidden": true, width: WIDTH, height: HEIGHT },
+    parents.map((parent) => children.map((child) => drawEdge(parent.y, child.y))),
+    parents.map((node) => drawNode(node, 0, "ancestor")),
+    children.map((node) => drawNode(node, NODE_WIDTH + EDGE_WIDTH, "leaf")),
+  );
+}
+
+/** Centre the segments in a column. The last box counts those that do not fit. */
+function layOutColumn(segmentIds) {
+  const named = segmentIds.length > MAX_ROWS ? segmentIds.slice(0, MAX_ROWS - 1) : segmentIds;
+  const labels = named.map((segmentId) => `#${segmentId}`);
+  if (named.length < segmentIds.length) labels.push(`+${segmentIds.length - named.length}`);
+
+  const firstY = (HEIGHT - (labels.length - 1) * ROW_HEIGHT) / 2;
+  return labels.map((label, row) => ({ label, y: firstY + row * ROW_HEIGHT }));
+}
+
+function drawEdge(fromY, toY) {
+  const [bend, rise] = [EDGE_WIDTH / 2, toY - fromY];
+  return svg("path", { d: `M${NODE_WIDTH},${fromY} c${bend},0 ${bend},${rise} ${EDGE_WIDTH},${rise}` });
+}
+
+function drawNode({ label, y }, x, kind) {
   return svg(
     "g",
     { class: kind },
     svg("rect", { x, y: y - NODE_HEIGHT / 2, width: NODE_WIDTH, height: NODE_HEIGHT, rx: 4 }),
-    svg("text", { x: x + NODE_WIDTH / 2, y: y + 3.5 }, text),
+    svg("text", { x: x + NODE_WIDTH / 2, y: y + 3.5 }, label),
   );
 }

@@ -105,16 +105,13 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
 }
 
 /** @param {import("./watch.js").TopicState} data */
-function segmentCount({ active, segments, detail }) {
+function segmentCount({ active, detail }) {
   const policy = detail.policy?.policy;
-  const limit = policy?.enabled ? ` of ${format.compact(policy.maxSegments)}` : "";
+  const limit = policy?.enabled ? `Maximum ${format.compact(policy.maxSegments)}` : "Autoscaling off";
   const newest = active.reduce((a, b) => (b.createdAtEpoch > a.createdAtEpoch ? b : a));
   const change =
     newest.createdAtEpoch > 0 ? `changed ${format.relative(newest.createdAtMs)}` : "never changed";
-  return {
-    value: format.number(active.length) + limit,
-    note: `${format.number(segments.size - active.length)} sealed · ${change}`,
-  };
+  return { value: format.number(active.length), note: policy ? `${limit} · ${change}` : change };
 }
 
 function describeRetention(seconds) {

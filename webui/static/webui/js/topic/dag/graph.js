@@ -48,15 +48,17 @@ export function mountGraph(element, view) {
     if (widthPx === 0) return;
 
     // A change of height would move the load map from under the pointer that chooses the time.
-    const keepsHeight = view.timeMs !== null && drawn?.widthPx === widthPx;
+    const keepsHeight = view.timeMs !== null && drawn?.widthPx === widthPx && drawn.hasEarlierLayouts;
     const fixedHeightPx = keepsHeight ? drawn.heightPx : null;
     const backlogged = view.findBacklogged();
     const roomPx = measureRoom();
     arrange({ widthPx, roomPx, fixedHeightPx }, backlogged);
 
     const content = layoutSize(layout, size);
-    const heightPx = fixedHeightPx ?? Math.max(content.height, Math.min(roomPx, USUAL_HEIGHT_PX));
-    drawn = { widthPx, heightPx };
+    const hasEarlierLayouts = topic.state.epoch > 0;
+    const reservedPx = hasEarlierLayouts ? Math.min(roomPx, USUAL_HEIGHT_PX) : 0;
+    const heightPx = fixedHeightPx ?? Math.max(content.height, reservedPx);
+    drawn = { widthPx, heightPx, hasEarlierLayouts };
     frame.style.height = `${heightPx}px`;
     scene.setAttribute("width", content.width);
     scene.setAttribute("height", content.height);

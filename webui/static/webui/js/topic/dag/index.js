@@ -13,6 +13,8 @@ import { TopologyView } from "./view.js";
 /** @returns {Promise<TopologyView>} */
 export async function mountTopology() {
   await topic.ready;
+  topic.subscribe(arrangeCards);
+
   const view = new TopologyView();
   const graph = mountGraph(byId("graph"), view);
   const locator = mountLocator(byId("locator"), view);
@@ -26,4 +28,16 @@ export async function mountTopology() {
     byId("segment-table").hidden = !view.showsTable;
   });
   return view;
+}
+
+/**
+ * Until the first split or merge, the graph and the map say little, so the charts get their room.
+ * @param {import("../watch.js").TopicState} state
+ */
+function arrangeCards({ epoch, active }) {
+  const isUnsplit = epoch === 0;
+  byId("map-card").classList.toggle("single-segment", isUnsplit && active.length === 1);
+
+  const previous = byId(isUnsplit ? "dag-card" : "topology");
+  if (previous.nextElementSibling !== byId("charts")) previous.after(byId("charts"));
 }

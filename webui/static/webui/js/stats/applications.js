@@ -1,0 +1,63 @@
+/** The columns that the lists of applications share. */
+
+import { format, h, pill } from "../kit/index.js";
+import { applicationUrl, lagLabel } from "./subscriptions.js";
+
+/** @param {Api.Application} application */
+function listExceptions({ problemCount, pausedCount }) {
+  return [
+    { count: problemCount, text: `${format.number(problemCount)} with problems`, tone: "warning" },
+    { count: pausedCount, text: `${format.number(pausedCount)} paused`, tone: "accent" },
+  ].filter(({ count }) => count > 0);
+}
+
+/** @param {Api.Application} application */
+function statusCell(application) {
+  const exceptions = listExceptions(application);
+  if (exceptions.length > 0)
+    return h(
+      "div",
+      { class: "row" },
+      exceptions.map(({ text, tone }) => pill(text, tone)),
+    );
+  if (application.laggingCount > 0) return pill("Lagging", "warning");
+  if (application.msgBacklog === null) return pill("Not measured yet");
+  if (application.lagMs === null) return pill("Lag unknown");
+  return application.consumerCount > 0 ? pill("Keeping up", "success") : pill("Not lagging");
+}
+
+/** @type {Record<string, import("../kit/table.js").Column<Api.Application>>} */
+export const applicationColumns = {
+  name: {
+    label: "Application",
+    sort: "name",
+    fullText: (row) => row.name,
+    phoneNote: (row) =>
+      [format.count(row.topicCount, "topic"), ...listExceptions(row).map(({ text }) => text)].join(" · "),
+    cell: (row) => h("a", { href: applicationUrl(row.name) }, row.name),
+  },
+  status: { label: "Status", priority: 1, cell: statusCell },
+  topics: {
+    label: "Topics",
+    priority: 1,
+    sort: "topics",
+    numeric: true,
+    cell: (row) => format.number(row.topicCount),
+  },
+  namespaces: { label: "Namespaces", priority: 2, numeric: true, cell: (row) => format.number(row.namespaceCount) },
+  consumers: { label: "Consumers", priority: 1, numeric: true, cell: (row) => format.number(row.consumerCount) },
+  deadLetters: {
+    label: "Dead letters",
+    priority: 1,
+    sort: "deadLetters",
+    numeric: true,
+    cell: ({ deadLetters }) => (deadLetters ? pill(format.number(deadLetters), "warning") : "–"),
+  },
+  backlog: { label: "Backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
+  lag: {
+    label: "Worst lag",
+    sort: "lag",
+    numeric: true,
+    cell: ({ lagMs, laggingCount }) => lagLabel({ lagMs, lagging: laggingCount > 0 }),
+  },
+};
