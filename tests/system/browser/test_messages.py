@@ -131,10 +131,12 @@ async def test_send_browse_and_tail_messages(console: Console) -> None:
     await page.get_by_label("Exact key").fill("customer-3")
     await expect(rows).to_have_count(5)
     await console.check_accessibility()
+    await click(page, "More filters")
     await page.get_by_label("Stored from").fill("2999-01-01T00:00")
     await expect(page.get_by_text("No messages match")).to_be_visible()
 
     await console.open_topic("orders", "messages?segment=0&offset=52&message=0:53")
+    await expect(page.get_by_label("From offset")).to_be_visible()
     await expect(rows).to_have_count(2)
     await expect(dialog).to_contain_text("Showing the first 64 kB of 1 MB")
     await expect(page.locator("img")).to_have_count(0)

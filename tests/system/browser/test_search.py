@@ -82,6 +82,7 @@ async def test_search_stop_continue_and_download(console: Console) -> None:
     assert json.loads((await save(page, "jsonl")).splitlines()[0])["valueBase64"] == zipped
 
     await page.get_by_label("Contains text").fill("")
+    await press(page, "More filters")
     await page.get_by_label("JSON field").fill("order")
     await expect(page.get_by_text("Enter a path and a value")).to_be_visible()
     await page.get_by_label("JSON field").fill("order=41")

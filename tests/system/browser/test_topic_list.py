@@ -193,8 +193,11 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     await expect(dialog.get_by_label("to confirm")).to_be_visible()
     await page.keyboard.press("Escape")
 
-    await page.get_by_role("button", name="Select prod (2)").click()
-    await page.get_by_role("button", name="Pause…").click()
+    await page.get_by_role("button", name="Select prod (2)").press("Enter")
+    for _ in range(4):
+        await page.keyboard.press("Tab")
+    await expect(page.get_by_role("button", name="Pause…")).to_be_focused()
+    await page.keyboard.press("Enter")
     await confirm()
     await page.get_by_role("button", name="Reset…").click()
     await dialog.get_by_label("Reset to").select_option("age")

@@ -259,6 +259,7 @@ function createTable(
     const cells = (row) => columns.map((column, index) => cell(column, index, row));
     render(
       element,
+      selection?.toolbar(),
       h(
         "div",
         { class: "table-scroll", tabindex: 0, role: "group", "aria-label": label },
@@ -274,7 +275,6 @@ function createTable(
         ),
       ),
       paged && pager(page),
-      selection?.toolbar(),
     );
   }
 

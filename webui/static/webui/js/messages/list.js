@@ -39,6 +39,7 @@ import { messageId, textPreview, valuePreview, visible } from "./values.js";
 
 const MODES = { newest: "Newest first", oldest: "Oldest first", tail: "Live tail" };
 const REASON_COLUMN = propertyColumn(REASON_PROPERTY);
+const FOLDED_FILTERS = ["field", "property", "segment", "offset", "from", "to"];
 const TAIL_INTERVAL_MS = 1000;
 // A page stays still while the user reads it.
 const BROWSE_INTERVAL_MS = 24 * 3_600_000;
@@ -99,6 +100,18 @@ function bindTime(name) {
     () => input.validity.valid && params.set({ [name]: input.value && format.parseInputTime(input.value) }),
   );
   return name;
+}
+
+function expandFilters(isExpanded) {
+  byId("more-filters").hidden = !isExpanded;
+  byId("toggle-filters").ariaExpanded = String(isExpanded);
+}
+
+/** A filter from a link must not narrow the list unseen. */
+function revealUsedFilters() {
+  const used = FOLDED_FILTERS.filter((name) => params.get(name));
+  render(byId("filter-count"), used.length > 0 && used.length);
+  if (used.length > 0) expandFilters(true);
 }
 
 function showFilterError() {
@@ -349,6 +362,9 @@ function cli(filters) {
   return ["messages", command, topic.name, ...order, ...cliFilters(filters)];
 }
 
+const toolButton = (title, iconName, onclick) =>
+  button(h("span", { class: "wide-label" }, title), { icon: iconName, variant: "quiet", title, onclick });
+
 function listTools(filters) {
   const download = () =>
     openDownload(filters, cliFilters(filters), [
@@ -373,10 +389,13 @@ function listTools(filters) {
     }),
     mode() === "tail" && holdButton(),
     reasonFilter,
-    h("span", { class: "grow" }),
-    button("Refresh", { icon: "refresh-cw", onclick: reloadList }),
-    button("Columns", { icon: "columns-3", onclick: () => openColumnPicker(page?.messages ?? []) }),
-    button("Download results", { icon: "download", onclick: download }),
+    h(
+      "div",
+      { class: "row list-buttons" },
+      toolButton("Refresh", "refresh-cw", reloadList),
+      toolButton("Columns", "columns-3", () => openColumnPicker(page?.messages ?? [])),
+      toolButton("Download results", "download", download),
+    ),
   ];
 }
 
@@ -446,6 +465,9 @@ export function showNewest() {
   recountReasons();
 }
 
+revealUsedFilters();
+params.subscribe(FOLDED_FILTERS, revealUsedFilters);
+byId("toggle-filters").addEventListener("click", () => expandFilters(byId("more-filters").hidden));
 form.addEventListener("input", showFilterError);
 params.subscribe([...filterNames, "mode"], restart);
 params.subscribe(["columns"], changeColumns);
