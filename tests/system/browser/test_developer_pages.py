@@ -1,6 +1,7 @@
 """The Connect tab, and the Topology watch and REST API pages."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -39,6 +40,11 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
 
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = {"PATH": path, "SCALABLE_URL": url, "SCALABLE_TOKEN": token}
+
+    async def run(command: list[str], subscription: str) -> subprocess.CompletedProcess[bytes]:
+        variables = {**env, "SUBSCRIPTION": subscription}
+        return await asyncio.to_thread(subprocess.run, command, env=variables, capture_output=True, timeout=90)
+
     for language, interpreter, expected in (
         ("Python", [sys.executable, "-c"], b"Hello from Python"),
         ("CLI", ["bash", "-ec"], b"Hello from the CLI"),
@@ -46,13 +52,27 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
         ("curl", ["bash", "-ec"], b"Hello from curl"),
     ):
         command = [*interpreter, await read_snippets(console, language)]
-        result = await asyncio.to_thread(subprocess.run, command, env=env, capture_output=True, timeout=90)
+        result = await run(command, language.replace(" ", "-"))
         assert expected in result.stdout, result.stderr
 
     script = await read_snippets(console, "JavaScript")
     async with page.expect_console_message(lambda line: line.text.startswith("snapshot")):
         await page.evaluate(f"async (process) => {{ {script} }}", {"env": env})
     assert console.call("GET", f"{TOPIC}/messages")["messages"][-1]["value"] == "Hello from JavaScript"
+
+    # With a schema, an example sends nothing until it is given a value.
+    typed = "scalable/public/default/typed"
+    order = {"type": "record", "name": "Order", "fields": [{"name": "item", "type": "string"}]}
+    console.call("PUT", typed)
+    console.call("POST", "schemas/public/default/typed/schema", {"type": "AVRO", "schema": json.dumps(order)})
+    await console.open_topic("typed", "connect")
+    for language in ("CLI", "curl"):
+        await run(["bash", "-ec", await read_snippets(console, language)], language)
+    assert console.call("GET", f"{typed}/messages")["messages"] == []
+
+    script = await read_snippets(console, "Python")
+    result = await run([sys.executable, "-c", script.replace("YOUR_VALUE", "{'item': 'pear'}")], "mine")
+    assert b"{'item': 'pear'}" in result.stdout, result.stderr
 
 
 async def test_try_the_api_and_watch_a_split(working: Console) -> None:

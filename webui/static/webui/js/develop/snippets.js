@@ -1,7 +1,8 @@
 /** Runnable examples for a topic. The browser tests execute them. */
 
 import { api, codeSample, encodeName, h, rootUrl } from "../kit/index.js";
-import { binaryUrl, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
+import { binaryUrl, CHOOSE_SUBSCRIPTION, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
+import { pythonSnippets } from "./python_snippets.js";
 
 export const LANGUAGES = {
   python: "Python",
@@ -13,7 +14,6 @@ export const LANGUAGES = {
 export const serverUrl = rootUrl("").replace(/\/$/, "");
 
 const SETUP = `export SCALABLE_URL=${serverUrl}\nexport SCALABLE_TOKEN=YOUR_TOKEN`;
-const INSTALL = `pip install /path/to/scalable-topics    # a checkout; the project is not on PyPI\n${SETUP}`;
 const quote = JSON.stringify;
 
 /** Show an object of titles and code. */
@@ -34,40 +34,38 @@ socket.onmessage = ({ data }) => {
   if (frame.segments) console.log(frame.type, frame.epoch, frame.segments);
 };`;
 
-/** Return the titles and code of the examples for each of `LANGUAGES`. */
-export function connectSnippets(topic) {
+/**
+ * Return the titles and code of the examples for each of `LANGUAGES`.
+ * With a schema, an example sends nothing until the user has replaced YOUR_VALUE.
+ * @param {string} topic @param {?string} schemaType Null if the topic's consumers can read any text.
+ */
+export function connectSnippets(topic, schemaType) {
+  const isTyped = schemaType !== null;
   const path = api.path("scalable", topic, "messages");
+  const install = `\
+pip install "/path/to/scalable-topics${isTyped ? "[schemas]" : ""}"    # a checkout; the project is not on PyPI
+${SETUP}
+${CHOOSE_SUBSCRIPTION}`;
+  const cliValue = isTyped ? "YOUR_VALUE" : "Hello from the CLI";
+  const browse = ["messages", "browse", topic, "--newest", "-n", 10];
+
   return {
-    ...pulsarSnippets(topic),
-    python: {
-      "Set up": INSTALL,
-      Produce: `\
-from scalable.client import Producer
-
-with Producer(topic=${quote(topic)}) as producer:
-    producer.send("customer-1", "Hello from Python")`,
-      Consume: `\
-from scalable.client import StreamConsumer
-
-with StreamConsumer(topic=${quote(topic)}, subscription="my-app") as consumer:
-    message = consumer.receive(timeout_seconds=30)
-    print(message.key, message.value)
-    consumer.acknowledge(message)`,
-    },
+    ...pulsarSnippets(topic, { isTyped }),
+    python: { "Set up": install, ...pythonSnippets(topic, schemaType) },
     cli: {
-      "Set up": INSTALL,
-      Produce: api.cliCommand(["produce", topic, "--key", "customer-1", "--message", "Hello from the CLI"]),
-      Consume: api.cliCommand(["consume", topic, "-s", "my-shell", "-n", 1]),
-      "Read without a subscription": api.cliCommand(["messages", "browse", topic, "--newest", "-n", 10]),
+      "Set up": install,
+      Produce: api.cliCommand(["produce", topic, "--key", "customer-1", "--message", cliValue]),
+      Consume: `${api.cliCommand(["consume", topic, "-n", 1])} -s "$SUBSCRIPTION"`,
+      "Read without a subscription": api.cliCommand(isTyped ? [...browse, "--decode"] : browse),
     },
     curl: {
       "Set up": SETUP,
       Produce: api.curlCommand({
         method: "POST",
         path,
-        body: { key: "customer-1", value: "Hello from curl" },
+        bodyText: `{"key": "customer-1", "value": ${isTyped ? 'YOUR_VALUE, "encode": true' : '"Hello from curl"'}}`,
       }),
-      "Read without a subscription": api.curlCommand({ path, query: { order: "newest", count: 10 } }),
+      "Read without a subscription": api.curlCommand({ path, query: { order: "newest", count: 10, decode: isTyped || null } }),
     },
     javascript: {
       "Set up": `# Run the examples as .mjs files with Node.js 22 or later.\n# For a web page, add its origin to SCALABLE_CORS_ORIGINS on the server.\n${SETUP}`,
@@ -75,11 +73,11 @@ with StreamConsumer(topic=${quote(topic)}, subscription="my-app") as consumer:
 const url = ${quote(api.url(path))};
 const headers = { Authorization: \`Bearer \${process.env.SCALABLE_TOKEN}\`, "Content-Type": "application/json" };
 
-const body = JSON.stringify({ key: "customer-1", value: "Hello from JavaScript" });
+const body = JSON.stringify({ key: "customer-1", value: ${isTyped ? "YOUR_VALUE, encode: true" : '"Hello from JavaScript"'} });
 const sent = await fetch(url, { method: "POST", headers, body });
 if (!sent.ok) throw new Error(await sent.text());
 
-const page = await fetch(\`\${url}?order=newest&count=10\`, { headers });
+const page = await fetch(\`\${url}?order=newest&count=10${isTyped ? "&decode=true" : ""}\`, { headers });
 console.log(await page.json());`,
       "Watch splits and merges": watchScript(topic),
     },

@@ -4,6 +4,7 @@ import { binaryUrl } from "../develop/pulsar_snippets.js";
 import { connectSnippets, LANGUAGES, serverUrl, snippetBlocks } from "../develop/snippets.js";
 import {
   api,
+  banner,
   button,
   byId,
   can,
@@ -20,6 +21,29 @@ import {
 } from "../kit/index.js";
 import { topic } from "./store.js";
 
+const TEXT_SCHEMAS = ["NONE", "STRING"];
+const SCHEMA_INTERVAL_MS = 30_000;
+/** @type {?string} */
+let schemaType = null;
+
+/** Return the type of the topic's schema, or null if its consumers can read any text. */
+async function loadSchemaType() {
+  try {
+    const { type } = await api.get(api.path("schemas", topic.name, "schema"));
+    return TEXT_SCHEMAS.includes(type) ? null : type;
+  } catch (error) {
+    if (error.code === "schema_not_found") return null;
+    throw error;
+  }
+}
+
+const schemaBanner = () =>
+  banner({
+    title: `This topic has a schema of the type ${schemaType}.`,
+    text: "Replace the names that start with YOUR_. The topic's consumers will receive the value that you send.",
+    actions: button("View the schema", { href: topic.url("schema") }),
+  });
+
 function showSnippets() {
   const value = Object.keys(LANGUAGES).find((name) => name === params.get("language")) ?? "python";
   render(
@@ -31,10 +55,21 @@ function showSnippets() {
       onchange: (language) => params.set({ language }),
     }),
   );
-  render(byId("snippets"), snippetBlocks(connectSnippets(topic.name)[value]));
+
+  const snippets = connectSnippets(topic.name, schemaType)[value];
+  render(byId("snippets"), schemaType && schemaBanner(), snippetBlocks(snippets));
 }
 
-showSnippets();
+const schemaPoll = poll({
+  element: byId("snippets"),
+  load: loadSchemaType,
+  show(type) {
+    schemaType = type;
+    showSnippets();
+  },
+  intervalMs: SCHEMA_INTERVAL_MS,
+});
+topic.gone.then(schemaPoll.stop);
 params.subscribe(["language"], showSnippets);
 render(
   byId("connection"),
