@@ -48,7 +48,7 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
 async def test_user_logs_in_and_switches_to_their_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
-    console.call("POST", "namespaces/public/shop/permissions/user:vera", ["lookup"])
+    console.call("POST", "namespaces/public/shop/permissions/user:vera", ["lookup", "produce"])
     await console.log_in("vera", password=PASSWORD)
     await page.context.clear_cookies()
     await console.open("/")
@@ -69,6 +69,25 @@ async def test_user_logs_in_and_switches_to_their_namespace(console: Console) ->
     await expect(page.locator("#actions button")).to_have_attribute(
         "title", "Requires the admin permission on public/shop."
     )
+
+    console.call("PUT", "scalable/public/shop/orders")
+    await console.open("/topics/public/shop/orders/messages?action=produce")
+    await page.fill("dialog [name=value]", "half-written")
+    await page.context.clear_cookies()
+    await console.refresh()
+    async with page.context.expect_page() as opened:
+        await page.get_by_role("dialog").get_by_role("link", name="Log in").click()
+    login = await opened.value
+    await expect(login.get_by_role("status")).to_contain_text("Your login has ended.")
+    await login.get_by_label("Username").fill("vera")
+    await login.get_by_label("Password").fill(PASSWORD)
+    await login.keyboard.press("Enter")
+    await login.wait_for_url("**/messages")
+    await login.close()
+    await page.locator("dialog [type=submit]").click()
+    await expect(page.locator("#messages")).to_contain_text("half-written")
+    await page.keyboard.press("Escape")
+
     await page.context.clear_cookies()
     # The next poll finds that the session has ended. Any action here would race with its redirect.
     await expect(page).to_have_url(re.compile(r"/login\?next="))

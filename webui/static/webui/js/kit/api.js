@@ -21,8 +21,9 @@ export class ApiError extends Error {
     this.fields = fields;
   }
 
+  /** Whether the same request may succeed later. After a 401, the user can log in again in another tab. */
   get isTransient() {
-    return this.status === 0 || this.status === 429 || this.status >= 500;
+    return [0, 401, 429].includes(this.status) || this.status >= 500;
   }
 }
 
@@ -57,6 +58,9 @@ export const get = (path, query) => send({ path, query });
  */
 export const send = async (request) => (await exchange(request)).body;
 
+/** Dispatches "ended" when a request finds that the login has ended, and "valid" when one succeeds. */
+export const login = new EventTarget();
+
 const inFlight = new Set();
 /** @type {Promise<unknown>} */
 let sessionChange = Promise.resolve();
@@ -73,7 +77,7 @@ export async function sendAlone(request) {
 }
 
 /**
- * Like `send`, but return `{status, headers, body, text}`. An expired session redirects to the login page.
+ * Like `send`, but return `{status, headers, body, text}`.
  * @param {Api.Request} request
  */
 export function exchange(request) {
@@ -119,13 +123,18 @@ async function transmit({
         : "Check whether the change was applied before you try again.";
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
-  if (response.status === 401)
-    location.assign(rootUrl("login", { next: location.pathname + location.search }));
+
+  if (response.status === 401) {
+    login.dispatchEvent(new Event("ended"));
+    throw new ApiError(401, { code: content?.code, reason: "You are no longer logged in." });
+  }
   if (!response.ok) throw new ApiError(response.status, content ?? {});
+
+  login.dispatchEvent(new Event("valid"));
   return { status: response.status, headers: response.headers, body: content, text };
 }
 
-function csrfToken() {
+export function csrfToken() {
   return (
     document.cookie
       .split("; ")

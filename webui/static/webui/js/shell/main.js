@@ -1,6 +1,7 @@
 /** Start the controls that every page shares. */
 
 import { byId, h, live, render } from "../kit/index.js";
+import { watchLogin } from "./ended_login.js";
 import { watchHealth, watchProblemCount } from "./health.js";
 import { openChangePassword } from "./password.js";
 import { openNamespaceSwitcher, openSearch } from "./search.js";
@@ -44,5 +45,6 @@ addEventListener("keydown", (event) => {
   event.preventDefault();
   if (!document.querySelector("dialog[open]")) openSearch();
 });
+watchLogin();
 watchHealth(byId("health"));
 watchProblemCount(byId("problem-count"));
