@@ -639,8 +639,8 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
     )
 
 
-def describe_dead_letters(resource: Resource, messages: int, *, active_peer: str | None = None) -> Finding:
-    """`active_peer` is set if the subscription on which they failed is a standby here."""
+def describe_dead_letters(resource: Resource, messages: int, *, source: tuple[str, str] | None, active_peer: str | None) -> Finding:
+    """`source` has the topic and subscription on which they failed. A standby has an `active_peer`."""
     summary = f"The topic holds {_count(messages, 'dead letter')} that nobody has handled."
     fix = (
         "Find out why they failed. Then redrive them to the subscription that failed, "
@@ -651,7 +651,10 @@ def describe_dead_letters(resource: Resource, messages: int, *, active_peer: str
             f"Handle them on {active_peer}, where the consumers of their subscription run. Redrive here only"
             f" those that {active_peer} lacks, and only if the original topic is replicated to it."
         )
+
     details = {"cause": "unhandled", "messages": messages}
+    if source:
+        details["sourceTopic"], details["sourceSubscription"] = source
     return Finding("dead_letters", "warning", resource, summary, fix, details)
 
 

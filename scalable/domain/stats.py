@@ -79,6 +79,8 @@ class SubscriptionLevels(NamedTuple):
     due_messages: int = 0
     """The pending messages that wait only for their consumers' time."""
     is_paused: bool = False
+    is_redrive: bool = False
+    """A redrive's subscription only records which dead letters are handled. No consumer is behind on it."""
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.
@@ -97,8 +99,8 @@ class Measurement(NamedTuple):
 
     @property
     def lag_ms(self) -> int:
-        """The highest lag of the subscriptions that are not paused."""
-        lags_ms = [levels.lag_ms for levels in self.subscriptions.values() if not levels.is_paused]
+        """The highest lag of the subscriptions that are not paused, without those of redrives."""
+        lags_ms = [levels.lag_ms for levels in self.subscriptions.values() if not (levels.is_paused or levels.is_redrive)]
         return max(lags_ms, default=0)
 
 

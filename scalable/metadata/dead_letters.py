@@ -1,9 +1,13 @@
-"""The name of a default dead-letter topic, for use in queries."""
+"""Queries that relate a subscription to its default dead-letter topic."""
+
+from collections.abc import Collection
 
 from django.db.models import F, TextField, Value
 from django.db.models.functions import Concat, Replace
 
-from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
+from scalable.domain.names import TopicName
+from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX, possible_sources
+from scalable.models import Subscription
 
 
 def name_dead_letter_topic(column: type[F]) -> Concat:
@@ -12,3 +16,21 @@ def name_dead_letter_topic(column: type[F]) -> Concat:
     return Concat(
         column("topic__name"), Value("-"), subscription, Value(TOPIC_SUFFIX), output_field=TextField()
     )
+
+
+def find_sources(topics: Collection[TopicName]) -> dict[str, tuple[str, str]]:
+    """Return the path of the source topic and its subscription, by the path of a default dead-letter topic."""
+    candidates = Subscription.objects.filter(
+        topic__namespace__tenant__in={topic.tenant for topic in topics},
+        topic__name__in={source.name for topic in topics for source in possible_sources(topic)},
+    )
+    rows = (
+        candidates.annotate(target=name_dead_letter_topic(F))
+        .filter(target__in={topic.name for topic in topics})
+        .values_list("topic__namespace__tenant", "topic__namespace__name", "target", "topic__name", "name")
+        .order_by("pk")
+    )
+    return {
+        f"{tenant}/{namespace}/{target}": (f"{tenant}/{namespace}/{source}", subscription)
+        for tenant, namespace, target, source, subscription in rows
+    }

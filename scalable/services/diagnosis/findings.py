@@ -18,6 +18,7 @@ from scalable.domain.autoscale.snapshot import EvaluationContext, ratio
 from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
+from scalable.domain.names import TopicName
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaLimit, QuotaUsage
 from scalable.domain.ranges import count_offsets
 from scalable.domain.replication import is_reserved
@@ -28,6 +29,7 @@ from scalable.metadata import autoscale, load, losses, subscriptions
 from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import topics as topic_metadata
+from scalable.metadata.dead_letters import find_sources
 from scalable.metadata.diagnosis import HotSegment
 from scalable.services import quotas, retention
 from scalable.services.autoscale.snapshot import read_inputs
@@ -301,10 +303,12 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
     # In a topic that nobody handles, every stored message counts.
     unhandled = [topic.resource.incarnation or 0 for topic, backlogs in topics if not backlogs]
     stored_counts = get_storage().count_messages(incarnations=unhandled) if unhandled else {}
+    sources = find_sources([TopicName(*topic.resource[:3]) for topic, _ in topics])
 
     deadline = monotonic() + COMPARING_SECONDS
     for (resource, thresholds), backlogs in topics:
-        standby = standbys.get("/".join(resource[:3]))  # The key is tenant/namespace/topic.
+        path = "/".join(resource[:3])
+        standby = standbys.get(path)
         if standby and not standby.has_had_consumers:
             continue  # All of them came from a peer, which reports them.
 
@@ -318,7 +322,7 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
 
         if reaches(messages, thresholds.dead_letters):
             yield diagnosis.describe_dead_letters(
-                resource, messages, active_peer=standby.active_peer if standby else None
+                resource, messages, source=sources.get(path), active_peer=standby.active_peer if standby else None
             )
 
 

@@ -29,6 +29,7 @@ from scalable.domain.stats import (
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import drained_segments
+from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.topics import Layout
 from scalable.metadata import access, attached, presence, stats, stats_schedule, subscriptions
@@ -151,7 +152,7 @@ def measure(
     measurements = measure_attached(attached_segment_counts, records)
     for incarnation, active_segments in segment_counts.items():
         subscription_levels = by_subscription[incarnation]
-        backlog = sum(levels.backlog for levels in subscription_levels.values())
+        backlog = sum(levels.backlog for levels in subscription_levels.values() if not levels.is_redrive)
         measurements[incarnation] = Measurement(
             traffic.get(incarnation, Traffic()).rates(RATE_WINDOW_MS),
             Levels(backlog, sizes.get(incarnation, 0), active_segments),
@@ -215,6 +216,7 @@ def _subscription_levels(
         counts,
         sum(due.values()),
         is_paused=record.pause is not None,
+        is_redrive=record.name.startswith(REDRIVE_PREFIX),
     )
 
 

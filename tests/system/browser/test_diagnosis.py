@@ -64,6 +64,8 @@ async def provoke_problems(console: Console) -> None:
         "POST", f"{ROOT}/clicks/autoScalePolicy", {"maxSegments": 1, "splitMsgRateInThreshold": 10_000}
     )
     report_load(console, "clicks", 13_400)
+    console.call("POST", f"{ROOT}/jobs/quota", {"storageBytes": 10**9})
+    console.call("POST", "schemas/public/default/jobs-mail-DLQ/schema", {"type": "STRING", "schema": ""})
     send(console, "jobs-mail-DLQ", 3)
     console.call("PUT", f"{ROOT}/logs/subscriptions/archive")
     send(console, "logs", 10)
@@ -101,11 +103,12 @@ async def look_back(console: Console) -> None:
     page = console.page
     groups = page.locator("#problems .problem-group")
     await expect(groups.filter(has_text="Transaction: blocks consumers")).to_have_count(1)
-    await expect(page.locator("#changes")).to_contain_text("maxSegments from 1 to 2")
+    await expect(page.locator("#changes")).to_contain_text("Maximum segments from 1 to 2")
+    await expect(groups.filter(has_text="Dead letters")).to_contain_text("Topic storage set to 1 GB")
 
     await page.get_by_role("searchbox").fill("billing")
     await expect(groups).to_have_count(1)
-    await expect(groups).to_contain_text("before: Problem thresholds changed: lagSeconds")
+    await expect(groups).to_contain_text("before: Problem thresholds changed: Lag")
     await expect(groups.locator(".timeline-bar")).to_be_visible()
     await expect(groups.get_by_role("link")).to_have_attribute(
         "href", re.compile("range=.*subscription=billing")

@@ -79,6 +79,17 @@ def test_application_sums_the_subscriptions_of_its_name(rest: Rest) -> None:
         assert (page["applications"][0]["name"], page["nextOffset"], page["total"]) == ("eu/billing-2", 1, 2)
 
 
+def test_total_backlog_is_that_of_the_applications(rest: Rest) -> None:
+    backlogs = [application["msgBacklog"] for application in list_applications(rest).values()]
+    assert rest.json("/admin/v2/scalable-stats")["msgBacklog"] == sum(backlogs) == 13
+
+
+def test_dead_letters_name_their_source(rest: Rest) -> None:
+    (problem,) = rest.json("/admin/v2/scalable-problems?kind=dead_letters")["problems"]
+    assert problem["details"]["sourceTopic"] == "public/prod/orders"
+    assert problem["details"]["sourceSubscription"] == BILLING
+
+
 def test_subscriptions_are_selected_by_exact_name_and_topic_property(rest: Rest) -> None:
     rows = rest.json(f"{SUBSCRIPTIONS}?name={BILLING}&property=env=prod")["subscriptions"]
 

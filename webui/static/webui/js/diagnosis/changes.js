@@ -13,13 +13,22 @@ const contains = (outer, inner) => outer !== "" && `${inner}/`.startsWith(`${out
 /** @param {Api.Change} change @param {Api.Problem} problem */
 export function affects(change, problem) {
   if (!problem.resource) return problem.kind === "service" && change.action.startsWith("schedule.");
-  if (change.subscription && problem.subscription && change.subscription !== problem.subscription)
-    return false;
-  return contains(change.resource, problem.resource) || contains(problem.resource, change.resource);
+  if (problem.kind !== "dead_letters") return concerns(change, problem.resource, problem.subscription);
+
+  // The messages failed on the source. The dead-letter topic's own schema and retention arrive with them.
+  if (change.resource === problem.resource) return change.action === "topic.thresholds";
+  const { sourceTopic = problem.resource, sourceSubscription } = problem.details;
+  return concerns(change, sourceTopic, sourceSubscription);
+}
+
+/** @param {Api.Change} change */
+function concerns(change, resource, subscription) {
+  if (change.subscription && subscription && change.subscription !== subscription) return false;
+  return contains(change.resource, resource) || contains(resource, change.resource);
 }
 
 /** @param {Api.Change[]} changes @param {Api.Problem} problem */
-const findBefore = (changes, problem) =>
+export const findBefore = (changes, problem) =>
   changes.filter((change) => {
     const leadMs = problem.startedAtMs - change.atMs;
     return leadMs >= 0 && leadMs <= LEAD_MS && affects(change, problem);

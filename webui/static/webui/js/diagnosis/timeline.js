@@ -10,7 +10,7 @@ import {
   timeRange,
   timeTicks,
 } from "../kit/index.js";
-import { affects, changeSwatch, describeChange } from "./changes.js";
+import { affects, changeSwatch, describeChange, findBefore, LEAD_MS } from "./changes.js";
 import { isOpen } from "./groups.js";
 import { isSilenced } from "./silences.js";
 
@@ -47,7 +47,20 @@ function changeMarks(changes, range) {
 }
 
 /**
- * Return a group's bars, with the changes that affect its problems.
+ * Return the settings that changed shortly before or during a problem, and the last split or merge before it.
+ * @param {Api.Change[]} changes @param {import("./groups.js").AnyProblem} problem
+ */
+function selectMarked(changes, problem) {
+  const { startedAtMs, endedAtMs = Infinity } = problem;
+  const settings = changes
+    .filter(({ kind, atMs }) => kind === "configuration" && atMs >= startedAtMs - LEAD_MS && atMs <= endedAtMs)
+    .filter((change) => affects(change, problem));
+  const layouts = findBefore(changes, problem).filter(({ kind }) => kind !== "configuration");
+  return [...settings, ...layouts.slice(0, 1)];
+}
+
+/**
+ * Return a group's bars, with the changes that may explain its problems.
  * @param {import("./groups.js").Group} group @param {Api.Change[]} changes
  */
 export function groupTrack({ problems }, changes) {
@@ -67,7 +80,7 @@ export function groupTrack({ problems }, changes) {
     });
   });
 
-  const related = changes.filter((change) => problems.some((problem) => affects(change, problem)));
+  const related = [...new Set(problems.flatMap((problem) => selectMarked(changes, problem)))];
   return h("div", { class: "timeline-track", "aria-hidden": true }, bars, changeMarks(related, range));
 }
 
