@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
+from scalable.domain.configuration.settings import SETTINGS, Setting
 from scalable.domain.names import TOPIC_SCHEME
 
 ChangeKind = Literal["layout", "configuration"]
@@ -11,19 +12,21 @@ ChangeKind = Literal["layout", "configuration"]
 MAX_LISTED_FIELDS = 3
 MAX_VALUE_CHARACTERS = 40
 
-_SETTINGS = {
+_DECLARED = {
+    (f"{level}.{setting.action}", setting.field): setting
+    for setting in SETTINGS.values()
+    for level in setting.levels
+    if level != "subscription"
+}
+"""The settings by their audit action and their field in its events."""
+_GROUPS = {
     "policy": "Autoscaling policy changed",
     "quota": "Quota changed",
-    "retention": "Retention changed",
-    "schema_strategy": "Schema strategy changed",
-    "session_grace": "Session grace changed",
-    "storage": "Storage policy changed",
     "thresholds": "Problem thresholds changed",
 }
 SETTING_ACTIONS = {
-    **{f"{level}.{name}": text for level in ("topic", "namespace") for name, text in _SETTINGS.items()},
-    "namespace.auto_create_topics": "Automatic creation of topics changed",
-    "namespace.deduplication": "Deduplication changed",
+    **{action: f"{setting.label} changed" for (action, _), setting in _DECLARED.items()},
+    **{f"{level}.{name}": text for level in ("topic", "namespace") for name, text in _GROUPS.items()},
     "namespace.limits": "Limits changed",
 }
 """The audit actions that record the old and the new fields of a setting."""
@@ -86,30 +89,33 @@ def describe_event(
 
     text = RESOURCE_ACTIONS[action]
     if action in SETTING_ACTIONS:
-        fields = _describe_fields(before or {}, after or {}, with_values=may_read_audit)
-        text = f"{text}: {fields}" if fields else text
+        text = _describe_settings(action, before or {}, after or {}, with_values=may_read_audit)
     return Change(at_ms, "configuration", action, "/".join(parts[:3]), subscription, text, shown_actor)
 
 
-def _describe_fields(before: Mapping[str, Any], after: Mapping[str, Any], *, with_values: bool) -> str:
+def _describe_settings(action: str, before: Mapping[str, Any], after: Mapping[str, Any], *, with_values: bool) -> str:
+    title = SETTING_ACTIONS[action]
     names = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
 
-    described = [
-        _describe_field(name, before.get(name), after.get(name)) if with_values else name
-        for name in names[:MAX_LISTED_FIELDS]
-    ]
+    described = []
+    for name in names[:MAX_LISTED_FIELDS]:
+        setting = _DECLARED.get((action, name))
+        values = _describe_values(setting, before.get(name), after.get(name)) if with_values else ""
+        if setting and not setting.key:  # It is the action's only setting, so the title would repeat it.
+            return setting.label + values if values else title
+        described.append((setting.label if setting else name) + values)
 
     more = f" and {len(names) - MAX_LISTED_FIELDS} more" if len(names) > MAX_LISTED_FIELDS else ""
-    return ", ".join(described) + more
+    return f"{title}: {', '.join(described)}{more}" if described else title
 
 
-def _describe_field(name: str, before: Any, after: Any) -> str:
-    old = json.dumps(before)
-    new = json.dumps(after)
+def _describe_values(setting: Setting | None, before: Any, after: Any) -> str:
+    """The fields of policies and limits have no declaration. The console replaces their JSON with words."""
+    old, new = (setting.describe(value) if setting else json.dumps(value) for value in (before, after))
     if max(len(old), len(new)) > MAX_VALUE_CHARACTERS:
-        return name
+        return ""
     if before is None:
-        return f"{name} set to {new}"
+        return f" set to {new}"
     if after is None:
-        return f"{name} no longer {old}"
-    return f"{name} from {old} to {new}"
+        return f" no longer {old}"
+    return f" from {old} to {new}"

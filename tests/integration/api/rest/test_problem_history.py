@@ -167,6 +167,16 @@ def list_changes(rest: Rest, query: str = "") -> list[tuple[str, str, str | None
     return [(change["resource"], change["text"], change["actor"]) for change in reversed(changes)]
 
 
+def test_changes_have_the_words_of_the_forms(rest: Rest) -> None:
+    create_shop(rest)
+    for seconds in (-1, 1_209_600):
+        call(rest, "POST", f"{ROOT}/{ORDERS}/retentionPolicy", {"retentionSeconds": seconds})
+
+    texts = [text for _, text, _ in list_changes(rest, f"topic={ORDERS}")]
+    assert texts == ["Retention set to forever", "Retention from forever to 14 days"]
+    assert list_changes(Rest("vera")) == [(ORDERS, "Retention changed", None)] * 2
+
+
 def test_changes_reveal_no_more_than_a_role_can_read(rest: Rest) -> None:
     create_shop(rest)
     call(rest, "POST", f"{ROOT}/{ORDERS}/autoScalePolicy", {"maxSegments": 7})
@@ -179,7 +189,7 @@ def test_changes_reveal_no_more_than_a_role_can_read(rest: Rest) -> None:
     split = (ORDERS, "Split #0 into #1 and #2", "admin")
     assert list_changes(rest, f"namespace={SHOP}") == [
         (ORDERS, "Autoscaling policy changed: maxSegments set to 7", "admin"),
-        (SHOP, "Problem thresholds changed: lagSeconds set to 77", "admin"),
+        (SHOP, "Problem thresholds changed: Lag set to 77 seconds", "admin"),
         (CARTS, "Backlog cleared", "admin"),
         split,
     ]

@@ -5,7 +5,7 @@ import { scopePath } from "./scopes.js";
 import { SIZE } from "./units.js";
 import { usageMeter } from "./usage.js";
 
-const UNLIMITED = -1;
+export const UNLIMITED = -1;
 const COUNT = {
   example: "5000",
   format: String,
@@ -17,7 +17,7 @@ const COUNT = {
 const PER_NODE = "Applies on each node. The use is that of the busiest.";
 
 /** The label, the function that formats an amount, and the help text of each limit. */
-const LIMITS = {
+export const LIMITS = {
   namespaces: ["Namespaces", format.number],
   topics: ["Topics", format.number, "Workers still get their dead-letter topics at the limit."],
   segments: ["Segments", format.number, "Sealed segments count until retention removes them."],

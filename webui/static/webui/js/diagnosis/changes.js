@@ -1,6 +1,7 @@
 /** Show the changes of layouts and settings, and find those that came shortly before a problem. */
 
 import { scopeUrl } from "../admin/scopes.js";
+import { rewordLimits, rewordPolicy } from "../admin/wording.js";
 import { format, h, topicUrl } from "../kit/index.js";
 
 /** How long before a problem's start a change counts as a possible cause. */
@@ -35,7 +36,11 @@ export const findBefore = (changes, problem) =>
   });
 
 /** @param {Api.Change} change */
-export const describeChange = ({ text, subscription }) => (subscription ? `${text}: ${subscription}` : text);
+export function describeChange({ action, text, subscription }) {
+  if (action.endsWith(".policy")) return rewordPolicy(text);
+  if (action === "namespace.limits") return rewordLimits(text);
+  return subscription ? `${text}: ${subscription}` : text;
+}
 
 /** @param {Api.Change} change */
 export const changeSwatch = ({ kind }) => h("span", { class: `swatch change ${kind}` });

@@ -179,13 +179,12 @@ function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeco
  * Return a field of an effective policy and its source, such as "64 (default)".
  * @param {string} name @param {Api.EffectivePolicy} row
  */
-export function describeValue(name, { policy, sources }) {
-  const value = policy[name];
-  if (SCHEDULE_FIELDS.includes(name))
-    return `${value.map(describeSchedule).join("; ") || "None"} (${sources[name]})`;
-  if (FIELDS.get(name).quantity) return `${toInput(name, value)} (${sources[name]})`;
-  const text = FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
-  return `${text} (${sources[name]})`;
+export const describeValue = (name, { policy, sources }) => `${formatValue(name, policy[name])} (${sources[name]})`;
+
+export function formatValue(name, value) {
+  if (SCHEDULE_FIELDS.includes(name)) return value.map(describeSchedule).join("; ") || "None";
+  if (FIELDS.get(name).quantity) return toInput(name, value);
+  return FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
 }
 
 export function labelWithUnit(name) {
