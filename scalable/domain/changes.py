@@ -4,8 +4,9 @@ import json
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from scalable.domain.configuration.settings import SETTINGS, Setting
+from scalable.domain.configuration.settings import SCHEMA_STRATEGY, SETTINGS, Setting
 from scalable.domain.names import TOPIC_SCHEME
+from scalable.domain.schemas import Strategy
 
 ChangeKind = Literal["layout", "configuration"]
 
@@ -93,7 +94,9 @@ def describe_event(
     return Change(at_ms, "configuration", action, "/".join(parts[:3]), subscription, text, shown_actor)
 
 
-def _describe_settings(action: str, before: Mapping[str, Any], after: Mapping[str, Any], *, with_values: bool) -> str:
+def _describe_settings(
+    action: str, before: Mapping[str, Any], after: Mapping[str, Any], *, with_values: bool
+) -> str:
     title = SETTING_ACTIONS[action]
     names = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
 
@@ -111,6 +114,9 @@ def _describe_settings(action: str, before: Mapping[str, Any], after: Mapping[st
 
 def _describe_values(setting: Setting | None, before: Any, after: Any) -> str:
     """The fields of policies and limits have no declaration. The console replaces their JSON with words."""
+    if setting is SCHEMA_STRATEGY:  # Its events have Pulsar's word for a value that is not set.
+        before, after = (None if value == Strategy.UNDEFINED else value for value in (before, after))
+
     old, new = (setting.describe(value) if setting else json.dumps(value) for value in (before, after))
     if max(len(old), len(new)) > MAX_VALUE_CHARACTERS:
         return ""

@@ -639,7 +639,9 @@ def describe_block(resource: Resource, *, transaction_id: str, messages: int, wa
     )
 
 
-def describe_dead_letters(resource: Resource, messages: int, *, source: tuple[str, str] | None, active_peer: str | None) -> Finding:
+def describe_dead_letters(
+    resource: Resource, messages: int, *, source: tuple[str, str] | None, active_peer: str | None
+) -> Finding:
     """`source` has the topic and subscription on which they failed. A standby has an `active_peer`."""
     summary = f"The topic holds {_count(messages, 'dead letter')} that nobody has handled."
     fix = (

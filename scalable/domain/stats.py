@@ -100,7 +100,11 @@ class Measurement(NamedTuple):
     @property
     def lag_ms(self) -> int:
         """The highest lag of the subscriptions that are not paused, without those of redrives."""
-        lags_ms = [levels.lag_ms for levels in self.subscriptions.values() if not (levels.is_paused or levels.is_redrive)]
+        lags_ms = [
+            levels.lag_ms
+            for levels in self.subscriptions.values()
+            if not (levels.is_paused or levels.is_redrive)
+        ]
         return max(lags_ms, default=0)
 
 

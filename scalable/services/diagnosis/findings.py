@@ -322,7 +322,10 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
 
         if reaches(messages, thresholds.dead_letters):
             yield diagnosis.describe_dead_letters(
-                resource, messages, source=sources.get(path), active_peer=standby.active_peer if standby else None
+                resource,
+                messages,
+                source=sources.get(path),
+                active_peer=standby.active_peer if standby else None,
             )
 
 

@@ -43,7 +43,9 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
 
     async def run(command: list[str], subscription: str) -> subprocess.CompletedProcess[bytes]:
         variables = {**env, "SUBSCRIPTION": subscription}
-        return await asyncio.to_thread(subprocess.run, command, env=variables, capture_output=True, timeout=90)
+        return await asyncio.to_thread(
+            subprocess.run, command, env=variables, capture_output=True, timeout=90
+        )
 
     for language, interpreter, expected in (
         ("Python", [sys.executable, "-c"], b"Hello from Python"),

@@ -65,7 +65,10 @@ ${CHOOSE_SUBSCRIPTION}`;
         path,
         bodyText: `{"key": "customer-1", "value": ${isTyped ? 'YOUR_VALUE, "encode": true' : '"Hello from curl"'}}`,
       }),
-      "Read without a subscription": api.curlCommand({ path, query: { order: "newest", count: 10, decode: isTyped || null } }),
+      "Read without a subscription": api.curlCommand({
+        path,
+        query: { order: "newest", count: 10, decode: isTyped || null },
+      }),
     },
     javascript: {
       "Set up": `# Run the examples as .mjs files with Node.js 22 or later.\n# For a web page, add its origin to SCALABLE_CORS_ORIGINS on the server.\n${SETUP}`,

@@ -53,7 +53,9 @@ function changeMarks(changes, range) {
 function selectMarked(changes, problem) {
   const { startedAtMs, endedAtMs = Infinity } = problem;
   const settings = changes
-    .filter(({ kind, atMs }) => kind === "configuration" && atMs >= startedAtMs - LEAD_MS && atMs <= endedAtMs)
+    .filter(
+      ({ kind, atMs }) => kind === "configuration" && atMs >= startedAtMs - LEAD_MS && atMs <= endedAtMs,
+    )
     .filter((change) => affects(change, problem));
   const layouts = findBefore(changes, problem).filter(({ kind }) => kind !== "configuration");
   return [...settings, ...layouts.slice(0, 1)];

@@ -261,8 +261,7 @@ function empty() {
 
 function pager() {
   const note = (text) => h("span", { class: "muted small grow" }, text);
-  if (mode() === "tail")
-    return note(`The tail keeps the newest ${TAIL_SIZE} messages.`);
+  if (mode() === "tail") return note(`The tail keeps the newest ${TAIL_SIZE} messages.`);
   const cursor = params.get("cursor");
   function next() {
     earlierCursors.push(cursor);

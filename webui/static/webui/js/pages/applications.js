@@ -1,15 +1,6 @@
 /** The list of applications: the subscription names in the scope, each with its totals. */
 
-import {
-  api,
-  bindFilters,
-  button,
-  byId,
-  config,
-  emptyState,
-  pageUrl,
-  remoteTable,
-} from "../kit/index.js";
+import { api, bindFilters, button, byId, config, emptyState, pageUrl, remoteTable } from "../kit/index.js";
 import { applicationColumns } from "../stats/applications.js";
 import { noMatches, readFilters } from "./filters.js";
 

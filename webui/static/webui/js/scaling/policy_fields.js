@@ -179,7 +179,8 @@ function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeco
  * Return a field of an effective policy and its source, such as "64 (default)".
  * @param {string} name @param {Api.EffectivePolicy} row
  */
-export const describeValue = (name, { policy, sources }) => `${formatValue(name, policy[name])} (${sources[name]})`;
+export const describeValue = (name, { policy, sources }) =>
+  `${formatValue(name, policy[name])} (${sources[name]})`;
 
 export function formatValue(name, value) {
   if (SCHEDULE_FIELDS.includes(name)) return value.map(describeSchedule).join("; ") || "None";

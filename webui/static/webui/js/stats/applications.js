@@ -44,8 +44,18 @@ export const applicationColumns = {
     numeric: true,
     cell: (row) => format.number(row.topicCount),
   },
-  namespaces: { label: "Namespaces", priority: 2, numeric: true, cell: (row) => format.number(row.namespaceCount) },
-  consumers: { label: "Consumers", priority: 1, numeric: true, cell: (row) => format.number(row.consumerCount) },
+  namespaces: {
+    label: "Namespaces",
+    priority: 2,
+    numeric: true,
+    cell: (row) => format.number(row.namespaceCount),
+  },
+  consumers: {
+    label: "Consumers",
+    priority: 1,
+    numeric: true,
+    cell: (row) => format.number(row.consumerCount),
+  },
   deadLetters: {
     label: "Dead letters",
     priority: 1,

@@ -1,5 +1,6 @@
 /** Load the topic's annotations for the page's charts, and explain them in a legend and a list. */
 
+import { rewordPolicy } from "../admin/wording.js";
 import {
   ANNOTATION_KINDS,
   annotations,
@@ -57,6 +58,10 @@ function content({ items, isTruncated }) {
   );
 }
 
+/** @param {Api.Annotation} annotation */
+const reword = (annotation) =>
+  annotation.kind === "POLICY" ? { ...annotation, text: rewordPolicy(annotation.text) } : annotation;
+
 /**
  * The charts of one subscription do not show the problems of the others.
  * @param {Api.Annotation} annotation
@@ -77,7 +82,7 @@ export function watchAnnotations() {
     dependsOn: ["range", "subscription"],
     load: () => api.get(topic.path("annotations"), timeRangeQuery()),
     show(response) {
-      annotations.set({ ...response, annotations: response.annotations.filter(isRelevant) });
+      annotations.set({ ...response, annotations: response.annotations.filter(isRelevant).map(reword) });
       render(element, content(annotations));
     },
   });
