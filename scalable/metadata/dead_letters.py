@@ -19,7 +19,7 @@ def name_dead_letter_topic(column: type[F]) -> Concat:
 
 
 def find_sources(topics: Collection[TopicName]) -> dict[str, tuple[str, str]]:
-    """Return the path of the source topic and its subscription, by the path of a default dead-letter topic."""
+    """Return the source topic's path and the subscription, by the path of a default dead-letter topic."""
     candidates = Subscription.objects.filter(
         topic__namespace__tenant__in={topic.tenant for topic in topics},
         topic__name__in={source.name for topic in topics for source in possible_sources(topic)},

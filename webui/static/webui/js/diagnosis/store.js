@@ -8,7 +8,7 @@ export const DATABASE_OUTAGE =
   "This node cannot write to the database, so it cannot serve clients or check other components. Check the server at DATABASE_URL.";
 
 const listeners = [];
-let latest, polling;
+let latest;
 
 /**
  * Call `listener` with each diagnosis, or with null if the request fails.
@@ -17,7 +17,7 @@ let latest, polling;
 export function watchDiagnosis(listener) {
   if (latest !== undefined) listener(latest);
   listeners.push(listener);
-  polling ??= poll({ load, show: publish, onError: () => publish(null) });
+  if (listeners.length === 1) poll({ load, show: publish, onError: () => publish(null) });
 }
 
 function publish(diagnosis) {

@@ -40,7 +40,7 @@ export function watchLogin() {
   }
 
   document.addEventListener("input", ({ target }) => {
-    editedForm = /** @type {Element} */ (target).closest("main form.form") ?? editedForm;
+    editedForm = /** @type {Element} */ (target).closest("main :is(.form, .policy-form)") ?? editedForm;
   });
   api.login.addEventListener("ended", offerLogin);
   api.login.addEventListener("valid", resume);
