@@ -9,7 +9,7 @@ export const PULSAR_LANGUAGES = { java: "Java", go: "Go", pulsar: "Pulsar for Py
 const quote = JSON.stringify;
 /** A fixed name would leave a backlog behind, and would belong to the first role that ran the example. */
 export const CHOOSE_SUBSCRIPTION = `\
-# A subscription keeps its unread messages until you delete it. Choose a name that no other application uses.
+# Choose a new name. The subscription keeps its unread messages until you delete it.
 export SUBSCRIPTION=YOUR_SUBSCRIPTION`;
 
 const setUp = (commands) =>

@@ -40,7 +40,7 @@ async function loadSchemaType() {
 const schemaBanner = () =>
   banner({
     title: `This topic has a schema of the type ${schemaType}.`,
-    text: "Replace the names that start with YOUR_. The topic's consumers will receive the value that you send.",
+    text: "Replace the names that start with YOUR_. Consumers will receive what you send.",
     actions: button("View the schema", { href: topic.url("schema") }),
   });
 

@@ -107,7 +107,7 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
 /** @param {import("./watch.js").TopicState} data */
 function segmentCount({ active, detail }) {
   const policy = detail.policy?.policy;
-  const limit = policy?.enabled ? `Maximum ${format.compact(policy.maxSegments)}` : "Autoscaling off";
+  const limit = policy?.enabled ? `Limit ${format.compact(policy.maxSegments)}` : "Autoscaling off";
   const newest = active.reduce((a, b) => (b.createdAtEpoch > a.createdAtEpoch ? b : a));
   const change =
     newest.createdAtEpoch > 0 ? `changed ${format.relative(newest.createdAtMs)}` : "never changed";
