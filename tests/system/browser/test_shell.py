@@ -44,11 +44,26 @@ async def test_search_finds_a_topic_in_another_namespace(console: Console) -> No
     await page.get_by_role("option", name="public/default").click()
     await expect(page.get_by_text("No topics yet")).to_be_visible()
 
+    console.call("POST", "namespaces/public/shop/permissions/till-app", ["produce"])
+    await console.open("/topics")
+    await page.keyboard.press("Control+k")
+    for text, found in (
+        ("token", "Tokens"),
+        ("till", "till-app"),
+        ("dead letter", "Problem threshold"),
+        ("retention", "Retention"),
+    ):
+        await page.get_by_role("combobox", name="Search").fill(text)
+        await expect(page.get_by_role("dialog").get_by_role("option", name=found)).to_be_visible()
+    await page.keyboard.press("Enter")
+    await page.get_by_role("option", name="public/shop").click()
+    await expect(page).to_have_url(re.compile("/namespaces/public/shop.*setting=retention"))
+
 
 async def test_user_logs_in_and_switches_to_their_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
-    console.call("POST", "namespaces/public/shop/permissions/user:vera", ["lookup", "produce"])
+    console.call("POST", "namespaces/public/shop/permissions/user:vera", ["produce", "consume"])
     await console.log_in("vera", password=PASSWORD)
     await page.context.clear_cookies()
     await console.open("/")

@@ -1,6 +1,6 @@
 /**
  * A dialog that searches as the user types and opens the chosen result.
- * @typedef {{label: string, note?: string, icon: string, href: string}} Result
+ * @typedef {{label: string, note?: string, icon: string, href?: string, open?: () => void}} Result
  */
 
 import { api, debounce, h, icon, openDialog, render, uniqueId } from "../kit/index.js";
@@ -31,6 +31,13 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
   let latestEdit = 0;
   let opensFirstResult = false;
 
+  /** @param {Result} result */
+  function choose({ href, open }) {
+    if (!open) return location.assign(href);
+    dialog.close();
+    open();
+  }
+
   function show() {
     render(
       list,
@@ -41,7 +48,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
             id: `${list.id}-${index}`,
             role: "option",
             "aria-selected": index === selected,
-            onclick: () => location.assign(result.href),
+            onclick: () => choose(result),
           },
           icon(result.icon),
           h(
@@ -75,7 +82,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
       const found = await search(text);
       if (edit !== latestEdit) return;
       results.push(...found.results);
-      if (opensFirstResult && input.isConnected && results.length > 0) location.assign(results[0].href);
+      if (opensFirstResult && input.isConnected && results.length > 0) choose(results[0]);
       if (found.hasMore) status.textContent = "There are more results. Keep typing to narrow them down.";
       else
         status.textContent = results.length
@@ -93,7 +100,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
     // After a paste, Enter is faster than the search.
     if (event.key === "Enter" && results.length === 0) opensFirstResult = true;
     if (results.length === 0) return;
-    if (event.key === "Enter") location.assign(results[selected].href);
+    if (event.key === "Enter") choose(results[selected]);
     const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
     if (!step) return;
     event.preventDefault();
@@ -101,6 +108,6 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
     show();
   }
 
-  openDialog({ title, content: h("div", { class: "picker stack" }, input, list, status) });
+  const dialog = openDialog({ title, content: h("div", { class: "picker stack" }, input, list, status) });
   oninput();
 }

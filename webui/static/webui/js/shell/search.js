@@ -1,11 +1,26 @@
 /** The global search and the namespace switcher. */
 
-import { api, config, deniedReason, format, isAttached, pageUrl, params, topicUrl } from "../kit/index.js";
+import {
+  api,
+  can,
+  config,
+  deniedReason,
+  format,
+  isAttached,
+  pageUrl,
+  params,
+  topicUrl,
+} from "../kit/index.js";
 import { applicationUrl, subscriptionUrl } from "../stats/subscriptions.js";
 import { openPicker } from "./picker.js";
+import { findSettings } from "./search_settings.js";
 
 const MAX_RESULTS = 8;
 const MAX_APPLICATIONS = 3;
+const MAX_ROLES = 3;
+/** One role can have many grants or tokens. */
+const MAX_ROLE_ROWS = 50;
+const ACCESS_TABS = { users: "Users", grants: "Grants", tokens: "Tokens", mappings: "Role mappings" };
 const MAX_NAMESPACES = 50;
 /** These parameters mean the same in every scope, so the switcher keeps them. */
 const KEPT_PARAMETERS = ["name", "view", "tab"];
@@ -16,24 +31,53 @@ export function openSearch() {
   if (!isAttached(config.namespace ?? "") && !deniedReason("admin", config.namespace))
     actions.push({ label: "Create topic", href: pageUrl("topics", { action: "create" }) });
 
+  const pages = links("a[data-page]").map((link) => ({ label: link.dataset.page, href: link.href }));
+  pages.push({ label: "Topics with dead letters", href: pageUrl("topics", { status: "dead_letters" }) });
+  if (can("superuser")) {
+    for (const [tab, label] of Object.entries(ACCESS_TABS))
+      pages.push({ label, href: pageUrl("access", { tab }) });
+  }
+  const distinctPages = [...new Map(pages.map((page) => [page.label, page])).values()];
+
   openPicker({
     title: "Search",
-    placeholder: "Topic, application, subscription, page or action",
+    placeholder: "Topic, application, subscription, setting, role or page",
     shortcuts: [
       ...actions.map((action) => ({ ...action, icon: "zap", note: "Action" })),
-      ...links("a[data-page]").map((link) => ({
-        label: link.dataset.page,
-        href: link.href,
-        icon: "arrow-right",
-        note: "Page",
-      })),
+      ...distinctPages.map((page) => ({ ...page, icon: "arrow-right", note: "Page" })),
     ],
     search: searchResources,
   });
 }
 
+/** Only a superuser can list roles. A role leads to the first of these tabs that has it. */
+async function findRoles(search) {
+  if (!search || !can("superuser")) return [];
+  const query = { search, limit: MAX_ROLE_ROWS };
+  const [{ grants }, { tokens }, { users }] = await Promise.all([
+    api.get("grants", query),
+    api.get("tokens", query),
+    api.get("users", query),
+  ]);
+
+  const places = [
+    ...grants.map(({ role }) => ({ role, tab: "grants", text: role })),
+    ...tokens.map(({ role }) => ({ role, tab: "tokens", text: role })),
+    ...users.map(({ role, username }) => ({ role, tab: "users", text: username })),
+  ].filter(({ role }) => role.toLowerCase().includes(search.toLowerCase()));
+
+  return [...Map.groupBy(places, ({ role }) => role)].slice(0, MAX_ROLES).map(([role, [{ tab, text }]]) => ({
+    label: role,
+    note: "Role",
+    icon: "key-round",
+    href: pageUrl("access", { tab, search: text }),
+  }));
+}
+
 async function searchResources(search) {
-  const pages = await Promise.all([
+  const [settings, roles, ...pages] = await Promise.all([
+    findSettings(search),
+    findRoles(search),
     api.get("scalable-applications", { search, limit: MAX_APPLICATIONS }),
     api.get("scalable-topics", { search, limit: MAX_RESULTS }),
     api.get("scalable-subscriptions", { search, limit: MAX_RESULTS }),
@@ -47,12 +91,14 @@ async function searchResources(search) {
       icon: "boxes",
       href: applicationUrl(name),
     })),
+    ...settings,
     ...topics.map(({ name, namespace }) => ({
       label: name,
       note: namespace,
       icon: "layers",
       href: topicUrl(`${namespace}/${name}`),
     })),
+    ...roles,
     ...subscriptions.map((subscription) => ({
       label: subscription.name,
       note: subscription.topic,
@@ -62,7 +108,7 @@ async function searchResources(search) {
   ];
 
   // Enter opens the first result, which should be what the text names in full.
-  const isExact = ({ label, note }) => search === label || search.endsWith(`${label} of ${note}`);
+  const isExact = ({ label, note = "" }) => search === label || search.endsWith(`${label} of ${note}`);
   results.sort((a, b) => Number(isExact(b)) - Number(isExact(a)));
   return { results, hasMore: pages.some((page) => page.nextOffset !== null) };
 }
