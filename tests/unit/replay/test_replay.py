@@ -65,7 +65,13 @@ def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
 
 @pytest.mark.parametrize("profile", ["pip-483", "recommended"])
 @pytest.mark.parametrize(
-    "spread", [traces.uniform(), traces.dominant(0.6), traces.zipf(0.8)], ids=lambda each: each.name
+    "spread",
+    [
+        pytest.param(traces.uniform(), marks=pytest.mark.nightly),
+        pytest.param(traces.dominant(0.6), marks=pytest.mark.nightly),
+        traces.zipf(0.8),
+    ],
+    ids=lambda each: each.name,
 )
 @pytest.mark.slow
 def test_skipping_idle_evaluations_does_not_change_outcome(profile: str, spread: KeyDistribution) -> None:
@@ -159,7 +165,9 @@ def test_square_wave_around_threshold_does_not_flap(profile: str, minutes: int, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("trace", ["elb_request_count_8c0756", "nyc_taxi"])
+@pytest.mark.parametrize(
+    "trace", [pytest.param("elb_request_count_8c0756", marks=pytest.mark.nightly), "nyc_taxi"]
+)
 def test_recommended_meets_its_documented_targets(trace: str) -> None:
     """A shortened run of the comparison in docs/concepts/autoscaling.md."""
     config = ReplayConfig(points=400, coarse_points=100)
@@ -189,9 +197,9 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
     ("spread", "segments", "rate"),
     [
         ("uniform", 8, 100_000),
-        ("zipf:1", 1, 250_000),
+        pytest.param("zipf:1", 1, 250_000, marks=pytest.mark.nightly),
         ("zipf:1", 16, 700_000),
-        ("dominant:0.3", 8, 700_000),
+        pytest.param("dominant:0.3", 8, 700_000, marks=pytest.mark.nightly),
         ("dominant:0.6", 2, 14_000),
         ("dominant:0.95", 1, 60_000),
     ],

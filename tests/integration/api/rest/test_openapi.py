@@ -134,7 +134,8 @@ def test_all_tags_are_declared() -> None:
     [
         ("admin", "fuzzing", "."),
         pytest.param("admin", "coverage", ".", marks=pytest.mark.nightly),
-        ("system", "coverage", "/segments/|/scalable-load/"),
+        ("system", "fuzzing", "/segments/|/scalable-load/"),
+        pytest.param("system", "coverage", "/segments/|/scalable-load/", marks=pytest.mark.nightly),
     ],
 )
 def test_fuzzed_requests_conform_to_schema(

@@ -105,7 +105,7 @@ def cancel(job: subprocess.Popen[str], number: signal.Signals = signal.SIGTERM) 
     [
         (signal.SIGINT, "STARTING"),
         (signal.SIGTERM, "STARTING"),
-        (signal.SIGINT, "TASKS"),
+        pytest.param(signal.SIGINT, "TASKS", marks=pytest.mark.nightly),
     ],
 )
 def test_signal_cancels_job(start: Start, history: Path, number: signal.Signals, phase: str) -> None:
@@ -152,6 +152,7 @@ def test_job_exits_even_if_cancellation_is_swallowed(start: Start, history: Path
     cancel(job)
 
 
+@pytest.mark.nightly  # test_load_report.py also has an unwritable status file.
 def test_unwritable_status_file_fails_job_after_its_work(start: Start, history: Path) -> None:
     (history.parent / "compact.json").mkdir()  # A file cannot replace a directory.
     record(history, *([minute("public/default/t", 0, number, 1.0)] for number in range(3)))
