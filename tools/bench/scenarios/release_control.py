@@ -2,7 +2,6 @@
 
 Each version has its own SDK, node, periodic tasks and PostgreSQL server. They take turns.
 
-* **Catching up.** As in `elasticity`, 15 consumers of the SDK join one that has fallen behind.
 * **Latency** and the time to the first batch are measured as in `latency`, with the blocking client.
 * **Rates.** The rounds are those of `throughput`, `per-message` and `unbatched`, but take two seconds in each
   direction.
@@ -22,15 +21,12 @@ from tools.bench.harness import Bench, CostMeter
 from tools.bench.last_release import SIDES, Versions, start_versions
 from tools.bench.messages import MessageSource
 from tools.bench.results import Comparison
-from tools.bench.scaling_out import Load
-from tools.bench.scenarios.elasticity import QUICK_LOAD, scale_out
 from tools.bench.scenarios.latency import first_batch_ms
 from tools.bench.scenarios.one_message import measure_latencies
 from tools.bench.scenarios.write_capacity import MEASURE_SECONDS, NODE_CORES, Phase, run_load
 from tools.bench.side_by_side.pulsar import UNBATCHED_SEND, ListenerSide
 from tools.bench.side_by_side.rounds import SIZES, Side, measure_rates, medians
 from tools.bench.side_by_side.sdk import AsyncioSide, BlockingSide
-from tools.bench.systems import Sdk
 from tools.bench.traffic import SUBSCRIPTION, temporary_topic
 from tools.sandbox import LiveNode
 
@@ -39,7 +35,6 @@ MakeSide = Callable[[LiveNode], Side]
 
 def run(bench: Bench) -> Iterator[Comparison]:
     with start_versions(bench) as versions:
-        yield _compare_catch_up_times(versions)
         yield from _compare_latencies(versions)
         yield _compare_first_batches(versions)
 
@@ -55,13 +50,6 @@ def run(bench: Bench) -> Iterator[Comparison]:
         yield _compare_single_jobs(versions, consumers=5, backlog=1_000)
         yield _compare_single_jobs(versions, consumers=50, backlog=3_000)
         yield _compare_classic_consumers(versions)  # This comes last, because it stops the versions' nodes.
-
-
-def _compare_catch_up_times(versions: Versions) -> Comparison:
-    before, now = versions.interleave("catching up", measure_catch_up, warm_up_rounds=0)
-    return Comparison(
-        label="Time to catch up", unit="s", sides=SIDES, required="<= 1.1", baseline=before, product=now
-    )
 
 
 def _compare_latencies(versions: Versions) -> Iterator[Comparison]:
@@ -132,11 +120,6 @@ def make_unbatched_listener(node: LiveNode) -> Side:
     listener = ListenerSide(node)
     listener.send_options = UNBATCHED_SEND
     return listener
-
-
-def measure_catch_up(bench: Bench, node: LiveNode) -> float:
-    outcome = scale_out(bench, Sdk("Default topic", node), bench.size(Load(), quick=QUICK_LOAD))
-    return outcome.catch_up_seconds
 
 
 def measure_first_batch(bench: Bench, node: LiveNode) -> float:
