@@ -377,6 +377,8 @@ SCALABLE_AUDIT_RETENTION_DAYS = env.int(
 SCALABLE_AUTO_CREATE_TOPICS = env.bool("SCALABLE_AUTO_CREATE_TOPICS", False)
 """Create a missing topic for a client. Only a new client can create a
 [deleted](docs/reference/rest.md#deletion) one."""
+SCALABLE_AUTO_MOVE_TOPICS = env.bool("SCALABLE_AUTO_MOVE_TOPICS", True)
+"""[Move topics](docs/design/balance.md) to a new or restarted node, and away from a saturated one."""
 SCALABLE_RETENTION_SECONDS = env.int(
     "SCALABLE_RETENTION_SECONDS", 86_400, validate=validate.Range(0, _MAX_SECONDS)
 )

@@ -16,6 +16,7 @@ Kind = Literal[
     "SPLIT",
     "MERGE",
     "REBUCKET",
+    "MOVE",
     "POLICY",
     "WINDOW",
     "NO_AUTOSCALING",

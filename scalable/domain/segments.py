@@ -194,11 +194,24 @@ class LayoutChange:
 # hashing alone does not achieve for a few dozen segments.
 
 
-def place_segments(segments: Collection[Segment], nodes: Collection[str], *, seed: int) -> dict[int, str]:
+def home_node(nodes: Collection[str], *, seed: int) -> str:
+    """Return the node that a topic prefers. A new node becomes the home of an equal share of the topics."""
+    return min(nodes, key=lambda node: _rank(node, seed))
+
+
+def _rank(node: str, seed: int) -> tuple[int, str]:
+    return key_hash(f"{node} {seed}"), node
+
+
+def place_segments(
+    segments: Collection[Segment], nodes: Collection[str], *, seed: int, leader: str | None = None
+) -> dict[int, str]:
     """Return the node of each segment id, or nothing if there are no nodes.
 
     The nodes' numbers of active segments differ by at most one. Segments of similar width are divided
     separately, so that no node collects the wide ones. Use a different `seed` for each topic.
+
+    The topic's `leader`, or else its home, wins a tie for an extra segment. A single segment is thus there.
 
     A sealed segment has no quota, so its node does not depend on the others. Pass all active segments, and
     only the sealed ones of interest.
@@ -216,7 +229,7 @@ def place_segments(segments: Collection[Segment], nodes: Collection[str], *, see
         share, remainder = divmod(len(group), len(nodes))
         least_first = sorted(
             nodes,
-            key=lambda node: (segment_counts[node], hash_counts[node], key_hash(f"{node} {seed}"), node),
+            key=lambda node: (segment_counts[node], hash_counts[node], node != leader, _rank(node, seed)),
         )
         quotas = {node: share + 1 if rank < remainder else share for rank, node in enumerate(least_first)}
 

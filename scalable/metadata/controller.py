@@ -1,15 +1,15 @@
 """Queries for web nodes and the leases that make them topic leaders."""
 
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 import msgspec
+from django.conf import settings
+from django.db import transaction
 from django.db.models import (
-    BooleanField,
-    Case,
     Count,
     DateTimeField,
     DurationField,
@@ -18,7 +18,6 @@ from django.db.models import (
     OuterRef,
     Subquery,
     Value,
-    When,
 )
 from django.db.models.functions import Coalesce
 from psycopg.types.json import Jsonb
@@ -87,6 +86,7 @@ def write_heartbeat(
     """Record a heartbeat, registering the node if it is new."""
     row = Node(id=node_id, url=url, started_at=ClockTimestamp(), heartbeat_at=ClockTimestamp(), version=BUILD)
     row.binary_url, row.binary_tls_url = binary_urls
+    row.can_lead = settings.SCALABLE_TOPICS_ENABLED and not settings.SCALABLE_READ_ONLY
     row.usage = msgspec.to_builtins(usage) if usage else None
 
     Node.objects.bulk_create(
@@ -94,9 +94,12 @@ def write_heartbeat(
     )
 
 
+@transaction.atomic
 def delete_node(node_id: uuid.UUID) -> None:
     """Delete a node and release its controller leases."""
-    Node.objects.filter(pk=node_id).delete()
+    # Without the lock, another node could give this one a lease between the release and the deletion.
+    for node in Node.objects.select_for_update().filter(pk=node_id):
+        node.delete()
 
 
 def node_exists(node_id: uuid.UUID) -> bool:
@@ -174,9 +177,29 @@ SELECT topic.id, acquired.* FROM (
 ) AS topic, scalable_acquire_lease(topic.id, %s, make_interval(secs => %s)) AS acquired
 """
 _LIVE_LEASE = f"""
-SELECT lease.topic_id, lease.term, node.id, node.url, NULL::bigint
-  FROM scalable_controllerlease AS lease JOIN scalable_node AS node ON node.id = lease.node_id
- WHERE lease.topic_id = ({INCARNATION}) AND {NODE_IS_ALIVE % {"node_timeout_seconds": "%s"}}
+SELECT topic.id, lease.term, node.id, node.url
+  FROM ({INCARNATION}) AS topic
+  LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
+  LEFT JOIN scalable_node AS node
+    ON node.id = lease.node_id AND {NODE_IS_ALIVE % {"node_timeout_seconds": "%s"}}
+"""
+_TRANSFER_LEASE = """
+UPDATE scalable_controllerlease SET node_id = %(node_id)s, term = term + 1, acquired_at = clock_timestamp()
+ WHERE topic_id = %(incarnation)s
+   AND EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s FOR KEY SHARE SKIP LOCKED)
+RETURNING term
+"""
+_ORPHANED_TOPICS = f"""
+SELECT namespace.tenant, namespace.name, topic.name
+  FROM scalable_controllerlease AS lease
+  JOIN scalable_topic AS topic ON topic.id = lease.topic_id
+  JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
+  LEFT JOIN scalable_node AS node ON node.id = lease.node_id AND {NODE_IS_ALIVE}
+ WHERE (node.id IS NULL OR node.id = %(node_id)s AND lease.topic_id <> ALL(%(attended)s::bigint[]))
+   AND EXISTS (SELECT FROM scalable_subscription AS subscription
+                 JOIN scalable_consumerregistration ON subscription_id = subscription.id
+                WHERE subscription.topic_id = lease.topic_id)
+ ORDER BY lease.topic_id LIMIT %(limit)s
 """
 _REQUIRE_LEASE = """
 SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s AND node_id = %s AND term = %s FOR NO KEY UPDATE
@@ -211,6 +234,20 @@ def read_lease(incarnation: int, *, timeout_seconds: float) -> ControllerLeaseRe
     return LEASE(incarnation=incarnation, node_timeout_seconds=timeout_seconds)
 
 
+def find_live_lease(name: TopicName, *, timeout_seconds: float) -> tuple[int, ControllerLeaseRecord]:
+    """Return a topic's incarnation, and `NO_LEASE` unless it has a live leader. Raises TopicNotFound."""
+    values = [name.tenant, name.namespace, name.name, float(timeout_seconds)]
+    for incarnation, term, holder, url in lookups.look_up(_LIVE_LEASE, values):
+        return incarnation, ControllerLeaseRecord(term, holder, url, alive=True) if holder else NO_LEASE
+    raise TopicNotFound(topic=str(name))
+
+
+def read_leader_urls(incarnations: Collection[int]) -> dict[int, str]:
+    """Return the URL of each topic's leader, which may be dead. Topics without a leader are omitted."""
+    leases = ControllerLease.objects.filter(topic_id__in=incarnations)
+    return {incarnation: url for incarnation, url in leases.values_list("topic_id", "node__url") if url}
+
+
 def acquire_lease(
     name: TopicName, *, node_id: uuid.UUID, timeout_seconds: float
 ) -> tuple[int, ControllerLeaseRecord, int | None]:
@@ -218,17 +255,11 @@ def acquire_lease(
 
     Returns the topic's incarnation, its lease, and its new revision if the leader has changed.
     """
-    path = [name.tenant, name.namespace, name.name]
-    node_timeout_seconds = float(timeout_seconds)
-    values = [*path, node_id, node_timeout_seconds]
+    values = [name.tenant, name.namespace, name.name, node_id, float(timeout_seconds)]
 
-    # A group of replayed calls must not wait for a lock. If the group's two statements find nothing, this
-    # call leaves the group and runs `_ACQUIRE_LEASE`, which can wait.
-    rows = []
-    if lookups.is_grouped():
-        rows = lookups.look_up(_LIVE_LEASE, [*path, node_timeout_seconds])
-        if not rows:
-            rows = lookups.write_unless_locked(_TRY_ACQUIRE_LEASE, values)
+    # A group of replayed calls must not wait for a lock. If the group's statement finds nothing, this call
+    # leaves the group and runs `_ACQUIRE_LEASE`, which can wait.
+    rows = lookups.write_unless_locked(_TRY_ACQUIRE_LEASE, values) if lookups.is_grouped() else []
     if not rows:
         rows = prepared.execute(_ACQUIRE_LEASE, values)
     if not rows:
@@ -237,6 +268,13 @@ def acquire_lease(
     incarnation, term, holder, url, revision = rows[0]
     lease = ControllerLeaseRecord(term, holder, url, alive=True) if holder else NO_LEASE
     return incarnation, lease, revision
+
+
+def transfer_lease(incarnation: int, *, node_id: uuid.UUID) -> int | None:
+    """Give a locked topic's lease to a node. Return the new term, or None if the node is being deleted."""
+    for (term,) in prepared.execute(_TRANSFER_LEASE, {"incarnation": incarnation, "node_id": node_id}):
+        return int(term)
+    return None
 
 
 def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -> Callable[[], None]:
@@ -255,12 +293,17 @@ def lock_lease(incarnation: int, *, node_id: uuid.UUID, term: int, topic: str) -
     return require_held
 
 
-def orphaned_topics(*, timeout_seconds: float, limit: int) -> list[TopicName]:
-    """Return topics that have registered consumers but no live leader to expire their sessions."""
-    rows = ControllerLease.objects.filter(topic__subscriptions__consumers__isnull=False)
-    rows = rows.annotate(alive=_alive(timeout_seconds)).filter(alive=False)
-    names = rows.values_list("topic__namespace__tenant", "topic__namespace__name", "topic__name")
-    return [TopicName(*name) for name in names.order_by("topic_id").distinct()[:limit]]
+def orphaned_topics(
+    node_id: uuid.UUID, attended: Collection[int], *, timeout_seconds: float, limit: int
+) -> list[TopicName]:
+    """Return topics with registered consumers that have no live leader, or are this node's but unattended."""
+    values = {
+        "node_id": node_id,
+        "attended": list(attended),
+        "node_timeout_seconds": timeout_seconds,
+        "limit": limit,
+    }
+    return [TopicName(*path) for path in prepared.execute(_ORPHANED_TOPICS, values, prepare=False)]
 
 
 def topics_led_by(node_id: uuid.UUID, *, limit: int, offset: int) -> list[LedTopic]:
@@ -279,8 +322,3 @@ def topics_led_by(node_id: uuid.UUID, *, limit: int, offset: int) -> list[LedTop
 def find_lost_leases(node_id: uuid.UUID, terms: Mapping[int, int]) -> dict[int, int]:
     """Return the current term of each topic whose lease has another node or term than the given ones."""
     return dict(prepared.execute(_LOST_LEASES, [Jsonb(terms), node_id], prepare=False))
-
-
-def _alive(timeout_seconds: float) -> Case:
-    recent = When(node__heartbeat_at__gte=heartbeat_cutoff(timeout_seconds), then=Value(True))
-    return Case(recent, default=Value(False), output_field=BooleanField())

@@ -11,6 +11,7 @@ from django.db.models.lookups import IsNull
 
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import is_attached
+from scalable.domain.moves import MoveReason
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.operations import OperationKind, Outcome
 from scalable.domain.segments import SegmentState
@@ -92,6 +93,7 @@ class ClusterCounters:
     seals: int
     assignment_changes: int
     failovers: int
+    moves: Mapping[str, int]
     operations: Mapping[tuple[str, str], int]
 
 
@@ -129,11 +131,13 @@ def read_counters() -> ClusterCounters:
         (kind.value, outcome.value): counts.get(f"operations.{kind.value}.{outcome.value}", 0)
         for kind, outcome in product(OperationKind, Outcome)
     }
+    moves = {reason.value: counts.get(f"moves.{reason}", 0) for reason in MoveReason}
     return ClusterCounters(
         flaps=counts["flaps"],
         seals=counts["seals"],
         assignment_changes=counts["assignment_changes"],
-        failovers=counts["failovers"],
+        failovers=counts["failovers"] - sum(moves.values()),  # Both begin a new term.
+        moves=moves,
         operations=operations,
     )
 

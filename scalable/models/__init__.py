@@ -10,7 +10,7 @@ from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
-from scalable.models.controller import ClientConnection, ControllerLease, Node
+from scalable.models.controller import ClientConnection, ControllerLease, Node, TopicMove
 from scalable.models.diagnosis import EndedProblem, Problem, Silence
 from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
@@ -130,6 +130,7 @@ __all__ = [
     "Topic",
     "TopicDelta",
     "TopicMigration",
+    "TopicMove",
     "TopicReport",
     "TopicSchema",
     "TopicStats",

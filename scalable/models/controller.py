@@ -30,6 +30,7 @@ class Node(models.Model):
     version = models.TextField(db_default="", blank=True)
     pause_version = models.BigIntegerField(db_default=0)
     prefetch_limits = models.JSONField(null=True)
+    can_lead = models.BooleanField(db_default=True)
 
     def __str__(self) -> str:
         return self.url
@@ -45,6 +46,27 @@ class ControllerLease(models.Model):
 
     def __str__(self) -> str:
         return f"Topic #{self.topic_id}, term {self.term}"
+
+
+class TopicMove(models.Model):
+    """A transfer of a topic's lease between running nodes, and the `term` that it began."""
+
+    # Version 0.5 does not know this table, and must still be able to delete a topic.
+    topic = models.ForeignKey(
+        Topic, on_delete=models.CASCADE, related_name="moves", db_constraint=False, db_index=False
+    )
+    term = models.BigIntegerField()
+    source_url = models.CharField(max_length=255)
+    target_url = models.CharField(max_length=255)
+    reason = models.CharField(max_length=16)
+    detail = models.TextField(blank=True)
+    moved_at = models.DateTimeField(db_index=True)
+
+    class Meta:
+        constraints = [models.UniqueConstraint(fields=["topic", "term"], name="topic_move_term")]
+
+    def __str__(self) -> str:
+        return f"Topic #{self.topic_id} to {self.target_url}"
 
 
 # The open connections of producers and queue consumers

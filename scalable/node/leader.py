@@ -19,7 +19,7 @@ Other terms:
 
 Invariants:
 
-* Each takeover raises the topic's *term*, by which the database rejects the writes of a former leader.
+* Each takeover or move raises the topic's *term*, by which the database rejects a former leader's writes.
   Nobody tells the former leader, so each sweep checks the terms.
 * A session's lock is held while its registration is written or removed, even if the client has gone by then.
 * A consumer that waits for its turn to join is *expected*, and its session does not expire.
@@ -140,7 +140,7 @@ class SessionTracker:
         """When an inherited session last got its connection, on any topic."""
 
         self._leads_until: float | None = None
-        """No other node can take over a topic before this time. None until a sweep has named a time."""
+        """No other leader starts a grace period before this time. None until a sweep has named a time."""
         self._leased: set[int] = set()
         """The incarnations of the topics that have granted a consumer a lease since the last sweep."""
 
@@ -326,14 +326,17 @@ class SessionTracker:
                     return
 
     async def sweep(self, *, node_id: uuid.UUID, alive_until: float | None = None) -> None:
-        """Drop lost leaderships, adopt topics whose leader died and expire sessions.
+        """Drop lost leaderships, adopt topics without an active leader, and expire sessions.
 
         The node's last heartbeat keeps the others from taking its topics before `alive_until`.
         """
         await self._drop_lost_leaderships(node_id)
         self._leads_until = alive_until
 
-        if orphaned_topics := await self._call(sessions.orphaned_topics):
+        orphaned_topics = await self._call(
+            sessions.orphaned_topics, node_id=node_id, attended=list(self._led)
+        )
+        if orphaned_topics:
             await asyncio.gather(*(self._adopt(name, node_id) for name in orphaned_topics))
 
         grace_periods = await self._read_grace_periods()
@@ -413,8 +416,16 @@ class SessionTracker:
             leader.topic, sessions.registrations, incarnation=leader.incarnation
         )
 
+        # The grace period must outlast the former leader's leases, so it starts when that can grant no more.
+        overlap_seconds = 0.0
+        if registrations:
+            overlap_seconds = await self._grouped.call(
+                leader.topic, sessions.read_overlap_seconds, incarnation=leader.incarnation
+            )
+        grace_starts_at = self._clock() + overlap_seconds
+
         for registration in registrations:
-            session = Session(disconnected_at=self._clock(), is_inherited=not registration.is_disconnected)
+            session = Session(disconnected_at=grace_starts_at, is_inherited=not registration.is_disconnected)
             led.sessions[registration.subscription_id, registration.name] = session
             if registration.is_disconnected:
                 # None differs from any report, so the next sweep replaces the former leader's report.
@@ -430,7 +441,7 @@ class SessionTracker:
         return led
 
     async def _adopt(self, name: TopicName, node_id: uuid.UUID) -> None:
-        """Try to lead a topic whose leader has died, so that its consumers' sessions can expire."""
+        """Lead a topic that was given to this node or has no leader, so that its sessions can expire."""
         try:
             await self.lead(name, node_id=node_id)
         except (NotLeader, NoLeader, TopicNotFound):
@@ -494,7 +505,7 @@ class SessionTracker:
         if not session.is_inherited:
             return False
 
-        # For an inherited session, `disconnected_at` is when this node took over the topic.
+        # For an inherited session, `disconnected_at` is when the former leader had certainly stopped.
         quiet_since = session.disconnected_at
         if self._last_return_at is not None:
             last_counted_return_at = min(self._last_return_at, session.disconnected_at + MAX_RETURN_SECONDS)

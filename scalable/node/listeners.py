@@ -2,7 +2,7 @@
 
 from django.conf import settings
 
-from scalable.domain.errors import FeatureUnsupported
+from scalable.domain.errors import FeatureUnsupported, NoLeader, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata import controller
 from scalable.metadata.controller import BinaryUrls
@@ -23,13 +23,12 @@ def find_listener(topic: TopicName) -> BinaryUrls | None:
 
     Return None if any node will do. The client's next command then creates a missing topic, or reports it.
     """
-    listeners = read_listeners()
-    incarnation = find_incarnation(topic) if len(listeners) > 1 else None
-    if incarnation is None:
+    # Even a single node takes the lease. Only then can it hand the topic's producers to a node that is added.
+    try:
+        leadership = acquire_leadership(name=topic, node_id=node.id)
+    except (TopicNotFound, NoLeader):
         return None
-
-    leadership = acquire_leadership(name=topic, node_id=node.id)
-    return listeners.get(leadership.url)
+    return read_listeners().get(leadership.url)
 
 
 def find_segment_listeners(topic: TopicName) -> dict[int, BinaryUrls]:

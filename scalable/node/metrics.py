@@ -216,7 +216,11 @@ def _operation_metrics(stats: ClusterMetrics) -> Iterator[Metric]:
     for kind, count in stats.running_operations.items():
         running.add_metric([kind], count)
 
-    yield from (ended, running)
+    moves = CounterMetricFamily("scalable_topic_moves", "Moves of topics to another node.", labels=["reason"])
+    for reason, count in stats.counted.moves.items():
+        moves.add_metric([reason], count)
+
+    yield from (ended, running, moves)
 
 
 def _topic_metrics(stats: ClusterMetrics) -> Iterator[Metric]:

@@ -47,7 +47,7 @@ from scalable.node.usage import UsageMeter
 from scalable.services import clock_steps, cluster, quotas, timelines
 from scalable.services.access import provider, token_use
 from scalable.services.access.authorization import rules
-from scalable.services.controller import balancer
+from scalable.services.controller import balancer, moves
 from scalable.services.controller import sessions as session_service
 from scalable.services.subscriptions import reconcile
 from scalable.storage.pulsar.payloads import close_transfers
@@ -94,6 +94,8 @@ class Node:
         self._tasks: list[asyncio.Task[None]] = []
         self._reconciled_up_to = 0
         """The subscription id after which `_reconcile_next_page` continues, or 0 to start again."""
+        self._handed_back_up_to = 0
+        """Likewise, the incarnation after which `_hand_back_topics` continues."""
 
         self.timeline = 0
         """The database timeline to which all sockets and cached state belong, or 0 while stopped."""
@@ -161,7 +163,7 @@ class Node:
         self._start_tasks()
         follow_timeline = partial(self._follow_timeline, self._vital_executors[HEARTBEAT])
         self._timeline_task = asyncio.create_task(
-            _forever("timeline", follow_timeline, TIMELINE_SECONDS), name="timeline"
+            repeat("timeline", follow_timeline, TIMELINE_SECONDS), name="timeline"
         )
 
     def _register(self) -> int:
@@ -226,6 +228,7 @@ class Node:
             partial(self._balance_key_ranges, balancer.Balancer()),
             every_seconds=balancer.INTERVAL_SECONDS,
         )
+        self._start_task("hand_back", self._hand_back_topics, every_seconds=moves.HAND_BACK_SECONDS)
         self._start_task("balance", self._balance_groups, every_seconds=SESSIONS_SECONDS)
         self._start_task(
             "sessions", self._sweep_sessions, every_seconds=SESSIONS_SECONDS, allocation=SESSIONS
@@ -358,6 +361,11 @@ class Node:
         alive_until = self._heartbeat_at + settings.SCALABLE_NODE_TIMEOUT_SECONDS
         await self.leader.sweep(node_id=self.id, alive_until=alive_until)
 
+    async def _hand_back_topics(self) -> None:
+        self._handed_back_up_to = await self.call(
+            moves.hand_back, node_id=self.id, above=self._handed_back_up_to
+        )
+
     async def _balance_groups(self) -> None:
         """Even out the segments of the consumers that read several topics."""
         if self.leader.led:  # Only leaders balance. If there are consumers, some node is a leader.
@@ -394,11 +402,11 @@ class Node:
         allocation: TenantAllocation = fairness.NODE.allocation,
     ) -> None:
         context = fairness.shared_context(allocation)
-        task = asyncio.create_task(_forever(name, step, every_seconds), name=name, context=context)
+        task = asyncio.create_task(repeat(name, step, every_seconds), name=name, context=context)
         self._tasks.append(task)
 
 
-async def _forever(name: str, step: Callable[[], Awaitable[None]], every_seconds: float | None) -> None:
+async def repeat(name: str, step: Callable[[], Awaitable[None]], every_seconds: float | None) -> None:
     """Run `step` repeatedly, logging any failure."""
     pause_seconds = RESTART_SECONDS if every_seconds is None else every_seconds
     while True:

@@ -1,4 +1,4 @@
-"""Collect a topic's annotations from its segments, its decisions, its problems and the audit log."""
+"""Collect a topic's annotations from its segments, decisions, problems and moves, and from the audit log."""
 
 from contextlib import suppress
 from itertools import chain, islice
@@ -8,7 +8,7 @@ from scalable.domain import annotations
 from scalable.domain.annotations import Annotation, PolicyPeriod
 from scalable.domain.names import TopicName
 from scalable.domain.stats import TimeRange
-from scalable.metadata import audit, autoscale, segments, topics
+from scalable.metadata import audit, autoscale, moves, segments, topics
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.retention import MAX_PRUNED_SEGMENTS
 from scalable.metadata.topics import TopicRecord
@@ -42,6 +42,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
     decisions = autoscale.list_decision_keys(topic.incarnation)
     windows = list(islice(annotations.scaling_windows(periods, from_ms, to_ms), MAX_ANNOTATIONS))
     problems = list_topic_periods(name, from_ms=from_ms, to_ms=to_ms, now_ms=now_ms, limit=MAX_PROBLEMS)
+    topic_moves = moves.list_moves(topic.incarnation, from_ms=min(from_ms, now_ms))
 
     selected = annotations.select(
         chain(
@@ -51,6 +52,7 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
             annotations.pauses(_read_pauses(), now_ms),
             annotations.problems(problems),
             windows,
+            (Annotation("MOVE", move.at_ms, None, move.describe()) for move in topic_moves),
         ),
         from_ms,
         to_ms,
@@ -58,13 +60,14 @@ def list_annotations(*, name: TopicName, window: TimeRange) -> Annotations:
 
     lacks_policies = not periods or periods[0].from_ms > from_ms
     lacks_segments = any(segment.pruned_at_ms > from_ms for segment in oldest_retained)
+    lacks_moves = len(topic_moves) >= moves.MAX_MOVES_PER_TOPIC
     lacks_decisions = False
     if len(decisions) >= autoscale.MAX_DECISIONS_PER_TOPIC:
         oldest_decision_ms, *_ = decisions[0]
         lacks_decisions = oldest_decision_ms > from_ms
     is_at_limit = max(len(selected), len(windows)) >= MAX_ANNOTATIONS or len(problems) >= MAX_PROBLEMS
 
-    is_truncated = is_at_limit or lacks_policies or lacks_segments or lacks_decisions
+    is_truncated = is_at_limit or lacks_policies or lacks_segments or lacks_moves or lacks_decisions
     return Annotations(selected[-MAX_ANNOTATIONS:], is_truncated)
 
 

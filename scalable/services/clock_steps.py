@@ -96,6 +96,8 @@ def _list_timeouts() -> list[Wait]:
         Wait.since("scalable_topic", "last_split_at"),
         Wait.since("scalable_topic", "last_merge_at"),
         Wait.since("scalable_topic", "last_rebucket_at"),
+        Wait.since("scalable_topicmove", "moved_at"),
+        Wait.since("scalable_process", "last_restart_at"),
         Wait.since("scalable_segmentload", "modified_at"),
         Wait.since("scalable_loadwatermark", "resumed_at"),
         Wait.since("scalable_subscription", "idle_since"),

@@ -8,8 +8,10 @@ from importlib import import_module
 
 from django.conf import settings
 
+from scalable.api.binary import moves
 from scalable.api.binary.connection import Connection
-from scalable.node import certificates, metrics
+from scalable.node import certificates, fairness, metrics
+from scalable.node.runtime import repeat
 from scalable.wire.certificates import TlsFiles
 
 SUBJECTS = (
@@ -35,6 +37,7 @@ class Listener:
     def __init__(self) -> None:
         self._servers: list[asyncio.Server] = []
         self._connections: dict[Connection, asyncio.Task[None]] = {}
+        self._following: asyncio.Task[None] | None = None
         metrics.BINARY_CONNECTIONS.set_function(lambda: len(self._connections))
 
     async def start(self) -> None:
@@ -47,11 +50,19 @@ class Listener:
         if settings.SCALABLE_BINARY_TLS_URL:
             await self._listen(settings.SCALABLE_BINARY_TLS_PORT, _tls_context())
 
+        if self._servers:
+            following = repeat("moves", partial(moves.follow_moves, self._connections), moves.CHECK_SECONDS)
+            context = fairness.shared_context(fairness.NODE.allocation)
+            self._following = asyncio.create_task(following, name="moves", context=context)
+
     async def stop(self) -> None:
         """Disconnect all clients, and wait until their resources are released."""
         while self._servers:
             self._servers.pop().close()
         certificates.stop_serving("binary")
+        if self._following is not None:
+            self._following.cancel()
+            self._following = None
 
         while self._connections:
             for connection in self._connections:

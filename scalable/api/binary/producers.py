@@ -121,6 +121,7 @@ class Producer:
         self._connection = connection
         self._id = command.producer_id
         self._target = parse_topic(command.topic)
+        self.topic, self.segment_id, _ = self._target
         self._session = AtomicProducerSession(self.end_producer, connection.subject, self._target.topic)
         if self._target.segment_id is None:
             self._session.load_source = "classic"
@@ -137,6 +138,7 @@ class Producer:
 
         self._opened = asyncio.Event()
         self._is_ready = False
+        self._moving: asyncio.Task[None] | None = None
         self._key: tuple[int, str] | None = None
         """The producer's key in `_by_name`, once it has its name."""
         self._access: ExclusiveAccess | None = None
@@ -326,11 +328,23 @@ class Producer:
             )
         self._start_closing()
 
+    def follow_move(self) -> None:
+        """Answer the waiting entries, and make the client open the producer on the topic's new node."""
+        if self._is_ready and self._moving is None:
+            self._moving = self._connection.spawn_detached(self._close_for_move())
+
+    async def _close_for_move(self) -> None:
+        # An entry that is stored without a receipt would be sent again, and not every producer deduplicates.
+        await self._wait_until(0)
+        # The new node would refuse a name that is still listed.
+        await node.presence.remove(self._session)
+        self.end_producer(errors.TopicMoved(topic=str(self.topic)))
+
     # Entries
 
     def send(self, waiting: Waiting) -> Coroutine[Any, Any, None] | None:
         """Queue an entry. Return a coroutine that waits until there is room for more."""
-        if not self._is_ready:
+        if not self._is_ready or self._moving is not None:
             return None
 
         self._waiting.append(waiting)

@@ -41,6 +41,7 @@ from scalable.domain.errors import (
     ConsumerBusy,
     CursorReset,
     SessionSuperseded,
+    SubscriptionNotFound,
     TermSuperseded,
     TopicDeleted,
 )
@@ -57,6 +58,7 @@ from scalable.services.controller.sessions import (
     ConsumerSession,
     Leader,
     register_sole_consumer,
+    remove_classic_consumer,
 )
 from scalable.services.messages import commit_order
 from scalable.storage.types import CommitOrderBatch, CommitOrderPage, Ranges, StoredBatch
@@ -468,9 +470,14 @@ class Member:
         """Unregister the consumer at once, and free its name on this node."""
         try:
             if self._led is not None:
-                # A node that is no longer the leader cannot unregister the consumer.
-                with suppress(TermSuperseded):
-                    await node.leader.leave(self._led, self._key, self)
+                await node.leader.leave(self._led, self._key, self)
+        except TermSuperseded:  # The new leader would keep the consumer's keys for a grace period.
+            with suppress(SubscriptionNotFound):
+                await node.call(
+                    remove_classic_consumer,
+                    subscription_id=self._subscription.subscription_id,
+                    session=ConsumerSession(self.name, self.session_id),
+                )
         finally:
             del self._peers[self.name]
             if not self._peers:

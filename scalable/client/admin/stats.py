@@ -50,7 +50,7 @@ class StatsAdmin(RestClient):
     def list_annotations(
         self, topic: TopicName | str, *, window_seconds: int = 3_600, to_ms: int | None = None
     ) -> rest.Annotations:
-        """Return a topic's problems, changes, scaling windows and periods without autoscaling.
+        """Return a topic's problems, changes, moves, scaling windows and periods without autoscaling.
 
         Args:
             topic: The topic name.

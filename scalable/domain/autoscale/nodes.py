@@ -64,7 +64,9 @@ def propose_node_splits(context: EvaluationContext) -> list[Proposal]:
     if not (heavy and nodes):
         return []
 
-    placement = place_segments(context.active, nodes, seed=context.snapshot.incarnation)
+    placement = place_segments(
+        context.active, nodes, seed=context.snapshot.incarnation, leader=context.snapshot.leader_url
+    )
     full_nodes = {url for url, node in nodes.items() if (node.load_ratio or 0) >= FULL_LOAD_RATIO}
     hot = [segment for segment in heavy if placement[segment.segment_id] in full_nodes]
     if not hot:
@@ -203,7 +205,12 @@ def _predict_shares(context: EvaluationContext, splits: Sequence[Split]) -> Mapp
             segments[child_id] = Segment(child_id, child)
             shares[child_id] = share * estimate_share(child, hashes, heat)
 
-    placement = place_segments(segments.values(), context.snapshot.nodes, seed=context.snapshot.incarnation)
+    placement = place_segments(
+        segments.values(),
+        context.snapshot.nodes,
+        seed=context.snapshot.incarnation,
+        leader=context.snapshot.leader_url,
+    )
     return _add_by_node(shares, placement)
 
 

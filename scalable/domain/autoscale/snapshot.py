@@ -47,6 +47,7 @@ class Snapshot:
         settled: The sealed segments that remain only for delayed or unfinished jobs. They add no merge depth.
         nodes: The live nodes by URL. Without them, no segment splits for its share of a node.
         incarnation: The seed of the topic's placement on those nodes.
+        leader_url: The topic's leader, which that placement favours.
     """
 
     layout: Layout
@@ -73,6 +74,7 @@ class Snapshot:
     settled: frozenset[int] = frozenset()
     nodes: Mapping[str, NodeLoad] = field(default_factory=dict)
     incarnation: int = 0
+    leader_url: str | None = None
 
 
 class EvaluationContext:

@@ -53,6 +53,23 @@ class NodeNotFound(NotFound):
     node_id: str
 
 
+class MoveRefused(Conflict):
+    code = "move_refused"
+    message_template = "Topic {topic} cannot move: {problem}."
+    hint_template = "Retry when that has changed, or choose another node or topic."
+    topic: str
+    problem: str
+
+
+class TopicMoved(TemporaryFailure):
+    """A node logs this when it closes a producer or consumer of Pulsar's clients."""
+
+    code = "topic_moved"
+    message_template = "Topic {topic} has moved to another node."
+    hint_template = "The client reconnects by itself."
+    topic: str
+
+
 class NotLeader(ScalableError):
     """If `url` is empty, a client retries with backoff."""
 

@@ -27,8 +27,9 @@ BEGIN
         is_locked := true;
     END LOOP;
 
+    -- A locked node is being deleted. Waiting for that could deadlock, because the deletion updates leases.
     SELECT id, url INTO leader_id, leader_url FROM scalable_node
-    WHERE id = p_node_id AND heartbeat_at >= clock_timestamp() - timeout;
+    WHERE id = p_node_id AND heartbeat_at >= clock_timestamp() - timeout FOR KEY SHARE SKIP LOCKED;
     IF FOUND THEN
         INSERT INTO scalable_controllerlease AS l (topic_id, node_id, term, acquired_at)
         VALUES (p_topic_id, p_node_id, 1, clock_timestamp())

@@ -13,7 +13,7 @@ from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.autoscale.snapshot import NodeLoad
 from scalable.domain.load import LoadCoverage, LoadRecord, RecentLoad, stale_after_seconds
 from scalable.domain.segments import Segment
-from scalable.metadata import attached, autoscale, load, operations, segments, stats
+from scalable.metadata import attached, autoscale, controller, load, operations, segments, stats
 from scalable.metadata.autoscale import ConsumerCounts
 from scalable.metadata.clock import to_datetime
 from scalable.metadata.topics import TopicRecord
@@ -67,6 +67,7 @@ class _BatchData:
     attachments: Mapping[int, Attachment]
     settled: Mapping[int, frozenset[int]]
     nodes: Mapping[str, NodeLoad]
+    leader_urls: Mapping[int, str]
 
 
 def _policies(topics: Collection[TopicRecord], on_error: ErrorHandler) -> dict[int, AutoScalePolicy]:
@@ -113,6 +114,7 @@ def _read_batch(
             if _is_deep(topic, policies[topic.incarnation])
         },
         nodes=_read_nodes() if needs_nodes else {},
+        leader_urls=controller.read_leader_urls(incarnations) if needs_nodes else {},
     )
 
 
@@ -179,6 +181,7 @@ def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_m
         merged_for_ms=data.merged_for_ms.get(incarnation, {}),
         settled=data.settled.get(incarnation, frozenset()),
         nodes=data.nodes,
+        leader_url=data.leader_urls.get(incarnation),
         incarnation=incarnation,
     )
 

@@ -390,19 +390,21 @@ def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, 
 # Every node computes the same placement.
 
 
-def current_placement(topic: TopicRecord, urls: frozenset[str] | None = None) -> Mapping[int, str]:
-    """Return the URL of the node from which to read each segment, by segment id.
-
-    The result is empty if no node is alive. A caller that knows the live nodes' `urls` saves a query.
-    """
-    if urls is None:
-        urls = controller.live_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
-    return place_segments(topic.layout.segments.values(), urls, seed=topic.incarnation)
+def current_placement(topic: TopicRecord) -> Mapping[int, str]:
+    """Return the URL of the node from which to read each segment, or nothing if no node is alive."""
+    timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    urls = controller.live_urls(timeout_seconds=timeout_seconds)
+    leader_url = None
+    if len(urls) > 1:
+        leader_url = controller.read_lease(topic.incarnation, timeout_seconds=timeout_seconds).url
+    return place_segments(topic.layout.segments.values(), urls, seed=topic.incarnation, leader=leader_url)
 
 
 def read_placement(
     *, incarnation: int, node_urls: frozenset[str], segment_ids: frozenset[int]
 ) -> Mapping[int, str]:
-    """Place these segments and the active ones on these nodes."""
+    """Place these segments and the active ones on these nodes. Only the topic's leader may call this."""
     layout = subscriptions.read_layout(incarnation, segment_ids, with_active=True)
-    return place_segments(layout.segments.values(), node_urls, seed=incarnation)
+    return place_segments(
+        layout.segments.values(), node_urls, seed=incarnation, leader=settings.SCALABLE_NODE_URL
+    )

@@ -34,11 +34,12 @@ from scalable.domain.errors import (
     SessionSuperseded,
     SubscriptionNotExclusive,
 )
+from scalable.domain.moves import Candidate, choose_leader
 from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.usage import NodeUsage
-from scalable.metadata import autoscale, controller, subscriptions
+from scalable.metadata import autoscale, controller, moves, subscriptions
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
@@ -133,18 +134,32 @@ def remove_node(*, node_id: uuid.UUID) -> None:
     events.publish(events.NodeStopped())
 
 
+def list_candidates() -> list[Candidate]:
+    """Return the live nodes. One that is halfway from a due heartbeat to its timeout may have died."""
+    timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    late_seconds = (settings.SCALABLE_NODE_HEARTBEAT_SECONDS + timeout_seconds) / 2
+    return moves.list_candidates(timeout_seconds=timeout_seconds, late_seconds=late_seconds)
+
+
 @replayable
 def acquire_leadership(*, name: TopicName, node_id: uuid.UUID) -> Leadership:
-    """Return the topic's leader. The calling node takes over if there is no live leader.
+    """Return the topic's leader to a node. If there is no live leader, the topic's home takes over.
 
     Raises TopicNotFound or NoLeader.
     """
-    incarnation, lease, revision = controller.acquire_lease(
-        name, node_id=node_id, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
-    )
+    timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    incarnation, lease = controller.find_live_lease(name, timeout_seconds=timeout_seconds)
+
+    revision = None
+    if not lease.alive:
+        leader_id = choose_leader(list_candidates(), incarnation, asking_id=node_id)
+        incarnation, lease, revision = controller.acquire_lease(
+            name, node_id=leader_id, timeout_seconds=timeout_seconds
+        )
+
     if not lease.alive:
         subscriptions.get_incarnation(name)  # If the topic has just been deleted, report that instead.
-        # This node's own heartbeat has expired. It can lead again after the next one.
+        # The chosen node has just stopped, or this node's own heartbeat has expired.
         raise NoLeader(topic=str(name))
 
     if revision is not None:  # The topic has a new leader.
@@ -165,11 +180,26 @@ def find_leader(*, name: TopicName) -> LeaderNode | None:
     return LeaderNode(lease.node_id, lease.url)
 
 
-def orphaned_topics() -> list[TopicName]:
-    """Return a batch of topics that have consumers but no live leader to expire their sessions."""
+def orphaned_topics(*, node_id: uuid.UUID, attended: Collection[int]) -> list[TopicName]:
+    """Return a batch of topics that have consumers, but no leader that would expire their sessions.
+
+    That includes the topics that were given to this node, and are not yet among its `attended` incarnations.
+    """
     return controller.orphaned_topics(
-        timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS, limit=ORPHANED_LIMIT
+        node_id, attended, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS, limit=ORPHANED_LIMIT
     )
+
+
+@replayable
+def read_overlap_seconds(*, incarnation: int) -> float:
+    """Return how much longer a former leader that has not noticed a move can grant leases to consumers.
+
+    A leader stops when the last heartbeat before its last check of the term has expired.
+    """
+    since_move_seconds = moves.read_seconds_since_move(incarnation)
+    if since_move_seconds is None:
+        return 0.0
+    return max(0.0, float(settings.SCALABLE_NODE_TIMEOUT_SECONDS) - since_move_seconds)
 
 
 # Consumer sessions
@@ -376,11 +406,26 @@ def remove_consumers(
     """
     with transaction.atomic():
         require_leader(leader)
-        locked = subscriptions.lock(subscription_id)
-        if subscriptions.remove_consumers(subscription_id, consumers):
-            pending.release_consumers(locked, consumers, vanished=vanished)
-            reconcile_locked(locked)
-            _request_evaluation(locked.incarnation)
+        _remove_locked(subscriptions.lock(subscription_id), consumers, vanished=vanished)
+
+
+@transaction.atomic
+def remove_classic_consumer(*, subscription_id: int, session: ConsumerSession) -> None:
+    """Unregister a classic consumer from a node that is no longer the leader. Raises SubscriptionNotFound.
+
+    Such a consumer never reconnects with the same session id, so the id fences this write instead of a term.
+    """
+    locked = subscriptions.lock(subscription_id)
+    registered_ids = subscriptions.session_ids(subscription_id, [session.consumer])
+    if registered_ids.get(session.consumer) == session.session_id:
+        _remove_locked(locked, [session.consumer], vanished=False)
+
+
+def _remove_locked(locked: SubscriptionRecord, consumers: Collection[str], *, vanished: bool) -> None:
+    if subscriptions.remove_consumers(locked.subscription_id, consumers):
+        pending.release_consumers(locked, consumers, vanished=vanished)
+        reconcile_locked(locked)
+        _request_evaluation(locked.incarnation)
 
 
 @transaction.atomic

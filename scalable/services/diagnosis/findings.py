@@ -193,7 +193,10 @@ def _find_node_overloads(policies: Mapping[int, AutoScalePolicy], now_ms: int) -
         proposal = proposals[0]
         margin = proposal.margin
         segment_id = margin.segment_ids[0]
-        node_url = place_segments(snapshot.layout.active, snapshot.nodes, seed=incarnation)[segment_id]
+        placement = place_segments(
+            snapshot.layout.active, snapshot.nodes, seed=incarnation, leader=snapshot.leader_url
+        )
+        node_url = placement[segment_id]
 
         explanation = decisions[incarnation].explanation if incarnation in decisions else {}
         obstacle = _find_node_obstacle(proposal, snapshot.policy, explanation)

@@ -10,6 +10,7 @@ from scalable.domain.attached import RemoteStats, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.segments import place_segments
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.backlog import NO_BLOCKERS
 from scalable.domain.subscriptions.key_ranges import count_spare_divisions
@@ -21,7 +22,7 @@ from scalable.metadata.controller import ControllerLeaseRecord
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
-from scalable.services.controller.assignment import Membership, current_placement, membership
+from scalable.services.controller.assignment import Membership, membership
 from scalable.services.limits import count_free_cursors
 from scalable.services.load import TopicLoads, load_known
 from scalable.services.policies import resolve_auto_scale_policy
@@ -144,7 +145,12 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         loads=TopicLoads(results[load.ACTIVE_LOADS], watermark_ms, is_known),
         sizes=sizes,
         storage_bytes=sum(sizes.values()),
-        node_urls=current_placement(topic, results[controller.LIVE_URLS]),
+        node_urls=place_segments(
+            topic.layout.segments.values(),
+            results[controller.LIVE_URLS],
+            seed=topic.incarnation,
+            leader=lease.url,
+        ),
         last_sequences={
             producer.name: producer.last_sequence for producer in results[storage_stats.PRODUCERS]
         },

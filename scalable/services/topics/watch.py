@@ -184,7 +184,9 @@ def place_active_segments(*, incarnation: int) -> dict[int, str]:
     with suppress(TopicNotFound):
         if head := _read_head(incarnation, since_epoch=AFTER_ALL_EPOCHS):
             layout = subscriptions.read_layout(incarnation, (), with_active=True)
-            return place_segments(layout.active, _node_urls(head), seed=incarnation)
+            return place_segments(
+                layout.active, _node_urls(head), seed=incarnation, leader=head.controller_url
+            )
     return {}
 
 
@@ -259,7 +261,7 @@ def _read_whole(incarnation: int) -> Topology | None:
     head = _read_head(incarnation, since_epoch=BEFORE_ALL_EPOCHS)
     if head is None:
         return None
-    return _state(incarnation, head, _frames(incarnation, head.segments, _node_urls(head)))
+    return _state(incarnation, head, _frames(incarnation, head))
 
 
 def _read_changes(known: Topology) -> Topology | None:
@@ -267,12 +269,14 @@ def _read_changes(known: Topology) -> Topology | None:
     head = _read_head(known.incarnation, since_epoch=known.epoch)
     if head is None or _node_urls(head) != known.node_urls:
         return None
+    if head.controller_url != known.controller_url and len(known.node_urls) > 1:  # Segments follow it.
+        return None
     if head.epoch == known.epoch:
         return _state(known.incarnation, head, known.segments)
     if len(known.node_urls) > 1:  # A new segment can move the others to another node.
         return None
 
-    segments = {**known.segments, **_frames(known.incarnation, head.segments, known.node_urls)}
+    segments = {**known.segments, **_frames(known.incarnation, head)}
     was_pruned = len(segments) != head.segment_count
     return None if was_pruned else _state(known.incarnation, head, segments)
 
@@ -295,12 +299,13 @@ def _node_urls(head: TopicHead) -> frozenset[str]:
     return frozenset([*head.node_urls, settings.SCALABLE_NODE_URL])
 
 
-def _frames(incarnation: int, segments: list[Segment], node_urls: frozenset[str]) -> dict[int, SegmentFrame]:
+def _frames(incarnation: int, head: TopicHead) -> dict[int, SegmentFrame]:
     """Name the node that serves each segment's stream reads, so that producers can write there."""
-    urls = place_segments([segment for segment in segments if segment.is_active], node_urls, seed=incarnation)
+    active = [segment for segment in head.segments if segment.is_active]
+    urls = place_segments(active, _node_urls(head), seed=incarnation, leader=head.controller_url)
     return {
         segment.segment_id: segment_frame(segment, node_url=urls.get(segment.segment_id, ""))
-        for segment in segments
+        for segment in head.segments
     }
 
 

@@ -13,8 +13,10 @@ from launch.ports import free_port
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, ConnectionLost, ServiceAddress
 from scalable.domain.errors import TopicExists
 from tests.support.client.proxy import TcpProxy
+from tests.support.leaders import make_leader
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync
 
 TOPIC = "topic://public/default/several"
 
@@ -59,6 +61,7 @@ def nodes(processes: ProcessFactory) -> list[LiveNode]:
     started = [processes.node(**QUICK_FAILOVER), processes.node(**QUICK_FAILOVER)]
     with Admin(started[0].url, started[0].admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
+    make_leader(started[0].url, TOPIC)
     return started
 
 
@@ -146,6 +149,7 @@ async def test_leave_is_repeated_at_new_leader(processes: ProcessFactory, end: s
     urls, token = [leader.url, other.url], leader.admin_token
     with Admin(leader.url, token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
+    await run_sync(make_leader, leader.url, TOPIC)
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="stays") as stays:
         leaves = AsyncStreamConsumer(urls, TOPIC, "s", token, name="leaves")
         await leaves.start()
@@ -252,6 +256,7 @@ async def test_consumer_continues_without_leader(processes: ProcessFactory) -> N
     other = processes.node(**{**QUICK_FAILOVER, "SCALABLE_NODE_TIMEOUT_SECONDS": "3600"})
     with Admin(leader.url, leader.admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=2)
+    await run_sync(make_leader, leader.url, TOPIC)
     urls, token = [leader.url, other.url], leader.admin_token
     async with AsyncStreamConsumer(urls, TOPIC, "s", token, name="a") as consumer:
         async with AsyncProducer(other.url, TOPIC, token) as producer:

@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.leaders import make_leader
 from tests.support.processes import LiveNode, ProcessFactory
-from tests.support.ws.peers import rest
+from tests.support.ws.peers import rest, run_sync
 from tests.support.ws.stream_members import member
 
 TOPIC = "public/default/orders"
@@ -25,6 +26,7 @@ async def test_non_leader_forwards_to_leader(
 ) -> None:
     other = processes.node()
     rest(live_node, "PUT", TOPIC)
+    await run_sync(make_leader, live_node.url)
     async with member(live_node, "a"):
         assert consumers(live_node, endpoint) == [("a", "CONNECTED")]
         assert consumers(other, endpoint) == [("a", "CONNECTED")]
@@ -35,6 +37,7 @@ async def test_node_responds_itself_if_leader_is_unreachable(
 ) -> None:
     other = processes.node()
     rest(live_node, "PUT", TOPIC)
+    await run_sync(make_leader, live_node.url)
     async with member(live_node, "a"):
         pass
     live_node.process.kill_group()

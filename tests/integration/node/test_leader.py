@@ -16,6 +16,7 @@ from scalable.node.executor import ServiceExecutor
 from scalable.node.leader import RETURN_SECONDS, SessionState, SessionTracker
 from scalable.services.controller import sessions as controller
 from scalable.services.topics import lifecycle as topics
+from tests.support.leaders import move_to, register_node
 from tests.support.services.consumer_group import Group, elect_leader, new_node
 from tests.support.topology import ACTOR, make_topic
 
@@ -94,6 +95,23 @@ async def test_failed_leave_expires_after_grace(node: Node, group: Group) -> Non
     await node.tracker.sweep(node_id=node_id)
     assert await consumers(node, group) == ["a"]
     node.now = GRACE_SECONDS
+    await node.tracker.sweep(node_id=node_id)
+    assert await consumers(node, group) == []
+
+
+async def test_new_leader_outwaits_the_leases_of_one_that_has_not_noticed_a_move(
+    node: Node, group: Group, settings: Settings
+) -> None:
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = 600
+    node_id = await node.executor.call(register_node, "http://new")
+    await node.executor.call(move_to, "http://new", group.topic.name)
+    await node.tracker.sweep(node_id=node_id)
+
+    node.now = 500 + GRACE_SECONDS
+    await node.tracker.sweep(node_id=node_id)
+    assert await consumers(node, group) == ["a"]
+
+    node.now = 600 + GRACE_SECONDS
     await node.tracker.sweep(node_id=node_id)
     assert await consumers(node, group) == []
 

@@ -4,11 +4,13 @@ import uuid
 from collections.abc import Sequence
 from typing import Literal
 
+from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.metadata import subscriptions, topics
+from scalable.metadata.controller import acquire_lease
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import assignment
 from scalable.services.controller import sessions as controller
@@ -34,9 +36,11 @@ def new_node() -> uuid.UUID:
 def elect_leader(topic: TopicRecord, node_id: uuid.UUID | None = None) -> Leader:
     """Make a node the topic's leader. A new node is registered by default."""
     node_id = node_id or new_node()
-    leadership = controller.acquire_leadership(name=topic.name, node_id=node_id)
-    assert leadership.is_local
-    return Leader(node_id, leadership.term, topic.name, topic.incarnation)
+    _, lease, _ = acquire_lease(
+        topic.name, node_id=node_id, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
+    )
+    assert lease.node_id == node_id
+    return Leader(node_id, lease.term, topic.name, topic.incarnation)
 
 
 class Group:

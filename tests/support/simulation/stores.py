@@ -64,6 +64,7 @@ class MemoryStore:
             (controller, "lock_lease", lambda: None),
             (sessions, "lost_leaderships", {}),
             (sessions, "orphaned_topics", []),
+            (sessions, "read_overlap_seconds", 0.0),
             (limits, "check_client", None),
             (autoscale, "schedule", None),
             (reconcile, "count_free_cursors", maxsize),

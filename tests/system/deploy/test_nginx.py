@@ -16,6 +16,7 @@ from launch.ports import free_port
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.wire.transport import client_context
 from tests.support.certificates import LOCAL, Authority
+from tests.support.leaders import make_leader
 from tests.support.processes import ProcessFactory, token
 from tests.system.deploy.programs import read_configuration, start_nginx
 
@@ -69,6 +70,7 @@ def test_clients_work_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> Non
     leader, other, secret = serve("/mq"), serve("/apps/second"), token("admin")
     with Admin(other, secret) as admin:
         admin.create_topic(TOPIC)
+        make_leader(leader, TOPIC)
         with (
             StreamConsumer(leader, TOPIC, "first", secret) as first,
             StreamConsumer(other, TOPIC, "redirected", secret) as redirected,

@@ -21,7 +21,7 @@ from scalable.api.binary.names import Target
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.commit_order import LogWindow
-from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError
+from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError, TopicMoved
 from scalable.domain.names import segment_suffix
 from scalable.metadata.presence import NO_SUBSCRIPTION
 from scalable.node.limits import SegmentConnection
@@ -253,6 +253,11 @@ class Consumer(Lifetime):
             self.connection.log(f"Closing the consumer {self.name} ({self.topic})", client_error)
             self.error = client_error
             self._closing = asyncio.create_task(self._close())
+
+    def follow_move(self) -> None:
+        """Store the last acknowledgements, and make the client subscribe on the topic's new node."""
+        if self.is_active:
+            self.fail(TopicMoved(topic=str(self.topic)))
 
     async def close(self) -> None:
         """Close without telling the client. Never call this from one of the consumer's own tasks."""

@@ -184,6 +184,11 @@ class Reader(CommitOrderConsumer):
         await self.announce(incarnation)
         self.start_reading()
 
+    def follow_move(self) -> None:
+        # A client without a position would ask for the latest message again, and miss those in between.
+        if self._acknowledged is not None:
+            super().follow_move()
+
     def keep_position(self, offsets: Mapping[int, int]) -> None:
         """Make the next consumer with this id start at these offsets."""
         table = self.connection.table(SoughtPosition)

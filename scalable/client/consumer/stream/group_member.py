@@ -77,6 +77,7 @@ from scalable.domain.errors import (
     SegmentNotOwned,
     SessionSuperseded,
     SubscriptionNotFound,
+    TermSuperseded,
     TopicDeleted,
     TopicNotFound,
 )
@@ -499,7 +500,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
         # A release can race with a reassignment, and the next connection looks for the leader again.
         is_expected = isinstance(
-            error, GenerationSuperseded | SegmentNotOwned | NotLeader | LeaderUnreachable
+            error, GenerationSuperseded | SegmentNotOwned | NotLeader | LeaderUnreachable | TermSuperseded
         )
         logger.log(logging.DEBUG if is_expected else logging.WARNING, "consumer %s: %s", self.name, error)
 

@@ -34,6 +34,7 @@ from tests.support.classic import (
     send,
     wait_for_backlog,
 )
+from tests.support.leaders import make_leader
 from tests.support.processes import QUICK_FAILOVER, LiveNode, ProcessFactory
 from tests.support.services import transactional_writes
 from tests.support.services.aged_topics import split
@@ -367,6 +368,7 @@ def test_consumers_continue_on_the_next_leader(processes: ProcessFactory) -> Non
     short_claims = {"SCALABLE_QUEUE_ACK_TIMEOUT_SECONDS": "3"}
     leader, other = (processes.node(**QUICK_FAILOVER, **short_claims) for _ in range(2))
     topic = make_topic()
+    make_leader(leader.url, topic.name)
     with connect(leader) as first:
         send(first, topic, range(50))
     with connect(leader, other) as client:

@@ -14,6 +14,7 @@ from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.commands import ConsumerType, InitialPosition, SubType
 from scalable.services.subscriptions.lifecycle import create_subscription
+from tests.support.leaders import make_leader
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.services.subscriptions import divide
 from tests.support.topology import make_topic
@@ -376,6 +377,7 @@ def test_disconnected_group_members_lose_their_segments_after_the_grace_period(
 def test_handover_waits_for_a_segment_consumer_on_another_node(processes: ProcessFactory) -> None:
     leader, other = (processes.node(SCALABLE_NODE_TIMEOUT_SECONDS="600") for _ in range(2))
     topic = make_topic("orders", segments=2)
+    make_leader(leader.url)
     create_stream(topic)
     for segment_id in (0, 1):
         publish(topic, 1, 1, segment_id=segment_id)
@@ -384,7 +386,7 @@ def test_handover_waits_for_a_segment_consumer_on_another_node(processes: Proces
         V5Client(other.binary_url, topic) as a_segments,
         V5Client(leader.binary_url, topic, "b") as b,
     ):
-        for client in (a, a_segments):  # The first lookup elects the leader.
+        for client in (a, a_segments):
             client.send(commands.ScalableTopicLookup(session_id=1, topic=str(topic.name)))
             assert client.take(commands.ScalableTopicUpdate).dag.controller_broker_url == leader.binary_url
         a.join()

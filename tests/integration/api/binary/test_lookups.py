@@ -317,5 +317,5 @@ def test_every_node_names_the_same_leader_and_placement(processes: ProcessFactor
             answers.append((leader.broker_service_url, dag.controller_broker_url, placement))
 
     assert answers[0] == answers[1]
-    assert answers[0][:2] == (nodes[0].binary_url,) * 2
+    assert answers[0][0] == answers[0][1]
     assert set(answers[0][2].values()) == {node.binary_url for node in nodes}

@@ -5,6 +5,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import cycle
 from typing import Any
 
 import httpx
@@ -18,6 +19,7 @@ from scalable.services.topics.lifecycle import TopicRecord
 from scalable.wire.frames import Assignment, ErrorFrame, Register, Welcome
 from tests.support import plain_http
 from tests.support.client.proxy import TcpProxy
+from tests.support.leaders import make_leader
 from tests.support.processes import LiveNode, ProcessFactory, paused
 from tests.support.topology import make_topic
 from tests.support.waiting import eventually, wait_until
@@ -75,6 +77,7 @@ async def test_any_node_reports_liveness_and_leadership(
     processes: ProcessFactory, topic: TopicRecord
 ) -> None:
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
+    await run_sync(make_leader, first.url)
     async with member(first, "a"):
         for via in (first, second):
             reported = await list_nodes(via)
@@ -87,6 +90,7 @@ async def test_any_node_reports_liveness_and_leadership(
 
 async def test_topics_fail_over_when_leader_is_killed(processes: ProcessFactory, topic: TopicRecord) -> None:
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
+    await run_sync(make_leader, first.url)
     async with member(first, "a"):
         first.process.send_signal(signal.SIGKILL)
     await eventually(lambda: is_led_by(second, topic))
@@ -110,6 +114,7 @@ def test_unknown_node_and_invalid_page_are_rejected(live_node: LiveNode) -> None
 async def test_paused_leader_steps_down(processes: ProcessFactory, topic: TopicRecord) -> None:
     """The session is idle, so the node must detect the lost lease itself."""
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
+    await run_sync(make_leader, first.url)
     async with member(first, "a") as old, watching(first, topic.name) as watcher:
         await watcher.until(lambda topology: topology.controller_url == first.url)
         with paused(first):
@@ -129,6 +134,8 @@ async def test_leader_paused_during_split_is_fenced(processes: ProcessFactory, t
     other = await run_sync(make_topic, "returns", segments=1)
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
     both = {str(topic.name), str(other.name)}
+    await run_sync(make_leader, first.url)
+    await run_sync(make_leader, first.url, other.name)
     async with member(first, "a") as old, watching(first, topic.name) as watcher:
         async with socket(first, f"controller/{other.name.path}/s", consumer="a") as other_peer:
             await other_peer.expect(Welcome)
@@ -161,6 +168,7 @@ async def test_leader_steps_down_after_losing_database(
         through_relay = service_environment["DATABASE_URL"].replace(host, proxy.url.removeprefix("http://"))
         first = await asyncio.to_thread(processes.node, **{**LONG_GRACE, "DATABASE_URL": through_relay})
         second = await asyncio.to_thread(processes.node, **LONG_GRACE)
+        await run_sync(make_leader, first.url)
         async with member(first, "a") as old:
             proxy.pause_responses()
             await eventually(lambda: is_led_by(second, topic))
@@ -271,7 +279,7 @@ def test_no_redirect_loop_without_a_leader(processes: ProcessFactory, topic: Top
                 timeout=25,
             )
             assert response.status_code == 202, "layout changes need no leader"
-    asyncio.run(_can_register(nodes[1]))
+    asyncio.run(_can_register(nodes))
 
 
 async def _assert_no_leader(node: LiveNode) -> None:
@@ -283,9 +291,11 @@ async def _assert_no_leader(node: LiveNode) -> None:
         assert await peer.close_code() == 4503
 
 
-async def _can_register(node: LiveNode) -> None:
+async def _can_register(nodes: list[LiveNode]) -> None:
+    turns = cycle(nodes)
+
     async def registers() -> bool:
-        async with socket(node, CONTROL, consumer="a") as peer:
+        async with socket(next(turns), CONTROL, consumer="a") as peer:
             await peer.expect(Welcome)
             await peer.send(Register())
             return not isinstance(await peer.receive(), ErrorFrame)

@@ -23,6 +23,7 @@ from scalable.wire.frames import (
     Welcome,
     encode,
 )
+from tests.support.leaders import make_leader
 from tests.support.processes import paused
 from tests.support.topology import make_topic
 from tests.support.waiting import eventually
@@ -281,6 +282,7 @@ async def registered(topic: TopicRecord) -> list[subscription_metadata.Registrat
 
 async def test_non_leader_redirects_to_leader(processes: ProcessFactory, topic: TopicRecord) -> None:
     first, second = processes.node(**LONG_GRACE), processes.node(**LONG_GRACE)
+    await run_sync(make_leader, first.url)
     async with member(first, "a"), socket(second, CONTROL, consumer="b") as elsewhere:
         await elsewhere.expect(Welcome)
         await elsewhere.send(Register())
@@ -323,6 +325,7 @@ async def leads(node: LiveNode, topic: TopicRecord) -> bool:
 async def test_paused_leader_is_fenced(processes: ProcessFactory, topic: TopicRecord) -> None:
     timing = {"SCALABLE_SESSION_GRACE_SECONDS": "600", **QUICK_FAILOVER}
     first, second = processes.node(**timing), processes.node(**timing)
+    await run_sync(make_leader, first.url)
     async with member(first, "a") as old:
         with paused(first):
             await eventually(lambda: leads(second, topic))

@@ -23,6 +23,7 @@ from scalable.wire.frames import (
     Snapshot,
     TopicDeletedFrame,
 )
+from tests.support.leaders import make_leader
 from tests.support.ws.peers import raw_socket, run_sync, wait_until_subscribed
 from tests.support.ws.topic_watcher import (
     ACTOR,
@@ -76,7 +77,7 @@ async def test_leader_changes_are_sent(live_node: LiveNode) -> None:
     async with watching(live_node, NAME) as watcher:
         assert watcher.topology.controller_url is None
         await run_sync(controller.heartbeat_node, node_id=leader, url="https://leader.example:8443")
-        await run_sync(controller.acquire_leadership, name=NAME, node_id=leader)
+        await run_sync(make_leader, "https://leader.example:8443", NAME)
         topology = await watcher.until(lambda topology: topology.controller_url is not None)
         assert topology.controller_url == topology.controller_url_tls == "https://leader.example:8443"
         assert topology.term == 1

@@ -20,8 +20,10 @@ from scalable.domain.names import SegmentName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from tests.support.client.proxy import TcpProxy, crashing
 from tests.support.client.streams import fill
+from tests.support.leaders import make_leader
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
+from tests.support.ws.peers import run_sync
 
 
 def member(
@@ -244,6 +246,7 @@ async def test_finished_segment_stays_finished_after_leader_failover(
 ) -> None:
     quick = {"SCALABLE_NODE_TIMEOUT_SECONDS": "2", "SCALABLE_NODE_HEARTBEAT_SECONDS": "0.5"}
     first, second = processes.node(**quick), processes.node(**quick)
+    await run_sync(make_leader, first.url, topic)
     await fill(first, topic, 0, 10)
     consumer = AsyncCheckpointConsumer(
         [first.url, second.url], topic, first.admin_token, group="group", name="a"

@@ -51,7 +51,7 @@ def segments_by_node(admin: Admin) -> Counter[str | None]:
 
 @pytest.mark.slow
 async def test_reads_follow_nodes_that_join_stop_and_die(processes: ProcessFactory) -> None:
-    leader = processes.node(**SETTINGS)
+    leader = processes.node(**SETTINGS, SCALABLE_AUTO_MOVE_TOPICS="false")
     with Admin(leader.url, leader.admin_token) as admin:
         admin.create_topic(TOPIC, initial_segments=16)
         async with (

@@ -32,16 +32,15 @@ from scalable.client import (
     Unauthenticated,
     connection,
 )
-from scalable.domain.names import TopicName
 from scalable.models import Node
 from scalable.node.forwarding import FORWARDED_HEADER
 from scalable.services.access.relays import VALID_SECONDS, ForwardedIdentity, sign
-from scalable.services.controller.sessions import acquire_leadership
 from scalable.wire.frames import PROTOCOL_VERSION
 from tests.support.certificates import LOCAL, Authority
 from tests.support.client.private_network import Fault, LoadBalancer, PrivateLink, hide_private_host
 from tests.support.client.scripted_node import server_url
 from tests.support.client.streams import fill, read
+from tests.support.leaders import make_leader, move_to
 from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode, ProcessFactory, token
 from tests.support.waiting import TIMEOUT_SECONDS, eventually
@@ -74,12 +73,12 @@ async def find_node_id(url: str) -> uuid.UUID:
 async def create_topic(admin: AsyncAdmin, leader_url: str) -> None:
     await admin.create_topic(TOPIC, initial_segments=2)
     await admin.grant_on_topic(TOPIC, "reader", ["consume"])
-    leader_id = await find_node_id(leader_url)
-    await run_sync(lambda: acquire_leadership(name=TopicName(*TOPIC.split("/")), node_id=leader_id))
+    await run_sync(make_leader, leader_url, TOPIC)
 
 
 @asynccontextmanager
 async def start_cluster(processes: ProcessFactory, **settings: str) -> AsyncIterator[Cluster]:
+    settings["SCALABLE_AUTO_MOVE_TOPICS"] = "false"
     async with PrivateLink() as link:
         leader = processes.node(SCALABLE_NODE_URL=link.private_url, **settings)
         link.target_url = leader.url
@@ -167,7 +166,7 @@ async def test_load_balancer_may_pick_any_node(cluster: Cluster) -> None:
         assert len(cluster.link.identities) == 1
 
 
-async def test_consumer_continues_after_a_lost_link_and_a_new_leader(cluster: Cluster) -> None:
+async def test_consumer_continues_after_a_lost_link_moves_and_a_new_leader(cluster: Cluster) -> None:
     with hide_private_host("refused"):
         async with AsyncStreamConsumer(cluster.relay.url, TOPIC, "s", READER) as consumer:
             await fill(cluster.relay, TOPIC, 0, 10, keys=1)
@@ -175,6 +174,12 @@ async def test_consumer_continues_after_a_lost_link_and_a_new_leader(cluster: Cl
 
             cluster.link.cut()
             await eventually(lambda: len(cluster.link.identities) == 2, "a new relay")
+
+            await run_sync(move_to, cluster.relay.url)
+            await cluster.wait_until_both_sides_close()
+            await run_sync(move_to, cluster.link.private_url)
+            await eventually(lambda: read_metric(cluster.leader, CONTROLLERS) == 1, "the relay to return")
+
             await asyncio.to_thread(cluster.leader.process.stop)
             await fill(cluster.relay, TOPIC, 10, 20, keys=1)
             received += await read(consumer, 15)

@@ -16,7 +16,7 @@ from tests.support.topology import make_topic, topic_name
 pytestmark = [pytest.mark.core, pytest.mark.django_db]
 
 
-def test_first_node_becomes_leader() -> None:
+def test_all_nodes_learn_of_the_same_leader() -> None:
     topic, first, second = make_topic(), new_node(), new_node()
     mine = controller.acquire_leadership(name=topic.name, node_id=first)
     theirs = controller.acquire_leadership(name=topic.name, node_id=second)
@@ -112,7 +112,7 @@ def test_only_topics_with_consumers_are_orphaned(settings: Settings) -> None:
     group.join("a")
     expire_heartbeat(group.leader.node_id, settings)
     expire_heartbeat(elect_leader(idle).node_id, settings)
-    assert controller.orphaned_topics() == [consumed.name]
+    assert controller.orphaned_topics(node_id=new_node(), attended=()) == [consumed.name]
 
 
 def expire_heartbeat(node_id: uuid.UUID, settings: Settings) -> None:

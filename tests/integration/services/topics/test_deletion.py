@@ -20,6 +20,7 @@ from scalable.domain.errors import (
     ScalableError,
     TopicNotFound,
 )
+from scalable.domain.moves import MoveReason
 from scalable.domain.names import TopicName
 from scalable.domain.producers import AccessMode, Applicant
 from scalable.domain.replication import Coverage, GapCause
@@ -27,7 +28,7 @@ from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pending import PendingKey
 from scalable.domain.timelines import LostRange
-from scalable.metadata import losses, retention, stats, stats_schedule
+from scalable.metadata import losses, moves, retention, stats, stats_schedule
 from scalable.metadata.pending import raise_floor, write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
@@ -101,6 +102,7 @@ def make(name: str, namespace: str = "default") -> TopicRecord:
 def populate(topic: TopicRecord, node_id: Any) -> None:
     """Create rows for the topic in every table that can refer to one."""
     leader = elect_leader(topic, node_id)
+    moves.insert(topic.incarnation, term=1, source_url="a", target_url="b", reason=MoveReason.SHED, detail="")
     sources.bind(topic.incarnation, "peer", role="peer", installation_ids=[])
     name = topic.name
     grants.grant(

@@ -27,6 +27,7 @@ from scalable.wire.frames import (
     Welcome,
 )
 from scalable.wire.records.batch import decode_batch
+from tests.support.leaders import make_leader
 from tests.support.storage import get_backlog
 from tests.support.topology import ACTOR, drive, make_topic
 from tests.support.waiting import eventually, wait_until
@@ -126,6 +127,7 @@ async def test_append_notifies_all_nodes(processes: ProcessFactory) -> None:
     quiet = {"SCALABLE_WATCH_RESYNC_SECONDS": "600"}
     near, far = processes.node(**quiet), processes.node(**quiet)
     topic = await run_sync(make_topic, "orders", segments=1)
+    await run_sync(make_leader, near.url)
     async with (
         member(near, "a") as a,
         reader(near, "a") as here,
@@ -172,6 +174,7 @@ async def test_children_are_assigned_promptly_without_polling(
     near, far = processes.node(**quiet), processes.node(**quiet)
     topic = await run_sync(make_topic, "orders", segments=1)
     await publish(topic, 0, batch(any_keys(1)))
+    await run_sync(make_leader, near.url)
     async with member(near, "a") as a, reader(far, "a") as peer:
         await attach(peer, a, 0)
         await peer.expect(Delivery)

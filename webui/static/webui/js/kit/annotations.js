@@ -20,6 +20,7 @@ export const ANNOTATION_KINDS = {
   SPLIT: { label: "Split", color: "accent", shape: "down" },
   MERGE: { label: "Merge", color: "success", shape: "up" },
   REBUCKET: { label: "Rebucket", color: "muted", shape: "down" },
+  MOVE: { label: "Move", color: "warning", shape: "right" },
   POLICY: { label: "Policy change", color: "text", shape: "square" },
   WINDOW: { label: "Scaling window", color: "success", shape: "band" },
   NO_AUTOSCALING: { label: "No autoscaling", color: "warning", shape: "hatched" },
@@ -137,6 +138,7 @@ function paintMarker(context, x, top, shape) {
   const outline = {
     down: `M${x - MARKER_PX},${top} h${size} L${x},${top + size} z`,
     up: `M${x - MARKER_PX},${top + size} h${size} L${x},${top} z`,
+    right: `M${x - MARKER_PX},${top} v${size} L${x + MARKER_PX},${top + MARKER_PX} z`,
     square: `M${x - MARKER_PX},${top} h${size} v${size} h${-size} z`,
   };
   context.fill(new Path2D(outline[shape]));

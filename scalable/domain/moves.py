@@ -1,0 +1,102 @@
+"""Decide which nodes may get a topic, and describe its moves. See docs/design/balance.md."""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import NamedTuple
+from uuid import UUID
+
+from scalable.domain.segments import home_node
+from scalable.domain.versions import is_older
+
+FIRST_VERSION = "0.6.0"
+"""An older node does not notice that it was given a topic."""
+SETTLE_SECONDS = 60
+MAX_PROBATION_DOUBLINGS = 5
+
+
+class MoveReason(StrEnum):
+    HAND_BACK = "hand_back"
+    SHED = "shed"
+    MANUAL = "manual"
+
+
+EXPLANATIONS = {
+    MoveReason.HAND_BACK: "to give that node its share",
+    MoveReason.SHED: "to relieve a saturated node",
+    MoveReason.MANUAL: "by an operator",
+}
+
+
+class Move(NamedTuple):
+    """A change of a topic's leader while both nodes were running."""
+
+    source_url: str
+    target_url: str
+    reason: MoveReason
+    detail: str
+    at_ms: int
+
+    def describe(self) -> str:
+        text = f"Moved from {self.source_url} to {self.target_url} {EXPLANATIONS[self.reason]}"
+        return f"{text}: {self.detail}" if self.detail else text
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A live node, as a possible leader.
+
+    Attributes:
+        can_lead: False if the node is read-only, or has topics turned off.
+        has_plain_listener: Whether Pulsar's clients can connect without TLS.
+        is_ready: Whether the node has started, is not stopping, and writes its heartbeats on time.
+        crashes: How often a process with this URL was restarted after a failure.
+        since_crash_seconds: The time since the last such restart, if there was one.
+    """
+
+    node_id: UUID
+    url: str
+    version: str
+    can_lead: bool
+    has_plain_listener: bool
+    has_tls_listener: bool
+    is_ready: bool
+    uptime_seconds: float
+    crashes: int
+    since_crash_seconds: float | None
+
+    @property
+    def is_on_probation(self) -> bool:
+        """Whether the node has crashed recently. Each crash doubles the time, to outlast a slow loop too."""
+        if self.since_crash_seconds is None:
+            return False
+        doublings = min(self.crashes - 1, MAX_PROBATION_DOUBLINGS)
+        return self.since_crash_seconds < SETTLE_SECONDS * (1 << doublings)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the node has run well for so long that topics may move to it automatically."""
+        return self.is_ready and not self.is_on_probation and self.uptime_seconds >= SETTLE_SECONDS
+
+    def can_replace(self, other: "Candidate") -> bool:
+        """Return whether this node accepts all kinds of clients that the other accepts."""
+        lacks_plain = other.has_plain_listener and not self.has_plain_listener
+        lacks_tls = other.has_tls_listener and not self.has_tls_listener
+        return self.can_lead and not (lacks_plain or lacks_tls)
+
+
+def find_home(nodes: Collection[Candidate], incarnation: int) -> Candidate:
+    """Return a topic's home among one or more nodes. Those on probation count only if all are."""
+    preferred = [node for node in nodes if not node.is_on_probation] or nodes
+    by_url = {node.url: node for node in preferred}
+    return by_url[home_node(by_url, seed=incarnation)]
+
+
+def choose_leader(nodes: Collection[Candidate], incarnation: int, *, asking_id: UUID) -> UUID:
+    """Return the node that gets a free lease: the topic's home if possible, or else the node that asks."""
+    asking = next((node for node in nodes if node.node_id == asking_id), None)
+    if asking is None or any(is_older(node.version, FIRST_VERSION) for node in nodes):
+        return asking_id
+
+    suitable = [node for node in nodes if node.is_ready and node.can_replace(asking)]
+    return find_home(suitable, incarnation).node_id if suitable else asking_id
