@@ -155,6 +155,7 @@ nav:
       - Consuming:
           - design/subscriptions.md
           - design/controller.md
+          - design/balance.md
           - design/delivery.md
           - design/ordered-delivery.md
           - design/connectors.md
