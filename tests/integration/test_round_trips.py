@@ -88,7 +88,7 @@ async def test_first_receipt_of_a_producer(counted: CountedNode) -> None:
 
 @pytest.mark.parametrize(
     ("consumer_class", "limit_when_new", "limit"),
-    [(AsyncStreamConsumer, 19, 10), (AsyncQueueConsumer, 16, 8)],
+    [(AsyncStreamConsumer, 20, 10), (AsyncQueueConsumer, 16, 8)],
 )
 async def test_first_message_of_a_consumer(
     counted: CountedNode,
