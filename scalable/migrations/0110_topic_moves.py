@@ -5,7 +5,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("scalable", "0108_swept_digest")]
+    dependencies = [("scalable", "0109_undo_moves")]
 
     operations = [
         migrations.AddField(model_name="node", name="can_lead", field=models.BooleanField(db_default=True)),
