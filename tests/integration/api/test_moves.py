@@ -147,7 +147,7 @@ def test_only_the_topics_sessions_close_and_receipts_come_first(cluster: Cluster
                 "SELECT FROM segment_log WHERE incarnation = %s FOR NO KEY UPDATE", [topic.incarnation]
             )
             client.send(send_command(), single_entry(b"a"))
-            wait_for_lock_waiters(1)
+            wait_for_lock_waiters()
             asyncio.run(run_sync(move_to, new.url))
             assert client.expect(commands.CloseConsumer).consumer_id == 1
 
