@@ -11,6 +11,7 @@ from django.conf import settings
 from scalable.services import (
     audit,
     cluster,
+    dependents,
     idempotency,
     jobs,
     load,
@@ -190,8 +191,9 @@ def trim_topic_changes() -> None:
 @skip_if_running
 @periodic
 def expire_producers() -> None:
-    """Delete the deduplication state of idle producers."""
+    """Delete the deduplication state of idle producers, and forget the roles that no longer write."""
     appends.expire_producers()
+    dependents.expire_writers()
 
 
 @shared_task

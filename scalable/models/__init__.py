@@ -11,6 +11,7 @@ from scalable.models.autoscale import Decision, Evaluation, RetiredCount
 from scalable.models.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node, TopicMove
+from scalable.models.dependents import TopicWriter
 from scalable.models.diagnosis import EndedProblem, Problem, Silence
 from scalable.models.identity import ExternalProfile, MappedRole
 from scalable.models.jobs import SparkJob
@@ -136,6 +137,7 @@ __all__ = [
     "TopicStats",
     "TopicTombstone",
     "TopicVerdict",
+    "TopicWriter",
     "UsageStep",
     "Webhook",
     "WebhookDelivery",

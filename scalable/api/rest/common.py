@@ -6,6 +6,7 @@ from typing import Annotated, TypeVar
 from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Query
+from scalable.domain.access import Permission, Subject
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -15,6 +16,7 @@ from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.work import REST_REQUEST_US
+from scalable.services import dependents
 from scalable.wire import rest
 from scalable.wire.frames import Publish
 from scalable.wire.records.batch import Record
@@ -113,8 +115,16 @@ def spend_on_records(throttle: Throttle, records: Sequence[Record], *, max_value
     throttle.spend(len(records), size_bytes)
 
 
-def count_stored(topic: TopicName, incarnation: int, batches: Sequence[Publish]) -> None:
-    """Add the batches that a request has stored to the statistics."""
+def count_stored(
+    topic: TopicName,
+    incarnation: int,
+    batches: Sequence[Publish],
+    writer: Subject,
+    permission: Permission = Permission.PRODUCE,
+) -> None:
+    """Add the batches that a request has stored to the statistics, and note who wrote them."""
+    if batches:
+        dependents.writes.note(incarnation, writer, permission)
 
     def count() -> None:
         sampler.work.add("rest", REST_REQUEST_US)

@@ -426,12 +426,13 @@ def publish_messages(
 
     with Encoder(topic) as encoder:
         messages = _parse_messages(request._request.body, encoder)
-    return _publish(topic, messages, append, transaction)
+    return _publish(topic, messages, subject, append, transaction)
 
 
 def _publish(
     topic: TopicName,
     messages: Sequence[NewMessage],
+    subject: Subject,
     append: Append | None = None,
     transaction: TransactionRef | None = None,
 ) -> rest.Published:
@@ -439,7 +440,7 @@ def _publish(
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
 
     published = publish(name=topic, messages=messages, append=append, transaction=transaction)
-    count_stored(topic, published.incarnation, published.batches)
+    count_stored(topic, published.incarnation, published.batches, subject)
     return published.to_json()
 
 
@@ -505,7 +506,7 @@ def resend_message(topic: TopicName, body: ResendBody, subject: Subject) -> rest
     copy = read_copy(
         name=topic, segment_id=body.segment_id, offset=body.offset, changes=changes, subject=subject
     )
-    return _publish(topic, [copy])
+    return _publish(topic, [copy], subject)
 
 
 class SkipCorruptBatchQuery(Query):

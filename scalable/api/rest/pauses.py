@@ -27,9 +27,13 @@ ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden)
 
 
 class PauseQuery(Query):
-    """Without `untilMs`, the pause lasts until the subscription is resumed."""
+    """Without `untilMs`, the pause lasts until the subscription is resumed.
+
+    With `keepLonger`, an existing pause keeps its end if that is later, or if it has none.
+    """
 
     until_ms: TimeMs | None = None
+    keep_longer: bool = False
     preview: bool = False
 
 
@@ -51,7 +55,12 @@ def pause_subscription(
         }
 
     pause = partial(
-        pauses.pause, name=topic, subscription=subscription, until_ms=query.until_ms, subject=subject
+        pauses.pause,
+        name=topic,
+        subscription=subscription,
+        until_ms=query.until_ms,
+        subject=subject,
+        keep_longer=query.keep_longer,
     )
     if not pause_and_confirm(pause):
         raise PauseUnconfirmed(subscription=subscription)

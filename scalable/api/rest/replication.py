@@ -532,7 +532,7 @@ def receive_shipment(topic: TopicName, subject: Subject, request: Request) -> Sh
         raise MalformedBody(problem=str(error)) from error
 
     received = inbound.receive(name=topic, shipment=shipment, role=subject.role)
-    count_stored(topic, received.incarnation, received.batches)
+    count_stored(topic, received.incarnation, received.batches, subject, Permission.REPLICATE)
     return ShipmentReceipt(version=received.version)
 
 

@@ -946,7 +946,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         subject=subject,
     )
 
-    _count_redriven(topic, result)
+    _count_redriven(topic, result, subject)
     return {
         "redriven": result.redriven,
         "skipped": result.skipped,
@@ -1000,7 +1000,7 @@ def redrive_selected(
         subject=subject,
     )
 
-    _count_redriven(topic, result)
+    _count_redriven(topic, result, subject)
     return {"redriven": result.redriven, "skipped": result.skipped, "remaining": result.remaining}
 
 
@@ -1038,7 +1038,7 @@ def redrive_by_reason(
         subject=subject,
     )
     if not query.preview:
-        _count_redriven(topic, progress.result)
+        _count_redriven(topic, progress.result, subject)
 
     return {
         "redriven": progress.result.redriven,
@@ -1050,7 +1050,7 @@ def redrive_by_reason(
     }
 
 
-def _count_redriven(topic: TopicName, result: redrive_service.RedriveResult) -> None:
+def _count_redriven(topic: TopicName, result: redrive_service.RedriveResult, subject: Subject) -> None:
     metrics.REDRIVEN.inc(result.redriven)
     if result.published:
-        count_stored(topic, result.published.incarnation, result.published.batches)
+        count_stored(topic, result.published.incarnation, result.published.batches, subject)

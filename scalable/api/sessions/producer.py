@@ -61,7 +61,7 @@ from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
-from scalable.services import transactions
+from scalable.services import dependents, transactions
 from scalable.services.messages import appends, streams
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish
@@ -317,6 +317,7 @@ class AtomicProducerSession(BaseProducerSession):
         if isinstance(outcome, Exception):
             raise known_error(outcome)
 
+        dependents.writes.note(self.incarnation, self.subject)
         for accepted, result in zip(batches, outcome, strict=True):
             if not result.duplicate:
                 sampler.count_in(
@@ -497,6 +498,7 @@ class ProducerSession(BaseProducerSession):
             self._uncounted.append(accepted)
 
     def _count_stored(self) -> None:
+        dependents.writes.note(self.incarnation, self.subject)
         stored_batches, self._uncounted = self._uncounted, []
         for accepted in stored_batches:
             sampler.count_in(

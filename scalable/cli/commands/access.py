@@ -100,6 +100,9 @@ def delete_tenant(invocation: Invocation, admin: Admin, tenant: str, yes: bool) 
 
 Scope = TopicName | NamespaceName | str
 ACTIONS: tuple[Action, ...] = get_args(Action)
+preview_grant_option = click.option(
+    "--preview", is_flag=True, help="Only list the writers and subscriptions that would stop."
+)
 scope_argument = click.argument("scope", type=SCOPE)
 
 
@@ -160,14 +163,25 @@ def _granted(admin: Admin, scope: Scope) -> Permissions:
 @scope_argument
 @click.argument("role")
 @click.argument("actions", type=click.Choice(ACTIONS), nargs=-1, required=True)
+@preview_grant_option
+@yes_option
 @with_admin
 def grant_permissions(
-    invocation: Invocation, admin: Admin, scope: Scope, role: str, actions: tuple[Action, ...]
+    invocation: Invocation,
+    admin: Admin,
+    scope: Scope,
+    role: str,
+    actions: tuple[Action, ...],
+    *,
+    preview: bool,
+    yes: bool,
 ) -> None:
     """Grant actions to a role.
 
     Replaces the role's previous grant on SCOPE and applies to everything within SCOPE.
     """
+    _announce_lost_uses(invocation, admin, scope, role, keep=actions, ask=not yes, preview=preview)
+
     if isinstance(scope, TopicName):
         admin.grant_on_topic(scope, role, actions)
     elif isinstance(scope, NamespaceName):
@@ -184,12 +198,18 @@ def grant_permissions(
 @permissions.command("revoke")
 @scope_argument
 @click.argument("role")
+@preview_grant_option
+@yes_option
 @with_admin
-def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role: str) -> None:
+def revoke_permissions(
+    invocation: Invocation, admin: Admin, scope: Scope, role: str, preview: bool, yes: bool
+) -> None:
     """Revoke a role's grant on a scope.
 
     Grants on enclosing or nested scopes are not affected.
     """
+    _announce_lost_uses(invocation, admin, scope, role, keep=(), ask=not yes, preview=preview)
+
     if isinstance(scope, TopicName):
         admin.revoke_on_topic(scope, role)
     elif isinstance(scope, NamespaceName):
@@ -199,6 +219,45 @@ def revoke_permissions(invocation: Invocation, admin: Admin, scope: Scope, role:
     else:
         admin.revoke_on_tenant(scope, role)
     invocation.output.done(f"Revoked the grant of {role} on {scope}", scope=str(scope), role=role)
+
+
+def _announce_lost_uses(
+    invocation: Invocation,
+    admin: Admin,
+    scope: Scope,
+    role: str,
+    *,
+    keep: tuple[Action, ...],
+    ask: bool,
+    preview: bool,
+) -> None:
+    """Name what stops if a grant keeps only some permissions. With `preview`, end the command there."""
+    # A script that takes access away must not stop at a question.
+    if not (preview or (ask and sys.stdin.isatty())):
+        return
+
+    def fetch_page(size: int, offset: int) -> list[rest.GrantUse]:
+        path = scope if isinstance(scope, str) else scope.path
+        return admin.list_grant_uses(path, role, keep=keep, limit=size, offset=offset)["uses"]
+
+    try:
+        uses = [] if scope == INSTALLATION else fetch_all(fetch_page, None)
+    except UnknownPath:
+        if preview:
+            raise
+        invocation.output.warn("This node cannot tell what depends on the grant.")
+        return
+
+    rows = [
+        {**use, "last write": use["lastWriteAtMs"] and format_timestamp(use["lastWriteAtMs"])} for use in uses
+    ]
+    if preview or rows:
+        columns = ("topic", "role", "subscription", "last write")
+        invocation.output.rows(rows, columns, empty="No recorded writer and no subscription would stop.")
+    if preview:
+        click.get_current_context().exit()
+    if rows:
+        click.confirm("These writers and subscriptions will stop. Continue?", abort=True, err=True)
 
 
 # The `tokens` commands

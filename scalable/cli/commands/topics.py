@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from datetime import UTC, datetime
 from typing import Any, get_args
 
@@ -10,13 +11,14 @@ import click
 from scalable.cli.changes import review, setting_change
 from scalable.cli.commands import migration
 from scalable.cli.commands.watch import watch
-from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all, with_admin
 from scalable.cli.output import format_range, format_timestamp, lineage_row
 from scalable.cli.params import (
     DURATION,
     NAMESPACE,
     PAIR,
     TIMESTAMP,
+    TOPIC,
     epoch_option,
     filter_option,
     limit_option,
@@ -29,7 +31,8 @@ from scalable.cli.params import (
 from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
 from scalable.domain.configuration.settings import PROPERTIES
-from scalable.domain.names import TopicName
+from scalable.domain.errors import ScalableError
+from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.wire import rest
 
@@ -171,11 +174,62 @@ def _show_stats(invocation: Invocation, body: rest.TopicStats) -> None:
 def delete(
     invocation: Invocation, admin: Admin, topic: TopicName, force: bool, expected_epoch: int | None, yes: bool
 ) -> None:
-    """Delete a topic and all its messages."""
-    if not yes:
+    """Delete a topic and all its messages.
+
+    On a terminal, this names the topic's writers and subscriptions, and asks for its full name.
+    """
+    if not yes and sys.stdin.isatty():
+        _name_dependents(invocation, admin, topic)
+        typed = click.prompt(f"To delete the topic with all its messages, type {topic.path}", err=True)
+        if typed not in {topic.path, str(topic)}:
+            raise click.Abort
+    elif not yes:
         click.confirm(f"Delete {topic} with all its messages?", abort=True, err=True)
     admin.delete_topic(topic, force=force, expected_epoch=expected_epoch)
     invocation.output.done(f"Deleted {topic}", topic=str(topic))
+
+
+def _name_dependents(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
+    try:
+        for subscription in admin.get_stats_summary(topic)["subscriptions"]:
+            invocation.output.warn(f"This deletes the subscription {subscription['name']}.")
+        for writer in admin.list_writers(topic, limit=MAX_PAGE_SIZE)["writers"]:
+            written_at = format_timestamp(writer["lastWriteAtMs"])
+            invocation.output.warn(f"{writer['role']} writes to this topic (last write: {written_at}).")
+    except ScalableError as error:
+        # A damaged topic must stay deletable, and a node before 0.6 knows no writers.
+        invocation.output.warn(f"Cannot tell who depends on the topic: {error}")
+
+
+@topics.command()
+@click.argument("topic", type=TOPIC, required=False)
+@click.option("--namespace", type=NAMESPACE, help="Only this namespace.")
+@click.option("--role", default="", help="Only this role.")
+@click.option("--application", default="", help="Only the roles of the subscriptions with this name.")
+@limit_option
+@with_admin
+def writers(
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    topic: TopicName | None,
+    namespace: NamespaceName | None,
+    limit: int | None,
+    **criteria: Any,
+) -> None:
+    """List the roles that have written in the last 30 days."""
+
+    def fetch_page(size: int, offset: int) -> list[rest.Writer]:
+        page = admin.list_writers(
+            topic, namespace=str(namespace or ""), limit=size, offset=offset, **criteria
+        )
+        return page["writers"]
+
+    rows = [
+        {**writer, "last write": format_timestamp(writer["lastWriteAtMs"])}
+        for writer in fetch_all(fetch_page, limit)
+    ]
+    invocation.output.rows(rows, ("topic", "role", "last write"), empty="No recorded writes.")
 
 
 @topics.command()

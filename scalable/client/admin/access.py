@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from scalable.client.admin.http import (
     TENANT_ROOT,
@@ -116,6 +116,21 @@ class AccessAdmin(RestClient):
     def revoke_on_topic(self, topic: TopicName | str, role: str) -> None:
         """Remove a role's grant on a topic. Inherited grants remain."""
         self._call("DELETE", topic_path(topic, "permissions", role))
+
+    def list_grant_uses(
+        self, scope: str, role: str, *, keep: Iterable[Action] = (), limit: int = 100, offset: int = 0
+    ) -> rest.GrantUsePage:
+        """Return the writers and subscriptions that would stop if a grant were revoked or reduced.
+
+        Args:
+            scope: The grant's `tenant`, `tenant/namespace` or `tenant/namespace/topic`.
+            role: The grant's role.
+            keep: The permissions that the grant would keep.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {"scope": scope, "role": role, "keep": ",".join(keep), "limit": limit, "offset": offset}
+        return self._result(rest.GrantUsePage, "GET", "/admin/v2/scalable-grant-uses", params=params)
 
     def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> rest.IssuedToken:
         """Create a token. Unlike other writes, this is not retried if the response is lost.

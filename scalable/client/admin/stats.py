@@ -12,6 +12,7 @@ from scalable.wire import rest
 STATS_ROOT = "/admin/v2/scalable-stats"
 SUBSCRIPTIONS_ROOT = "/admin/v2/scalable-subscriptions"
 APPLICATIONS_ROOT = "/admin/v2/scalable-applications"
+WRITERS_ROOT = "/admin/v2/scalable-writers"
 SubscriptionSort = Literal["name", "rate", "backlog", "lag"]
 ApplicationSort = Literal["name", "topics", "backlog", "lag", "deadLetters"]
 
@@ -155,3 +156,37 @@ class StatsAdmin(RestClient):
             "offset": offset,
         }
         return self._result(rest.ApplicationPage, "GET", APPLICATIONS_ROOT, params=params)
+
+    def list_writers(
+        self,
+        topic: TopicName | str | None = None,
+        *,
+        namespace: str | None = None,
+        search: str = "",
+        role: str = "",
+        application: str = "",
+        limit: int = 100,
+        offset: int = 0,
+    ) -> rest.WriterPage:
+        """Return the roles that have written in the last 30 days to topics that the caller can look up.
+
+        Args:
+            topic: Include only this topic.
+            namespace: Include only this namespace, as `tenant/namespace`.
+            search: Include only topics whose name contains this text.
+            role: Include only this role.
+            application: Include only the roles of the subscriptions with this name. The first three
+                arguments then choose those subscriptions, instead of the written topics.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {
+            "topic": str(topic or ""),
+            "namespace": namespace or "",
+            "search": search,
+            "role": role,
+            "application": application,
+            "limit": limit,
+            "offset": offset,
+        }
+        return self._result(rest.WriterPage, "GET", WRITERS_ROOT, params=params)

@@ -232,7 +232,13 @@ class SubscriptionAdmin(RestClient):
             request["start"] = response["checkpoint"]
 
     def pause_subscription(
-        self, topic: TopicName | str, subscription: str, *, until_ms: int | None = None, preview: bool = False
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        *,
+        until_ms: int | None = None,
+        keep_longer: bool = False,
+        preview: bool = False,
     ) -> rest.PausePreview | None:
         """Stop the delivery to all consumers of a subscription, and wait until every node has done so.
 
@@ -245,6 +251,7 @@ class SubscriptionAdmin(RestClient):
             subscription: The subscription name.
             until_ms: The Unix time in milliseconds at which the delivery resumes by itself. The default is
                 to wait for `resume_subscription`.
+            keep_longer: Never shorten an existing pause.
             preview: Return the warnings about the TTL, quotas and prefetched messages without pausing.
 
         Returns:
@@ -256,6 +263,8 @@ class SubscriptionAdmin(RestClient):
             PauseUnconfirmed: The pause is stored, but a node has not applied it yet. Repeat the call.
         """
         params: Json = {} if until_ms is None else {"untilMs": until_ms}
+        if keep_longer:
+            params["keepLonger"] = "true"
         if preview:
             params["preview"] = "true"
         response = self._call("POST", _path(topic, subscription, "pause"), params=params)

@@ -34,7 +34,8 @@ BEGIN
     WHEN pg_get_serial_sequence('scalable_topic', 'id')::regclass THEN
         RETURN greatest(
             (SELECT max(id) FROM scalable_topicmigration), (SELECT max(incarnation) FROM segment_log),
-            (SELECT max(incarnation) FROM scalable_deletedtopicstats), (SELECT max(incarnation) FROM scalable_endedproblem));
+            (SELECT max(incarnation) FROM scalable_deletedtopicstats), (SELECT max(incarnation) FROM scalable_endedproblem),
+            (SELECT max(topic_id) FROM scalable_topicwriter));
     WHEN pg_get_serial_sequence('scalable_problem', 'id')::regclass THEN
         RETURN (SELECT max(problem_id) FROM scalable_endedproblem);
     WHEN pg_get_serial_sequence('segment_producer', 'producer_id')::regclass THEN

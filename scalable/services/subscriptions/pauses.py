@@ -25,13 +25,19 @@ ENDED_PER_TRANSACTION = 100
 
 
 @transaction.atomic
-def pause(*, name: TopicName, subscription: str, until_ms: int | None, subject: Subject) -> int:
+def pause(
+    *, name: TopicName, subscription: str, until_ms: int | None, subject: Subject, keep_longer: bool = False
+) -> int:
     """Pause a subscription, or replace the end of its pause. Return the version for `is_confirmed`.
 
-    Raises the errors of `check_pause`.
+    With `keep_longer`, an existing pause is never shortened. Raises the errors of `check_pause`.
     """
     locked = subscriptions.lock(_find(name, subscription).subscription_id)
     _check(name, locked, until_ms, subject)
+
+    if keep_longer and locked.pause and until_ms is not None:
+        present_end_ms = locked.pause.until_ms
+        until_ms = None if present_end_ms is None else max(present_end_ms, until_ms)
 
     pauses.write(locked.subscription_id, until_ms=until_ms, actor=subject.role)
     audit.record(

@@ -12,6 +12,7 @@ from scalable.wire.rest.capacity import *
 from scalable.wire.rest.cluster import *
 from scalable.wire.rest.common import *
 from scalable.wire.rest.configuration import *
+from scalable.wire.rest.dependents import *
 from scalable.wire.rest.diagnosis import *
 from scalable.wire.rest.effects import *
 from scalable.wire.rest.jobs import *

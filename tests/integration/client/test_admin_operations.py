@@ -209,6 +209,8 @@ CALLS: dict[str, Call] = {
     "getStatsHistory": lambda admin: admin.get_stats_history(TOPIC),
     "getClusterStats": lambda admin: admin.get_cluster_stats(NAMESPACE),
     "getClusterStatsHistory": lambda admin: admin.get_cluster_stats_history(NAMESPACE),
+    "listGrantUses": lambda admin: admin.list_grant_uses(NAMESPACE, "app"),
+    "listWriters": lambda admin: admin.list_writers(TOPIC),
     "listApplications": lambda admin: admin.list_applications(NAMESPACE),
     "searchSubscriptions": lambda admin: admin.search_subscriptions(NAMESPACE),
     "getStats": lambda admin: admin.get_stats(TOPIC),

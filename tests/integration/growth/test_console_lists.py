@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from scalable.models import Namespace, ReplicationSource, Topic
+from scalable.services import dependents
 from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import NAMESPACE, ROOT, Rest
@@ -16,6 +17,8 @@ FEW_TOPICS, MANY_TOPICS = 2, 20
 LISTS = {
     "/admin/v2/scalable-applications": "applications",
     "/admin/v2/scalable-failover": "topics",
+    "/admin/v2/scalable-writers": "writers",
+    "/admin/v2/scalable-grant-uses?scope=public&role=app": "uses",
     PROBLEMS: "problems",
     f"{PROBLEMS}/history": "problems",
     f"{PROBLEMS}/changes": "changes",
@@ -31,6 +34,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
     rest, runs = Rest(), Runs(monkeypatch, seconds_ago=1_800)
     topics: list[str] = []
     counts: list[dict[str, int]] = []
+    rest.call("POST", "/admin/v2/tenants/public/permissions/app", ["produce"])
     Namespace.objects.update(quota={"total_storage_bytes": 2**30, "backlog_bytes": 2**30})
 
     for round_number, size in enumerate((FEW_TOPICS, MANY_TOPICS)):
@@ -39,6 +43,8 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             rest.call("PUT", f"{ROOT}/{topic}")
             rest.call("PUT", f"{ROOT}/{topic}/subscriptions/s{number}")
             rest.call("POST", f"{ROOT}/{topic}/retentionPolicy", {"retentionSeconds": 60})
+            Rest("app").call("POST", f"{ROOT}/{topic}/messages", {"value": "v"})
+            dependents.writes.store()
             ReplicationSource.objects.create(topic=Topic.objects.get(name=f"t{number}"), lineage_id="east")
         silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
         rest.call("POST", f"{PROBLEMS}/silences", silence)

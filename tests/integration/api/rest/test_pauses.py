@@ -80,6 +80,19 @@ def test_pausing_again_changes_only_the_end_and_resuming_is_idempotent(rest: Res
     assert [action for action, _ in list_audited()] == [*["subscription.pause"] * 2, "subscription.resume"]
 
 
+def test_keep_longer_extends_a_pause_but_never_shortens_it(rest: Rest) -> None:
+    def pause_until(until_ms: int) -> object:
+        post(rest, f"{BILLING}/pause?keepLonger=true&untilMs={until_ms}")
+        return rest.json(BILLING)["pause"]["untilMs"]
+
+    end_ms = in_an_hour()
+    assert pause_until(end_ms) == pause_until(end_ms - 1_000) == end_ms
+    assert pause_until(end_ms + 1_000) == end_ms + 1_000
+
+    post(rest, f"{BILLING}/pause?keepLonger=true")
+    assert pause_until(end_ms) is None
+
+
 def test_pause_that_has_reached_its_end_is_removed_and_audited(rest: Rest) -> None:
     post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
     pauses.remove_ended()

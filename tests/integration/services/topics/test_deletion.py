@@ -73,6 +73,7 @@ KEPT = {
     "scalable_deletedtopicstats",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
     "scalable_endedproblem",
+    "scalable_topicwriter",
     "scalable_silence",
     "scalable_timelineend",
     "scalable_auditevent",
