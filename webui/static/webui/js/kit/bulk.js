@@ -8,7 +8,9 @@
  * @property {string} icon
  * @property {string} description
  * @property {import("./session.js").Permission} permission
- * @property {(row: any, values: any) => Api.Request} request
+ * @property {(row: any, values: any) => Api.Request} [request]
+ * @property {(rows: any[], options: any) => Promise<Element>} [open] Opens another dialog, in place of the one
+ *   that sends each row's `request`. See `changeAction` in admin/changes.js.
  * @property {(row: any, values: any) => Promise<any>} [send] Replaces sending `request`.
  * @property {import("./fields.js").Field[]} [fields]
  * @property {(row: any) => string|false|null} [skipReason] Says why the action must leave a row out.
@@ -17,6 +19,7 @@
  * @property {(rows: any[], values: any, rowPreviews: Map<any, any>) => Promise<any>} [preview] Returns nodes
  *   that the user sees before confirming.
  * @property {boolean} [danger] Makes the user type the number of rows.
+ * @property {(rowPreview: any, values: any) => boolean} [isHarmful] Does the same if it is true for any row.
  * @property {boolean} [keepsSelection] Leaves the rows selected, because another action usually follows.
  *
  * @typedef {object} Bulk
@@ -124,6 +127,7 @@ class BulkRun {
   errors = new Map();
   skipped = new Map();
   notes = new Map();
+  isHarmful = false;
   #latestPreview = 0;
 
   /** @param {Bulk} bulk @param {BulkAction} action @param {any[]} selection */
@@ -151,7 +155,7 @@ class BulkRun {
 
   /** Preview the remaining rows. A later preview ends this one, whose result nobody then reads. */
   async preview(values, onProgress) {
-    const { previewRow, preview } = this.action;
+    const { previewRow, preview, isHarmful } = this.action;
     const attempt = ++this.#latestPreview;
     const isCurrent = () => attempt === this.#latestPreview;
     const rowPreviews = new Map();
@@ -170,7 +174,9 @@ class BulkRun {
       onProgress();
     });
 
-    return isCurrent() ? preview?.(this.remaining, values, rowPreviews) : null;
+    if (!isCurrent()) return null;
+    this.isHarmful = [...rowPreviews.values()].some((rowPreview) => isHarmful?.(rowPreview, values));
+    return preview?.(this.remaining, values, rowPreviews);
   }
 
   /** Apply the action to the remaining rows, until `isCancelled` returns true. */
@@ -241,6 +247,47 @@ function countByNamespace({ bulk, rows }) {
   );
 }
 
+/** @param {BulkRun} run @param {any[]} details */
+function dialogTexts(run, ...details) {
+  const { bulk, action, rows } = run;
+  const counted = format.count(rows.length, bulk.noun);
+  const doubt = bulk.doubt?.(rows);
+  return {
+    title: `${action.label}: ${counted}`,
+    submitLabel: action.label,
+    description: h(
+      "div",
+      { class: "stack bulk-summary" },
+      h("p", { class: "muted" }, action.description),
+      doubt && banner({ tone: "warning", title: doubt }),
+      countByNamespace(run),
+      details,
+    ),
+    successMessage: `Done for ${counted}.`,
+  };
+}
+
+/** @param {BulkRun} run @param {(run: BulkRun) => void} onFinish */
+async function openOwnDialog(run, onFinish) {
+  const { bulk, action, rows } = run;
+  const options = {
+    ...dialogTexts(run, run.skipped.size > 0 && rowList(run)),
+    confirmText: format.count(rows.length, bulk.noun),
+    alwaysConfirms: Boolean(bulk.doubt?.(rows)),
+    onSuccess() {
+      run.done = new Set(rows);
+      onFinish(run);
+    },
+  };
+
+  try {
+    (await action.open(rows, options)).classList.add("bulk");
+  } catch (error) {
+    if (!(error instanceof api.ApiError)) throw error;
+    toast(error.message, "danger");
+  }
+}
+
 /**
  * Preview and apply an action. Closing the dialog stops it, and submitting again retries the failures.
  * @param {BulkRun} run @param {(run: BulkRun) => void} onFinish
@@ -251,6 +298,8 @@ function openAction(run, onFinish) {
     const reasons = [...new Set(run.skipped.values())].join(", ");
     return toast(`${action.label} does not apply to this selection: ${reasons}.`, "warning");
   }
+
+  if (action.open) return openOwnDialog(run, onFinish);
 
   const list = rowList(run);
   const progress = h("div", { class: "notice stack", role: "status" });
@@ -292,23 +341,12 @@ function openAction(run, onFinish) {
 
   const hasPreview = action.preview || action.previewRow;
   const dialog = actionDialog({
-    title: `${action.label}: ${counted}`,
-    submitLabel: action.label,
-    description: h(
-      "div",
-      { class: "stack bulk-summary" },
-      h("p", { class: "muted" }, action.description),
-      doubt && banner({ tone: "warning", title: doubt }),
-      countByNamespace(run),
-      list,
-      progress,
-    ),
+    ...dialogTexts(run, list, progress),
     fields: action.fields,
     preview: hasPreview && ((values) => run.preview(values, drawSoon)),
-    confirmText: action.danger || doubt ? counted : undefined,
+    confirmText: action.danger || doubt ? counted : () => (run.isHarmful ? counted : null),
     request: (values) => action.request(rows[0], values),
     send: sendAll,
-    successMessage: `Done for ${counted}.`,
   });
 
   dialog.classList.add("bulk");

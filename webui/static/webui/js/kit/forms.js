@@ -9,8 +9,10 @@
  * @property {import("./fields.js").Field[]} [fields]
  * @property {import("./session.js").Permission} [permission] See `button`.
  * @property {?string} [scope]
- * @property {(values: object) => Promise<any>} [preview] Returns nodes, or null if there is nothing to show.
- *   The form can be submitted once they are shown.
+ * @property {(values: object, reload: () => void) => Promise<any>} [preview] Returns nodes, or null if there
+ *   is nothing to show. The form can be submitted once they are shown.
+ * @property {boolean} [submitsEarly] Lets the user submit while the preview loads. The request then follows
+ *   the preview, unless that needs a confirmation.
  * @property {string|((values: object) => ?string)} [confirmText] Text that the user must type to confirm.
  *   Implies `danger`. A function is called after each preview, and returns null if nothing needs confirming.
  * @property {boolean} [danger]
@@ -74,6 +76,7 @@ export function actionForm(action) {
   const pending = { preview: false, request: false };
   let latestEdit = 0;
   let confirmations = [];
+  let submittedEdit = 0;
 
   /** The field starts empty, because what the user has typed confirmed an earlier preview. */
   function askToConfirm(text) {
@@ -84,7 +87,7 @@ export function actionForm(action) {
 
   function setPending(changes) {
     Object.assign(pending, changes);
-    submitButton.disabled = pending.preview || pending.request;
+    submitButton.disabled = (pending.preview && !action.submitsEarly) || pending.request;
   }
 
   function clearErrors() {
@@ -118,7 +121,7 @@ export function actionForm(action) {
 
   async function loadPreview(values, edit) {
     try {
-      const content = await action.preview?.(values);
+      const content = await action.preview?.(values, update);
       if (edit !== latestEdit) return;
       clearErrors();
       // A preview may complete the request.
@@ -127,6 +130,9 @@ export function actionForm(action) {
       preview.replaceChildren(...(content ? [h("div", { class: "stack" }, content)] : []));
       if (typeof confirmText === "function") askToConfirm(confirmText(values));
       setPending({ preview: false });
+      if (edit !== submittedEdit || !form.checkVisibility()) return;
+      if (confirmations.length > 0) confirmation.querySelector("input").focus();
+      else form.requestSubmit();
     } catch (error) {
       if (edit !== latestEdit) return;
       clearErrors();
@@ -138,6 +144,11 @@ export function actionForm(action) {
   async function submit(event) {
     event.preventDefault();
     if (submitButton.disabled || submitButton.ariaDisabled) return;
+    if (pending.preview) {
+      submittedEdit = latestEdit;
+      return;
+    }
+
     clearErrors();
     const values = readValues(fields, { showErrors: true });
     if (readValues(confirmations, { showErrors: true }) && values) await apply(values);
