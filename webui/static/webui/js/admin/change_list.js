@@ -23,7 +23,6 @@ const STATUSES = {
 };
 
 const withoutScheme = (topic) => topic.replace("topic://", "");
-const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
 /** @param {Outcome} outcome */
 const isHarmful = ({ effects }) => effects.some((effect) => effect.harmful);
@@ -75,7 +74,7 @@ function describeEffects(effects, target) {
     return h(
       "p",
       { class: harmful ? "effect harmful" : "effect" },
-      isElsewhere ? [h("b", {}, nameOf(topic)), `: ${description}.`] : `${capitalize(description)}.`,
+      isElsewhere ? [h("b", {}, nameOf(topic)), `: ${description}.`] : `${format.capitalize(description)}.`,
     );
   }
 

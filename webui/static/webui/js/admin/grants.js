@@ -1,7 +1,6 @@
 /** Show and change grants. A grant is `{role, scope, actions}`. */
 
 import {
-  actionDialog,
   api,
   button,
   byId,
@@ -15,6 +14,8 @@ import {
   poll,
   render,
 } from "../kit/index.js";
+import { reviewDialog } from "./change_list.js";
+import { findGrantEffects } from "./dependents.js";
 import { INSTALLATION, parseScope, scopeLevel, scopePath, suggestScopes } from "./scopes.js";
 
 export const ROLE_FIELD = {
@@ -50,7 +51,7 @@ export const grantButtons = (grant) => [
  * @param {{role?: string, scope?: string, actions?: string[]}} [grant]
  */
 export function openGrant({ role, scope, actions = [] } = {}) {
-  const dialog = actionDialog({
+  const dialog = reviewDialog({
     title: "Grant permissions",
     description: "A grant applies to everything in its scope.",
     fields: [
@@ -85,6 +86,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         help: "Lookup shows topics and their stats, but no messages. Read adds the messages, and changes nothing. Consume adds subscriptions of the role's own. Admin allows everything except replication.",
       },
     ],
+    review: (grant) => reviewGrant(grant, actions),
     request: grantRequest,
     send: (grant) => saveGrant(grant, actions),
     cli: (grant) => ["permissions", "grant", grant.scope, grant.role, ...grant.actions],
@@ -92,6 +94,20 @@ export function openGrant({ role, scope, actions = [] } = {}) {
   });
   if (!scope) suggestScopes(dialog.querySelector("[name=scope]"));
   dialog.querySelector("input:not([readonly])").focus();
+}
+
+/** @param {Api.RoleGrant} grant @param {string[]} shown */
+async function reviewGrant(grant, shown) {
+  const { role, scope, actions } = grant;
+  const takesAway = shown.some((action) => !actions.some((kept) => kept === action));
+  const describe = (names) => names.toSorted().join(", ") || "none";
+  return {
+    change: { target: scope, role },
+    label: "Grant",
+    oldText: describe(shown),
+    newText: describe(actions),
+    effects: takesAway ? await findGrantEffects(grant) : [],
+  };
 }
 
 /** @returns {Api.Request} */
@@ -123,11 +139,12 @@ function parseActions(actions) {
 }
 
 /** @param {Api.RoleGrant} grant */
-function openRevoke({ role, scope }) {
-  actionDialog({
+function openRevoke({ role, scope, actions }) {
+  reviewDialog({
     title: "Revoke grant",
     danger: true,
     description: `Role ${role} loses its grant on ${scope}. The server closes the connections that depend on it. Other grants still apply.`,
+    review: () => reviewGrant({ role, scope, actions: [] }, actions),
     request: () => grantRequest({ role, scope, actions: [] }),
     cli: () => ["permissions", "revoke", scope, role],
     successMessage: "Revoked the grant.",

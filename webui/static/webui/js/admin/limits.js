@@ -1,6 +1,7 @@
 /** The limits of a tenant or namespace, and their use. */
 
-import { actionDialog, api, button, byId, format, h, poll, render } from "../kit/index.js";
+import { api, button, byId, format, h, poll, render } from "../kit/index.js";
+import { conflictError, reviewDialog } from "./change_list.js";
 import { scopePath } from "./scopes.js";
 import { SIZE } from "./units.js";
 import { usageMeter } from "./usage.js";
@@ -79,12 +80,42 @@ function limitCell(scope, name, status) {
   );
 }
 
+/** @param {Api.LimitUse} use */
+const ownValue = ({ limit, isDefault }) => (isDefault ? null : (limit ?? UNLIMITED));
+
 /** @param {string} scope @param {string} name @param {Api.LimitUse} use */
-function openEditor(scope, name, { limit, isDefault }) {
-  const [label, , help] = LIMITS[name];
+function openEditor(scope, name, use) {
+  const { limit, used } = use;
+  const [label, formatAmount, help] = LIMITS[name];
   const unit = name.includes("Bytes") ? SIZE : COUNT;
   const chosen = ({ mode, value }) => ({ custom: value, unlimited: UNLIMITED, default: null })[mode];
-  actionDialog({
+  const path = scopePath(scope, "limits");
+  /** @returns {Api.Request} */
+  const request = (values) => ({ method: "POST", path, body: { [name]: chosen(values) } });
+
+  function describe(value) {
+    if (value === null) return "the server's default";
+    return value === UNLIMITED ? "no limit" : unit.format(value);
+  }
+
+  async function review(values) {
+    const value = chosen(values);
+    const isReached = values.mode === "custom" && value !== limit && used >= value;
+    const effects = [
+      isReached && { harmful: true, description: `blocks further use, which is ${formatAmount(used)} now` },
+      value === null && { harmful: false, description: `applies the default to a use of ${formatAmount(used)}` },
+    ].filter(Boolean);
+    const oldText = describe(limit ?? UNLIMITED);
+    return { change: { target: scope }, label, oldText, newText: describe(value), effects };
+  }
+
+  async function send(values) {
+    const present = ownValue((await api.get(path)).limits[name]);
+    if (![ownValue(use), chosen(values)].includes(present)) throw conflictError(describe(present));
+    return api.send(request(values));
+  }
+
+  reviewDialog({
     title: label,
     submitLabel: "Save",
     description: help,
@@ -107,12 +138,10 @@ function openEditor(scope, name, { limit, isDefault }) {
         parse: (text) => Math.ceil(unit.parse(text)),
       },
     ],
-    isUnchanged: (values) => chosen(values) === (isDefault ? null : (limit ?? UNLIMITED)),
-    request: (values) => ({
-      method: "POST",
-      path: scopePath(scope, "limits"),
-      body: { [name]: chosen(values) },
-    }),
+    isUnchanged: (values) => chosen(values) === ownValue(use),
+    review,
+    request,
+    send,
     cli: (values) =>
       values.mode === "default"
         ? ["limits", "remove", scope, "--only", name]

@@ -1,6 +1,8 @@
 /** Dialogs that create, change and delete tenants and namespaces. */
 
-import { actionDialog, api, mergeItems, pageUrl, parseName } from "../kit/index.js";
+import { actionDialog, api, h, mergeItems, pageUrl, parseName } from "../kit/index.js";
+import { reviewDialog } from "./change_list.js";
+import { describeNamespaceDependents, whenLoaded } from "./dependents.js";
 import { scopeUrl } from "./scopes.js";
 
 const ADMIN_ROLES_FIELD = {
@@ -47,10 +49,19 @@ export function openCreateTenant() {
 export function openAdminRoles(tenant, roles) {
   /** @returns {Api.Request} */
   const request = (body) => ({ method: "POST", path: api.path("tenants", tenant), body });
-  actionDialog({
+  reviewDialog({
     title: `Edit tenant ${tenant}`,
     submitLabel: "Save",
     fields: [{ ...ADMIN_ROLES_FIELD, value: roles.join("\n"), errorCodes: ["invalid_name"] }],
+    review: async ({ adminRoles }) => ({
+      change: { target: tenant },
+      label: "Admin roles",
+      oldText: roles.join(", ") || "none",
+      newText: adminRoles.join(", ") || "none",
+      effects: roles
+        .filter((role) => !adminRoles.includes(role))
+        .map((role) => ({ harmful: true, description: `leaves ${role} with only its grants in this tenant` })),
+    }),
     request,
     async send({ adminRoles }) {
       const latest = await api.get(api.path("tenants", tenant));
@@ -100,7 +111,7 @@ export function openCreateNamespace(tenant) {
 export function openDeleteNamespace(namespace) {
   actionDialog({
     title: "Delete namespace",
-    description: `This deletes ${namespace} with its settings and grants. You cannot undo this.`,
+    description: h("div", { class: "stack" }, `This deletes ${namespace} with its settings and grants. You cannot undo this.`, whenLoaded(describeNamespaceDependents(namespace))),
     fields: [
       {
         name: "force",

@@ -29,6 +29,7 @@ export const percent = optional((ratio) => `${number(Math.round(ratio * 100))}%`
 /** "3 segments" */
 export const count = (value, noun, plural = `${noun}s`) => `${number(value)} ${value === 1 ? noun : plural}`;
 /** "8fff" */
+export const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const hash = optional((value) => value.toString(16).padStart(4, "0"));
 /** "8000–8fff" */
 export const hashRange = ({ start, end }) => `${hash(start)}–${hash(end)}`;

@@ -18,6 +18,7 @@ import {
   poll,
   render,
   resourceName,
+  timestamp,
   topicUrl,
 } from "../kit/index.js";
 import {
@@ -32,6 +33,7 @@ import { subscriptionActions } from "./bulk_actions.js";
 import { noMatches, widenScopeButton } from "./filters.js";
 
 const MAX_SUBSCRIPTIONS = 1000;
+const MAX_WRITERS = 1000;
 const MAX_ENVIRONMENTS = 8;
 const name = params.get("name");
 const filters = bindFilters(byId("filters"));
@@ -171,6 +173,30 @@ function show(page) {
   showEnvironments();
 }
 
+function showWrittenTopics() {
+  const element = byId("written");
+  const written = localTable(element, {
+    label: "Written topics",
+    prefix: "written-",
+    pageSize: 10,
+    sort: "topic",
+    key: ({ topic, role, isPeer }) => `${topic}/${role}/${isPeer}`,
+    /** @type {import("../kit/table.js").Column<Api.Writer>[]} */
+    columns: [
+      { label: "Topic", sort: "topic", cell: ({ topic }) => resourceName(topic, topicUrl(topic, "connect")) },
+      { label: "Role", sort: "role", cell: (writer) => writer.role },
+      { label: "Last write", sort: "lastWriteAtMs", numeric: true, cell: (writer) => timestamp(writer.lastWriteAtMs) },
+    ],
+    empty: () => h("p", { class: "muted" }, "The roles of its subscriptions have no recorded write in the last 30 days."),
+  });
+  poll({
+    element,
+    intervalMs: 30_000,
+    load: () => api.get("scalable-writers", { namespace: config.namespace, application: name, limit: MAX_WRITERS }),
+    show: (page) => written.update(page.writers),
+  });
+}
+
 params.subscribe(filters, showEnvironments);
 if (name) {
   render(
@@ -183,6 +209,7 @@ if (name) {
       api.get("scalable-subscriptions", { namespace: config.namespace, name, limit: MAX_SUBSCRIPTIONS }),
     show,
   });
+  showWrittenTopics();
 } else {
   location.replace(pageUrl("applications"));
 }

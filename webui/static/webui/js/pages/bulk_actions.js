@@ -1,10 +1,12 @@
 /** What the lists of topics and subscriptions can do with their selected rows. */
 
 import { copySettings } from "../admin/settings.js";
-import { DURATION } from "../admin/units.js";
-import { api, mapLimited, parseName, parsePairs } from "../kit/index.js";
+import { changeAction } from "../admin/changes.js";
+import { describeUnknown, describeUse, loadDependents, nameSome, summarizeDependents } from "../admin/dependents.js";
+import { chosenValue, settingFields } from "../admin/settings.js";
+import { api, can, format, isAttached, mapLimited, parseName, parsePairs } from "../kit/index.js";
 import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
-import { describeMixture, environmentOf } from "../stats/environments.js";
+import { describeDoubt, environmentOf } from "../stats/environments.js";
 import {
   describeInternal,
   isReserved,
@@ -28,18 +30,41 @@ const forceField = (label) => ({
   help: "Without this, the server does not delete those that are in use.",
 });
 
+/** @param {{topic: string, name: string}} subscription */
+async function describeClearing(subscription) {
+  /** @type {Api.SeekPreview} */
+  const { backlogBefore, backlogAfter } = await api.send({ ...clearRequest(subscription), query: { preview: true } });
+  return `skips ${format.count(backlogBefore - backlogAfter, "message")}`;
+}
+
+/** @param {Api.TopicSummary} topic */
+async function listClearable(topic) {
+  const { subscriptions } = await api.get(topicPath(topic, "subscriptions"));
+  return subscriptions
+    .filter(({ name, type }) => type !== "CHECKPOINT" && !isReserved(name))
+    .map(({ name }) => ({ topic: fullName(topic), name }));
+}
+
+/** @param {Api.TopicSummary} topic */
+async function previewClearings(topic) {
+  const notes = [];
+  for (const subscription of await listClearable(topic)) {
+    const effect = await describeClearing(subscription).catch((error) => `is not counted (${error.reason})`);
+    notes.push(`${subscription.name} ${effect}`);
+  }
+  return { note: nameSome(notes) || "no subscription" };
+}
+
 /**
  * Clear every subscription that allows it, and then report those that failed.
  * @param {Api.TopicSummary} topic
  */
 async function clearBacklogs(topic) {
-  const { subscriptions } = await api.get(topicPath(topic, "subscriptions"));
   const failures = [];
-  for (const { name, type } of subscriptions) {
-    if (type === "CHECKPOINT" || isReserved(name)) continue;
+  for (const subscription of await listClearable(topic)) {
     await api
-      .send(clearRequest({ topic: fullName(topic), name }))
-      .catch((error) => failures.push(`${name}: ${error.message}`));
+      .send(clearRequest(subscription))
+      .catch((error) => failures.push(`${subscription.name}: ${error.message}`));
   }
   if (failures.length > 0) throw new api.ApiError(409, { reason: failures.join(" ") });
 }
@@ -80,21 +105,50 @@ async function clone(topic, values) {
   }
 }
 
-/** @returns {Api.Request} */
-const propertiesRequest = (topic, { properties }) => ({
-  method: "PUT",
-  path: topicPath(topic, "properties"),
-  body: { ...topic.properties, ...properties },
-});
+/** The server refuses a whole list if it cannot make one change. @param {Api.TopicSummary} topic */
+const findChangeObstacle = (topic) =>
+  (isAttached(topic.namespace) && "in Pulsar") || (!can("admin", fullName(topic)) && "no admin permission");
+
+/** Return the fields of all settings that a topic has. Only those of the chosen setting are shown. */
+async function loadSettingFields() {
+  const { settings } = await api.get("configuration/settings");
+  const declarations = settings.filter(({ levels }) => levels.includes("topic"));
+  const labelOf = ({ label, group }) => (group === "threshold" ? `Problem threshold: ${label}` : label);
+
+  const choice = {
+    name: "declaration",
+    label: "Change",
+    type: "select",
+    options: Object.fromEntries(declarations.map((declaration) => [declaration.name, labelOf(declaration)])),
+    parse: (name) => declarations.find((declaration) => declaration.name === name),
+  };
+  const fieldsOf = (declaration) =>
+    settingFields(declaration, "topic").map((field) => ({
+      ...field,
+      help: field.help ?? declaration.help,
+      when: (values) => values.declaration === declaration && (field.when?.(values) ?? true),
+    }));
+  return [choice, ...declarations.flatMap(fieldsOf)];
+}
+
+const settingChanges = (topics, setting, value) =>
+  topics.map((topic) => ({ target: fullName(topic), setting, new: value }));
+
+/** @param {Api.TopicSummary} topic @param {Record<string, string>} added */
+async function propertiesChange(topic, added) {
+  // They may have changed since the row was selected.
+  const old = await api.get(topicPath(topic, "properties"));
+  return { target: fullName(topic), setting: "properties", old, new: { ...old, ...added } };
+}
 
 /** @type {import("../kit/bulk.js").Bulk} */
 export const topicActions = {
   noun: "topic",
   name: fullName,
   namespace: (topic) => topic.namespace,
-  doubt: (topics) => describeMixture(topics.map((topic) => environmentOf(topic.namespace, topic.properties))),
+  doubt: (topics) => describeDoubt(topics.map((topic) => topic.namespace), topics.map((topic) => environmentOf(topic.namespace, topic.properties))),
   actions: [
-    {
+    changeAction({
       label: "Set properties",
       icon: "tag",
       permission: "admin",
@@ -110,29 +164,29 @@ export const topicActions = {
           parse: parsePairs,
         },
       ],
-      request: propertiesRequest,
-      async send(topic, values) {
-        // They may have changed since the row was selected.
-        const properties = await api.get(topicPath(topic, "properties"));
-        await api.send(propertiesRequest({ ...topic, properties }, values));
-      },
-    },
-    {
+      skipReason: findChangeObstacle,
+      changes: (topics, { properties }) => mapLimited(topics, (topic) => propertiesChange(topic, properties)),
+    }),
+    changeAction({
       label: "Set retention",
       icon: "timer",
       permission: "admin",
-      description: "Retention is how long a topic keeps messages that every subscription has acknowledged.",
+      description: "Retention deletes messages that every subscription has acknowledged, and unhandled dead letters.",
       fields: [
-        {
-          name: "retentionSeconds",
-          label: "Retention",
-          required: true,
-          help: `For example, ${DURATION.example}.`,
-          parse: (text) => Math.ceil(DURATION.parse(text)),
-        },
+        { name: "retention", label: "Retention", required: true, help: "For example, 7 days or forever." },
       ],
-      request: (topic, body) => ({ method: "POST", path: topicPath(topic, "retentionPolicy"), body }),
-    },
+      skipReason: findChangeObstacle,
+      changes: (topics, { retention }) => settingChanges(topics, "retention", retention),
+    }),
+    changeAction({
+      label: "Change setting",
+      icon: "pencil",
+      permission: "admin",
+      description: "To cover future topics too, change the setting of their namespace instead.",
+      loadFields: loadSettingFields,
+      skipReason: findChangeObstacle,
+      changes: (topics, { declaration, ...values }) => settingChanges(topics, declaration.name, chosenValue(declaration, values)),
+    }),
     {
       label: "Clone",
       icon: "copy",
@@ -151,6 +205,7 @@ export const topicActions = {
       description:
         "Every subscription of these topics will skip all its unacknowledged messages, and retention then deletes them. Checkpoint groups and replication links keep their positions.",
       request: (topic) => clearRequest({ topic: fullName(topic), name: "SUBSCRIPTION" }),
+      previewRow: previewClearings,
       preview: warnOfTopicPeers,
       send: clearBacklogs,
     },
@@ -162,6 +217,7 @@ export const topicActions = {
       description:
         "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
       fields: [forceField("Disconnect their producers and consumers")],
+      previewRow: async (topic) => ({ note: await loadDependents(fullName(topic)).then(summarizeDependents, describeUnknown) }),
       request: (topic, query) => ({
         method: "DELETE",
         path: topicPath(topic),
@@ -177,7 +233,7 @@ export const subscriptionActions = {
   noun: "subscription",
   name: ({ topic, name }) => `${name} on ${topic}`,
   namespace: subscriptionNamespace,
-  doubt: (subscriptions) => describeMixture(subscriptions.map(subscriptionEnvironment)),
+  doubt: (subscriptions) => describeDoubt(subscriptions.map(subscriptionNamespace), subscriptions.map(subscriptionEnvironment)),
   actions: [
     pauseAction,
     resetAction,
@@ -190,6 +246,7 @@ export const subscriptionActions = {
       danger: true,
       description: "These subscriptions will skip all their unacknowledged messages.",
       skipReason: ({ name }) => describeInternal(name),
+      previewRow: async (subscription) => ({ note: await describeClearing(subscription) }),
       preview: bulkPeerWarning,
       request: clearRequest,
     },
@@ -201,6 +258,7 @@ export const subscriptionActions = {
       description:
         "The subscriptions lose their positions, and retention may then delete their backlogs. You cannot undo this.",
       fields: [forceField("Disconnect their consumers")],
+      previewRow: async (subscription) => ({ note: describeUse(subscription) }),
       skipReason: ({ name }) => describeInternal(name),
       request: (subscription, query) => ({ method: "DELETE", path: subscriptionPath(subscription), query }),
     },

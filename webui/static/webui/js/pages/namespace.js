@@ -3,7 +3,6 @@
 import { showPermissions } from "../admin/grants.js";
 import { showLimits } from "../admin/limits.js";
 import { showSettings } from "../admin/settings.js";
-import { showSwitches } from "../admin/switches.js";
 import { openDeleteNamespace } from "../admin/tenants.js";
 import { button, byId, config, pageUrl, render, topicsUrl } from "../kit/index.js";
 
@@ -30,7 +29,6 @@ if (!config.attached) {
     }),
   );
   showSettings(namespace);
-  showSwitches(namespace);
   if (tenant !== "system") showLimits(namespace);
 }
 showPermissions(namespace);

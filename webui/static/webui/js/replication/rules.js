@@ -1,5 +1,6 @@
 /** Dialogs that enable, pause, resume and remove the replication of a namespace or topic. */
 
+import { conflictError, reviewDialog } from "../admin/change_list.js";
 import { parseScope, scopeLevel, scopePath } from "../admin/scopes.js";
 import { SIZE } from "../admin/units.js";
 import { actionDialog, api, config } from "../kit/index.js";
@@ -51,11 +52,26 @@ export function openEnable(peerNames, rule) {
         reason: "Someone else has removed this rule.",
         hint: "Enable replication again if you need it.",
       });
+    const isEdited = rule && values.backlogQuotaBytes !== shownBytes;
+    if (isEdited && ![shownBytes, values.backlogQuotaBytes].includes(latest.backlogQuotaBytes))
+      throw conflictError(SIZE.format(latest.backlogQuotaBytes));
+
     const { backlogQuotaBytes } = latest && values.backlogQuotaBytes === shownBytes ? latest : values;
     return api.send(request({ ...values, backlogQuotaBytes }));
   }
 
-  actionDialog({
+  const review = async ({ scope, peer, backlogQuotaBytes }) => ({
+    change: { target: scope },
+    label: `Backlog quota for ${peer}`,
+    oldText: rule ? SIZE.format(shownBytes) : "no rule",
+    newText: SIZE.format(backlogQuotaBytes),
+    effects:
+      rule && backlogQuotaBytes < shownBytes
+        ? [{ harmful: true, description: "skips the oldest messages of any larger backlog (not counted)" }]
+        : [],
+  });
+
+  reviewDialog({
     title: rule ? "Edit rule" : "Enable replication",
     submitLabel: "Save",
     description:
@@ -93,6 +109,7 @@ export function openEnable(peerNames, rule) {
         help: "Above this size, the oldest messages are not replicated and the topic reports a gap.",
       },
     ],
+    review,
     request,
     send,
     cli: (values) =>

@@ -1,6 +1,7 @@
 /** A topic's schema compatibility strategy. */
 
-import { actionDialog, api, can, config } from "../kit/index.js";
+import { changeDialog } from "../admin/changes.js";
+import { api, can, config } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 
 const RESOURCE = "schemaCompatibilityStrategy";
@@ -36,7 +37,8 @@ function describeSource(own, ofNamespace) {
 
 export function openStrategy({ own }) {
   const options = Object.entries(STRATEGIES).map(([name, rule]) => [name, `${name}: ${rule}`]);
-  actionDialog({
+  const toValue = (strategy) => (strategy === INHERIT ? null : strategy);
+  changeDialog({
     title: "Change the compatibility strategy",
     submitLabel: "Save",
     permission: "admin",
@@ -50,7 +52,7 @@ export function openStrategy({ own }) {
         options: { [INHERIT]: "Inherit from the namespace", ...Object.fromEntries(options) },
       },
     ],
-    request: ({ strategy }) => ({ method: "PUT", path: topic.path(RESOURCE), body: strategy }),
+    changes: ({ strategy }) => [{ target: topic.name, setting: "schemaStrategy", old: toValue(own), new: toValue(strategy) }],
     cli: ({ strategy }) => ["schemas", "strategy", topic.name, "--set", strategy],
     isUnchanged: ({ strategy }) => strategy === own,
     successMessage: "Saved the strategy.",

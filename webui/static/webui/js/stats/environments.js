@@ -35,10 +35,16 @@ export function environmentOf(namespace, properties = {}) {
   return [...names].join(" or ") || "other";
 }
 
-/** Return the `doubt` of a bulk action, given the environment of each selected row. */
-export function describeMixture(environments) {
-  const groups = [...Map.groupBy(environments, (name) => name)];
+function describeMixture(noun, names) {
+  const groups = [...Map.groupBy(names, (name) => name)];
   if (groups.length < 2) return null;
   const counts = groups.map(([name, members]) => `${format.number(members.length)} in ${name}`);
-  return `This selection mixes environments: ${counts.join(", ")}.`;
+  return `This selection mixes ${noun}: ${counts.join(", ")}.`;
+}
+
+/** Return the `doubt` of a bulk action, given the namespace and the environment of each selected row. */
+export function describeDoubt(namespaces, environments) {
+  const tenants = namespaces.map((namespace) => namespace.split("/")[0]);
+  const mixtures = [describeMixture("tenants", tenants), describeMixture("environments", environments)];
+  return mixtures.filter(Boolean).join(" ") || null;
 }

@@ -54,10 +54,10 @@ function pauseEnd({ end, untilMs }) {
 }
 
 /** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
-const pauseRequest = ({ topic, name }, values, preview = undefined) => ({
+const pauseRequest = ({ topic, name }, values, options = {}) => ({
   method: "POST",
   path: api.subscriptionPath(topic, name, "pause"),
-  query: { untilMs: pauseEnd(values), preview },
+  query: { untilMs: pauseEnd(values), ...options },
 });
 
 /** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
@@ -67,7 +67,7 @@ const resumeRequest = ({ topic, name }) => ({
 });
 
 /** @param {Api.SubscriptionSummary} subscription @returns {Promise<Api.PausePreview>} */
-const previewPause = (subscription, values) => api.send(pauseRequest(subscription, values, true));
+const previewPause = (subscription, values) => api.send(pauseRequest(subscription, values, { preview: true }));
 
 /** Say what keeps a subscription from being paused, if anything. @param {Api.SubscriptionSummary} row */
 const findObstacle = ({ name, job, consumerCount }) =>
@@ -162,6 +162,11 @@ export function pauseBanner(subscription) {
 
 /** @param {Api.SubscriptionSummary} subscription */
 async function previewRow(subscription, values) {
+  const { pause } = subscription;
+  const presentEnd = pause?.untilMs ? format.dateTime(pause.untilMs) : "it is resumed";
+  if (pause && (pause.untilMs ?? Infinity) >= (pauseEnd(values) ?? Infinity))
+    return { note: `stays paused until ${presentEnd}`, codes: [] };
+
   const { warnings, prefetchedMessages } = await previewPause(subscription, values);
   const codes = [...new Set(warnings.map((warning) => warning.code))];
   const notes = codes.map((code) =>
@@ -169,6 +174,7 @@ async function previewRow(subscription, values) {
       ? `consumers hold up to ${format.count(prefetchedMessages, "message")}`
       : WARNINGS[code][0],
   );
+  if (pause) notes.unshift(`extends its pause beyond ${presentEnd}`);
   return { note: notes.join(" · "), codes };
 }
 
@@ -202,7 +208,7 @@ export const pauseAction = {
   },
   keepsSelection: true,
   skipReason: findObstacle,
-  request: (subscription, values) => pauseRequest(subscription, values),
+  request: (subscription, values) => pauseRequest(subscription, values, { keepLonger: true }),
   previewRow,
   preview: summarizePauses,
 };

@@ -128,4 +128,5 @@ export const resetAction = {
   request: (subscription, values) => resetRequest(subscription, values),
   previewRow: previewReset,
   preview: summarizeResets,
+  isHarmful: ({ skipped }, { start }) => skipped > 0 || start === "latest",
 };

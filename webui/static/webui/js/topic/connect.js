@@ -1,5 +1,6 @@
 /** The Connect tab. */
 
+import { listDependents, loadDependents } from "../admin/dependents.js";
 import { binaryUrl } from "../develop/pulsar_snippets.js";
 import { connectSnippets, LANGUAGES, serverUrl, snippetBlocks } from "../develop/snippets.js";
 import {
@@ -120,3 +121,10 @@ const { stop } = poll({
   show: (stats) => table.update(stats.connectedProducers),
 });
 topic.gone.then(stop);
+
+const dependentsPoll = poll({
+  element: byId("dependents"),
+  load: () => loadDependents(topic.name),
+  show: (dependents) => render(byId("dependents"), listDependents(dependents)),
+});
+topic.gone.then(dependentsPoll.stop);

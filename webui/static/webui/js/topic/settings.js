@@ -1,5 +1,7 @@
 /** A topic's settings, usage, properties and grants, and its deletion. */
 
+import { changeDialog } from "../admin/changes.js";
+import { listDependents, loadDependents, whenLoaded } from "../admin/dependents.js";
 import { showPermissions } from "../admin/grants.js";
 import { scopeUrl } from "../admin/scopes.js";
 import { showSettings } from "../admin/settings.js";
@@ -53,10 +55,15 @@ function openProperties(current) {
         parse: parseObject,
         help: "Enter a JSON object with string values.",
       };
-  const path = topic.path("properties");
-  /** @returns {Api.Request} */
-  const request = (body) => ({ method: "PUT", path, body });
-  actionDialog({
+
+  // Only the edited keys can conflict. For the others, the change expects what they are now.
+  async function changes({ properties: edited }) {
+    const latest = await api.get(topic.path("properties"));
+    const old = mergeFields(edited, current, latest);
+    return [{ target: topic.name, setting: "properties", old, new: mergeFields(current, edited, latest) }];
+  }
+
+  changeDialog({
     title: "Edit properties",
     submitLabel: "Save",
     fields: [
@@ -69,8 +76,7 @@ function openProperties(current) {
         ...editor,
       },
     ],
-    request: ({ properties }) => request(properties),
-    send: async ({ properties }) => api.send(request(mergeFields(current, properties, await api.get(path)))),
+    changes,
     cli: ({ properties }) => [
       "topics",
       "properties",
@@ -87,25 +93,14 @@ function parseObject(text) {
   return JSON.parse(text);
 }
 
-/** @param {Api.StatsSummary} stats */
-function describeContents(stats) {
-  return facts({
-    Storage: `${format.bytes(stats.storageSize)} in ${format.count(stats.activeSegments, "active segment")}`,
-    Backlog: `${format.count(stats.msgBacklog, "message")} in ${format.count(stats.subscriptions.length, "subscription")}`,
-    Clients: `${format.count(stats.producerCount, "producer")}, ${format.count(
-      stats.subscriptions.reduce((sum, each) => sum + each.consumerCount, 0),
-      "consumer",
-    )}`,
-  });
+/** @param {import("../admin/dependents.js").Dependents} dependents */
+function describeContents(dependents) {
+  const { storageSize, producerCount } = dependents.stats;
+  const producers = format.count(producerCount, "connected producer");
+  return [h("p", {}, `It stores ${format.bytes(storageSize)}, and has ${producers}.`), listDependents(dependents)];
 }
 
 function openDelete() {
-  // A form preview would block the deletion of a topic whose stats cannot be read.
-  const contents = h("div", { class: "preview", role: "status" });
-  api
-    .get(topic.path("stats", "summary"))
-    .then(describeContents, (error) => error.message)
-    .then((content) => render(contents, content));
   actionDialog({
     title: "Delete topic",
     permission: "admin",
@@ -113,7 +108,7 @@ function openDelete() {
       "div",
       { class: "stack" },
       `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`,
-      contents,
+      whenLoaded(loadDependents(topic.name).then(describeContents)),
     ),
     fields: [
       {
@@ -124,7 +119,7 @@ function openDelete() {
         help: "Disconnects producers and consumers, and abandons unfinished splits and merges. Without this, they prevent the deletion.",
       },
     ],
-    confirmText: topic.shortName,
+    confirmText: topic.name,
     request: ({ force }) => ({
       method: "DELETE",
       path: topic.path(),

@@ -1,5 +1,6 @@
 /** Dialogs that create, move and delete a subscription. */
 
+import { changeDialog } from "../admin/changes.js";
 import { openSetExclusive } from "../diagnosis/lag.js";
 import {
   actionDialog,
@@ -201,9 +202,13 @@ export function subscriptionRoles({ name, roles }) {
 async function openRoles(name) {
   const { roles: current } = await api.get(topic.subscriptionPath(name));
 
-  /** @returns {Api.Request} */
-  const request = (body) => ({ method: "PUT", path: topic.subscriptionPath(name, "roles"), body });
-  actionDialog({
+  async function changes({ roles }) {
+    const { roles: old } = await api.get(topic.subscriptionPath(name));
+    const change = { target: topic.name, subscription: name, setting: "roles" };
+    return [{ ...change, old: old.length > 0 ? old : null, new: mergeItems(current, roles, old) }];
+  }
+
+  changeDialog({
     title: `Roles of ${name}`,
     submitLabel: "Save",
     permission: "consume",
@@ -217,11 +222,8 @@ async function openRoles(name) {
         help: "They also need the consume permission. * stands for every role that has it.",
       },
     ],
-    request: ({ roles }) => request(roles),
-    async send({ roles }) {
-      const latest = await api.get(topic.subscriptionPath(name));
-      return api.send(request(mergeItems(current, roles, latest.roles)));
-    },
+    changes,
+    submitsEarly: true,
     cli: ({ roles }) => command("set-roles", name, ...roles),
     successMessage: `Saved ${name}.`,
   });
@@ -238,7 +240,7 @@ async function openReplication(name) {
   const replication = await api.get(topic.subscriptionPath(name, "replication"));
   const { replicated, createdByPeer, exchangedAtMs, conflict, truncated, peers = [] } = replication;
 
-  actionDialog({
+  changeDialog({
     title: `Replication of ${name}`,
     submitLabel: "Save",
     permission: "consume",
@@ -259,10 +261,7 @@ async function openReplication(name) {
       },
     ],
     isUnchanged: ({ enabled }) => enabled === replicated,
-    request: ({ enabled }) => ({
-      method: enabled ? "PUT" : "DELETE",
-      path: topic.subscriptionPath(name, "replication"),
-    }),
+    changes: ({ enabled }) => [{ target: topic.name, subscription: name, setting: "replicated", new: enabled }],
     cli: ({ enabled }) => [
       "subscriptions",
       "replication",
