@@ -4,6 +4,7 @@ from urllib.parse import quote
 
 import httpx
 import pytest
+from django.db import connection
 from playwright.async_api import Locator, Page, Route, expect
 
 from scalable.client import AsyncStreamConsumer
@@ -54,7 +55,11 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     await submit(page, namespace="shop")
     await expect(page.locator("#namespaces")).to_contain_text("acme/shop")
     await click(page, "Edit limit: Namespaces")
+    console.call("POST", "tenants/acme/limits", {"namespaces": 7})
     await submit(page, value="2")
+    await expect(page.get_by_role("dialog")).to_contain_text("Someone else has changed this to 7")
+    console.call("POST", "tenants/acme/limits", {"namespaces": None})
+    await submit(page)
     await expect(page.locator("#limits [data-key=namespaces]")).to_contain_text("(set here)1 of 2 (50%)")
     await console.check_accessibility()
     await console.screenshot("tenants")
@@ -63,12 +68,12 @@ async def test_create_configure_and_delete_tenant_and_namespace(console: Console
     console.call("POST", "scalable/acme/shop/orders/messages", MESSAGES)
     await page.get_by_role("link", name="acme/shop").click()
     await click(page, "Edit Retention")
-    await submit(page, retentionSeconds="soon")
-    await expect(field_error(page, "retentionSeconds")).to_contain_text("a number and a unit")
+    await submit(page, retentionSeconds="6M")
+    await expect(field_error(page, "retentionSeconds")).to_contain_text("minutes or months")
     await submit(page, retentionSeconds="1.5h")
-    await expect(page.locator("[data-key=retentionSeconds]")).to_contain_text("90 minSet here")
-    await click(page, "Edit Deduplication of Pulsar producers")
-    await page.select_option("[name=state]", "off")
+    await expect(page.locator("[data-key=retention]")).to_contain_text("90 minutesSet here")
+    await click(page, "Edit Deduplication")
+    await page.select_option("[name=mode]", "off")
     await click(page, "Save")
     await expect(page.locator("[data-key=deduplication]")).to_contain_text("OffSet here")
     await console.screenshot("namespace-switches")
@@ -112,6 +117,10 @@ async def test_replace_token_and_deactivate_its_issuer(console: Console) -> None
     await expect(rows).to_have_count(1)
     await click(rows, "Replace")
     await expect(dialog.get_by_label("Lifetime")).to_have_value("5 d")
+    await dialog.get_by_label("Lifetime").fill("6m")
+    await submit(page)
+    await expect(dialog).to_contain_text("minutes or months")
+    await dialog.get_by_label("Lifetime").fill("5 days")
     await submit(page)
     await click(dialog, "Done")
     await expect(rows).to_contain_text(["None recorded", "Expires soon"])
@@ -218,15 +227,15 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     await click(page, "Edit Message TTL")
     await page.select_option("[name=mode]", "inherit")
     await submit(page)
-    await expect(page.locator("[data-key=messageTtlSeconds]")).to_contain_text("1 dFrom namespace")
+    await expect(page.locator("[data-key=messageTtl]")).to_contain_text("1 dayFrom namespace")
     assert console.call("GET", f"{ORDERS}/quota")["quota"] == {"storageBytes": 100_000}
     await click(page, "Edit Storage backend")
     await submit(page)
-    await expect(page.locator("[data-key=backend]")).to_contain_text("PostgreSQLSet here")
+    await expect(page.locator("[data-key=storageBackend]")).to_contain_text("PostgreSQLSet here")
     await click(page, "Edit Storage backend")
     console.call("DELETE", f"{ORDERS}/storagePolicy")
     await submit(page)
-    await expect(page.locator("[data-key=backend]")).to_contain_text("PostgreSQLDefault")
+    await expect(page.locator("[data-key=storageBackend]")).to_contain_text("PostgreSQLDefault")
     await click(page, "Edit properties")
     properties["added"] = "meanwhile"
     console.call("PUT", f"{ORDERS}/properties", properties)
@@ -249,9 +258,10 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     async with AsyncStreamConsumer(console.node.url, "orders", "billing", console.node.admin_token):
         await click(page.locator("#delete"), "Delete topic")
         await expect(page.get_by_role("dialog")).to_contain_text("1 consumer")
-        await submit(page, confirmation="order")
-        await expect(field_error(page, "confirmation")).to_contain_text("does not match")
+        await expect(page.get_by_role("list", name="Writers")).to_contain_text("admin")
         await submit(page, confirmation="orders")
+        await expect(field_error(page, "confirmation")).to_contain_text("does not match")
+        await submit(page, confirmation="public/default/orders")
         await expect(field_error(page, "force")).to_contain_text("is in use")
         await console.screenshot("delete-topic")
         # Without a worker, the split stays unfinished.
@@ -259,6 +269,49 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
         await page.check("[name=force]")
         await submit(page)
         await expect(page.get_by_text("No topics yet")).to_be_visible()
+
+
+def age_messages() -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'")
+
+
+async def test_edits_conflict_and_harm_needs_the_full_name(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("PUT", ORDERS)
+    console.call("PUT", f"{ORDERS}/subscriptions/invoicing")
+    console.call("PUT", f"{ORDERS}/subscriptions/invoicing/roles", ["billing"])
+    console.call("POST", f"{ORDERS}/permissions/billing", ["consume"])
+    console.call("POST", f"{ORDERS}/messages", MESSAGES)
+    await run_sync(age_messages)
+
+    await console.open_topic("orders", "settings?setting=retention")
+    await expect(page.get_by_role("button", name="Edit Retention")).to_be_focused()
+    await page.keyboard.press("Enter")
+    await dialog.get_by_label("Value").fill("20 d")
+    await expect(dialog).to_contain_text("→ 20 days")
+    console.call("POST", f"{ORDERS}/retentionPolicy", {"retentionSeconds": 90 * DAY_SECONDS})
+    await submit(page)
+    await expect(dialog).to_contain_text("90 days → 20 days")
+    await console.screenshot("conflict")
+    assert console.call("GET", f"{ORDERS}/retentionPolicy")["retentionSeconds"] == 90 * DAY_SECONDS
+    await click(dialog, "Replace it…")
+    await submit(page)
+    await expect(page.locator("[data-key=retention]")).to_contain_text("20 days")
+
+    await click(page, "Edit Message TTL")
+    await submit(page, messageTtlSeconds="6 min")
+    await expect(dialog).to_contain_text("50 messages that invoicing")
+    await console.check_accessibility()
+    await console.screenshot("harmful-change")
+    assert not console.call("GET", f"{ORDERS}/quota")["quota"]
+    await submit(page, confirmation="public/default/orders")
+    await expect(page.locator("[data-key=messageTtl]")).to_contain_text("6 minutes")
+
+    await click(page, "Revoke")
+    await expect(dialog).to_contain_text("Stops billing from consuming invoicing")
+    await submit(page, confirmation="public/default/orders")
+    await expect(page.get_by_text("No grants on this topic")).to_be_visible()
 
 
 async def test_user_changes_own_password(console: Console) -> None:

@@ -50,6 +50,7 @@ async def test_list_pages_selects_and_exports_all_matches(console: Console) -> N
     await page.get_by_role("button", name="Select all 26 matching").click()
     await page.get_by_role("button", name="Set retention").click()
     await page.get_by_label("Retention", exact=True).fill("2 d")
+    await expect(page.get_by_role("dialog").get_by_role("listitem")).to_contain_text(["→ 2 days"] * 26)
     await page.keyboard.press("Enter")
     await expect(page.get_by_text("Done for 26 topics.")).to_be_visible()
     assert (
@@ -117,7 +118,7 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
     await page.get_by_label("Select public/default/carts-copy").check()
     await page.get_by_role("button", name="Delete").click()
     await dialog.get_by_label("to confirm").fill("2 topics")
-    await page.keyboard.press("Enter")
+    await dialog.locator("[type=submit]").click()
     await expect(page.locator("tbody td:first-child a")).to_have_text(["carts", "orders", "orders-copy"])
 
     await page.get_by_label("Select public/default/carts").check()
@@ -126,6 +127,14 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
     await dialog.get_by_role("button", name="Set properties").click()
     await expect(dialog).to_be_hidden()
     assert console.topic("carts")["properties"] == {"team": "sales", "note": "short"}
+
+    await page.get_by_label("Select public/default/carts", exact=True).check()
+    await page.get_by_role("button", name="Change setting").click()
+    await dialog.get_by_label("Change", exact=True).select_option("messageTtl")
+    await dialog.get_by_role("textbox").fill("2 h")
+    await dialog.locator("[type=submit]").click()
+    await expect(dialog).to_be_hidden()
+    assert console.call("GET", "scalable/public/default/carts/quota")["quota"] == {"messageTtlSeconds": 7_200}
 
 
 async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
@@ -143,9 +152,10 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
     def read_backlogs() -> list[int]:
         return [console.call("GET", f"{path}/subscriptions/{subscription}")["msgBacklog"] for path in paths]
 
-    async def apply_to_all(action: str, confirmation: str) -> None:
+    async def apply_to_all(action: str, confirmation: str, note: str) -> None:
         await page.get_by_label("Select all on this page").check()
         await page.get_by_role("button", name=action).click()
+        await expect(dialog).to_contain_text(note)
         await dialog.get_by_label("to confirm").fill(confirmation)
         await dialog.locator("[type=submit]").click()
         await expect(dialog).to_be_hidden()
@@ -154,7 +164,7 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
         publish()
         assert read_backlogs() == [1, 1]
         await console.open(f"/{noun}")
-        await apply_to_all("Clear backlog", f"2 {noun}")
+        await apply_to_all("Clear backlog", f"2 {noun}", "skips 1 message")
         assert read_backlogs() == [0, 0]
     await expect(page.get_by_role("columnheader", name="Lag")).to_be_in_viewport(ratio=1)
     await console.screenshot("subscriptions-long-names")
@@ -162,20 +172,22 @@ async def test_clear_and_delete_several_subscriptions(console: Console) -> None:
     # Without the record of its redrives, a dead-letter topic would have them redriven again.
     console.call("PUT", f"{paths[0]}/subscriptions/dlq-redrive-all")
     await page.reload()
-    await apply_to_all("Delete", "2 subscriptions")
+    await apply_to_all("Delete", "2 subscriptions", "0 consumers")
     await expect(page.locator("#subscriptions tbody tr")).to_have_text([re.compile("dlq-redrive-all")])
 
 
 async def test_application_is_paused_reset_and_resumed_in_production_only(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
-    topics = ["public/shop-prod/orders", "public/shop-staging/orders", "public/default/refunds"]
+    topics = ["public/shop-prod/orders", "acme/shop-staging/orders", "public/default/refunds"]
     paths = [f"scalable/{topic}/subscriptions/eu%2F%3Cb%3E" for topic in topics]
-    for namespace in ("shop-prod", "shop-staging"):
-        console.call("PUT", f"namespaces/public/{namespace}")
+    console.call("PUT", "tenants/acme")
+    for namespace in ("public/shop-prod", "acme/shop-staging"):
+        console.call("PUT", f"namespaces/{namespace}")
     for topic, path in zip(topics, paths, strict=True):
         console.call("PUT", f"scalable/{topic}", {"env": "production"} if "default" in topic else {})
         console.call("POST", f"scalable/{topic}/messages", [{"value": "one"}] * 3)
         console.call("PUT", f"{path}?initialPosition=latest")
+    console.call("PUT", f"{paths[0]}/roles", ["admin"])
 
     def read_states() -> list[tuple[int, bool]]:
         subscriptions = [console.call("GET", path) for path in paths]
@@ -189,7 +201,8 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     await page.get_by_role("link", name="eu/<b>").click()
     await page.get_by_label("Select all on this page").check()
     await page.get_by_role("button", name="Pause…").click()
-    await expect(dialog).to_contain_text("mixes environments: 2 in prod, 1 in staging")
+    await expect(dialog).to_contain_text("mixes environments: 1 in staging, 2 in prod")
+    await expect(dialog).to_contain_text("mixes tenants: 1 in acme, 2 in public")
     await expect(dialog.get_by_label("to confirm")).to_be_visible()
     await page.keyboard.press("Escape")
 
@@ -198,7 +211,11 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
         await page.keyboard.press("Tab")
     await expect(page.get_by_role("button", name="Pause…")).to_be_focused()
     await page.keyboard.press("Enter")
+    await dialog.get_by_label("End the pause").select_option("15")
+    console.call("POST", f"{paths[0]}/pause")
     await confirm()
+    assert console.call("GET", paths[0])["pause"]["untilMs"] is None
+
     await page.get_by_role("button", name="Reset…").click()
     await dialog.get_by_label("Reset to").select_option("age")
     await expect(dialog).to_contain_text("This replays 6 messages on 2 topics.")
@@ -206,6 +223,12 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     await console.check_accessibility()
     await confirm()
     assert read_states() == [(3, True), (0, False), (3, True)]
+
+    await page.get_by_role("button", name="Reset…").click()
+    await dialog.get_by_label("Reset to").select_option("latest")
+    await expect(dialog.get_by_label("Type 2 subscriptions to confirm")).to_be_visible()
+    await page.keyboard.press("Escape")
+    await expect(page.locator("#written")).to_contain_text("refunds")
 
     await page.get_by_role("button", name="Resume…").click()
     await confirm()

@@ -5,7 +5,7 @@
  * @typedef {Api.Response<"scalable/{}/settings">["settings"][number]} Setting
  */
 
-import { api, button, byId, format, h, pill, poll, render } from "../kit/index.js";
+import { api, button, byId, format, h, params, pill, poll, render } from "../kit/index.js";
 import { changeDialog } from "./changes.js";
 import { scopeLevel, scopePath } from "./scopes.js";
 import { showUsage } from "./usage.js";
@@ -16,6 +16,7 @@ const SWITCH_STATES = { on: "On", off: "Off" };
 /** Fill admin/settings.html for a topic or namespace. */
 export function showSettings(scope) {
   const element = byId("settings");
+  let soughtName = params.get("setting");
   poll({
     element,
     intervalMs: 15_000,
@@ -32,6 +33,11 @@ export function showSettings(scope) {
 
       render(byId("storage-note"), describeStorage(storage));
       showUsage(quota);
+
+      // The page stays hidden until this first result has been shown.
+      const sought = soughtName && element.querySelector(`[data-key="${CSS.escape(soughtName)}"] button`);
+      if (sought) requestAnimationFrame(() => sought.focus());
+      soughtName = null;
     },
   });
 }

@@ -1,6 +1,5 @@
 /** What the lists of topics and subscriptions can do with their selected rows. */
 
-import { copySettings } from "../admin/settings.js";
 import { changeAction } from "../admin/changes.js";
 import { describeUnknown, describeUse, loadDependents, nameSome, summarizeDependents } from "../admin/dependents.js";
 import { chosenValue, settingFields } from "../admin/settings.js";
@@ -95,7 +94,9 @@ async function clone(topic, values) {
   const { properties, autoScalePolicy } = await api.get(topicPath(topic));
   await api.send(cloneRequest({ ...topic, properties }, values));
   try {
-    await copySettings(fullName(topic), fullName(copy));
+    const { settings } = await api.get(topicPath(topic, "settings"));
+    const changes = settings.flatMap(({ name, own }) => settingChanges([copy], name, own));
+    await api.send({ method: "POST", path: "configuration/changes", body: { changes } });
     // A one-time window that has ended cannot be set anew.
     const body = { ...autoScalePolicy, oneTimeSchedules: undefined };
     if (autoScalePolicy) await api.send({ method: "POST", path: topicPath(copy, "autoScalePolicy"), body });
