@@ -136,7 +136,9 @@ async def test_each_problem_appears_everywhere_and_clears(
     await press(page.get_by_role("button", name="Edit Lag", exact=True))
     await page.get_by_role("dialog").get_by_label("Setting").select_option("custom")
     await page.get_by_role("dialog").get_by_label("Value").fill("1 s")
-    await expect(page.get_by_role("dialog")).to_contain_text("settings set public/default/orders lagThreshold")
+    await expect(page.get_by_role("dialog")).to_contain_text(
+        "settings set public/default/orders lagThreshold"
+    )
     await page.keyboard.press("Enter")
     await expect(page.locator("[data-key=lagThreshold]")).to_contain_text("Set here")
     await expect(page.locator("[data-key=blockedThreshold]")).to_contain_text("From namespace")

@@ -228,6 +228,7 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     await dialog.get_by_label("Reset to").select_option("latest")
     await expect(dialog.get_by_label("Type 2 subscriptions to confirm")).to_be_visible()
     await page.keyboard.press("Escape")
+    await console.refresh()
     await expect(page.locator("#written")).to_contain_text("refunds")
 
     await page.get_by_role("button", name="Resume…").click()

@@ -21,7 +21,8 @@ const PATH = "configuration/changes";
 const NO_CHANGES = { changes: [], harmful: false, complete: true, error: null };
 
 /** @param {Api.ChangeReport} report @param {string[]} statuses */
-const countOf = (report, ...statuses) => report.changes.filter(({ status }) => statuses.includes(status)).length;
+const countOf = (report, ...statuses) =>
+  report.changes.filter(({ status }) => statuses.includes(status)).length;
 
 /** These changes conflict with any edit since the report. @param {Api.ChangeReport} report */
 const reportedChanges = (report) => report.changes.map(({ change }) => change);
@@ -99,7 +100,9 @@ export function changeDialog({ changes, notes, confirmText, alwaysConfirms, ...a
     if (!canApply || !(report.harmful || alwaysConfirms)) return null;
 
     const targets = [...new Set(reportedChanges(report).map((change) => change.target))];
-    return confirmText ?? (targets.length === 1 ? targets[0] : format.count(countOf(report, "pending"), "change"));
+    return (
+      confirmText ?? (targets.length === 1 ? targets[0] : format.count(countOf(report, "pending"), "change"))
+    );
   }
 
   const dialog = actionDialog({
@@ -136,7 +139,10 @@ async function applyAll(previewed, progress, isCancelled) {
     if (result.error) {
       const failed = result.changes.find(({ status }) => status === "failed");
       const place = failed ? `${state} Stopped at ${failed.change.target}: ` : `${state} `;
-      throw new api.ApiError(409, { ...result.error, reason: (total > 1 ? place : "") + result.error.reason });
+      throw new api.ApiError(409, {
+        ...result.error,
+        reason: (total > 1 ? place : "") + result.error.reason,
+      });
     }
     if (isCancelled()) throw new api.ApiError(409, { reason: `Stopped. ${state}` });
 

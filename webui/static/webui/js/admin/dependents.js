@@ -55,7 +55,9 @@ export function nameSome(names, hasMore = false) {
   const distinct = [...new Set(names)];
   const named = distinct.slice(0, MAX_NAMED).join(", ");
   if (hasMore) return `${named} and more`;
-  return distinct.length > MAX_NAMED ? `${named} and ${format.number(distinct.length - MAX_NAMED)} more` : named;
+  return distinct.length > MAX_NAMED
+    ? `${named} and ${format.number(distinct.length - MAX_NAMED)} more`
+    : named;
 }
 
 /** One line for a row of a list. @param {Dependents} dependents */
@@ -74,7 +76,9 @@ export const describeUnknown = (error) => `Cannot tell who is affected. ${error.
 /** Return an element that shows the content once it has loaded. @param {Promise<any>} loading */
 export function whenLoaded(loading) {
   const element = h("div", { class: "stack bulk-summary", role: "status" }, "Finding who is affected…");
-  loading.catch(describeUnknown).then((content) => element.replaceChildren(h("div", { class: "stack" }, content)));
+  loading
+    .catch(describeUnknown)
+    .then((content) => element.replaceChildren(h("div", { class: "stack" }, content)));
   return element;
 }
 
@@ -104,7 +108,9 @@ export async function findGrantEffects({ scope, role, actions }) {
   try {
     page = await api.get("scalable-grant-uses", { scope, role, keep: actions.join(","), limit: MAX_LISTED });
   } catch (error) {
-    return [{ harmful: true, description: `may stop applications, which could not be listed (${error.reason})` }];
+    return [
+      { harmful: true, description: `may stop applications, which could not be listed (${error.reason})` },
+    ];
   }
 
   const effects = page.uses.map((use) => ({

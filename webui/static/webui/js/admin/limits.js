@@ -103,7 +103,10 @@ function openEditor(scope, name, use) {
     const isReached = values.mode === "custom" && value !== limit && used >= value;
     const effects = [
       isReached && { harmful: true, description: `blocks further use, which is ${formatAmount(used)} now` },
-      value === null && { harmful: false, description: `applies the default to a use of ${formatAmount(used)}` },
+      value === null && {
+        harmful: false,
+        description: `applies the default to a use of ${formatAmount(used)}`,
+      },
     ].filter(Boolean);
     const oldText = describe(limit ?? UNLIMITED);
     return { change: { target: scope }, label, oldText, newText: describe(value), effects };

@@ -29,7 +29,10 @@ export function showSettings(scope) {
     show([{ settings, incarnation }, quota, storage]) {
       const cardOf = ({ group }) => byId(`${group}-settings`) ?? byId("other-settings");
       for (const [card, members] of Map.groupBy(settings, cardOf))
-        render(card, members.map((setting) => settingRow(scope, setting, incarnation)));
+        render(
+          card,
+          members.map((setting) => settingRow(scope, setting, incarnation)),
+        );
 
       render(byId("storage-note"), describeStorage(storage));
       showUsage(quota);

@@ -60,7 +60,10 @@ export function openAdminRoles(tenant, roles) {
       newText: adminRoles.join(", ") || "none",
       effects: roles
         .filter((role) => !adminRoles.includes(role))
-        .map((role) => ({ harmful: true, description: `leaves ${role} with only its grants in this tenant` })),
+        .map((role) => ({
+          harmful: true,
+          description: `leaves ${role} with only its grants in this tenant`,
+        })),
     }),
     request,
     async send({ adminRoles }) {
@@ -111,7 +114,12 @@ export function openCreateNamespace(tenant) {
 export function openDeleteNamespace(namespace) {
   actionDialog({
     title: "Delete namespace",
-    description: h("div", { class: "stack" }, `This deletes ${namespace} with its settings and grants. You cannot undo this.`, whenLoaded(describeNamespaceDependents(namespace))),
+    description: h(
+      "div",
+      { class: "stack" },
+      `This deletes ${namespace} with its settings and grants. You cannot undo this.`,
+      whenLoaded(describeNamespaceDependents(namespace)),
+    ),
     fields: [
       {
         name: "force",

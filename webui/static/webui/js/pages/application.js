@@ -185,14 +185,25 @@ function showWrittenTopics() {
     columns: [
       { label: "Topic", sort: "topic", cell: ({ topic }) => resourceName(topic, topicUrl(topic, "connect")) },
       { label: "Role", sort: "role", cell: (writer) => writer.role },
-      { label: "Last write", sort: "lastWriteAtMs", numeric: true, cell: (writer) => timestamp(writer.lastWriteAtMs) },
+      {
+        label: "Last write",
+        sort: "lastWriteAtMs",
+        numeric: true,
+        cell: (writer) => timestamp(writer.lastWriteAtMs),
+      },
     ],
-    empty: () => h("p", { class: "muted" }, "The roles of its subscriptions have no recorded write in the last 30 days."),
+    empty: () =>
+      h(
+        "p",
+        { class: "muted" },
+        "The roles of its subscriptions have no recorded write in the last 30 days.",
+      ),
   });
   poll({
     element,
     intervalMs: 30_000,
-    load: () => api.get("scalable-writers", { namespace: config.namespace, application: name, limit: MAX_WRITERS }),
+    load: () =>
+      api.get("scalable-writers", { namespace: config.namespace, application: name, limit: MAX_WRITERS }),
     show: (page) => written.update(page.writers),
   });
 }

@@ -1,7 +1,13 @@
 /** What the lists of topics and subscriptions can do with their selected rows. */
 
 import { changeAction } from "../admin/changes.js";
-import { describeUnknown, describeUse, loadDependents, nameSome, summarizeDependents } from "../admin/dependents.js";
+import {
+  describeUnknown,
+  describeUse,
+  loadDependents,
+  nameSome,
+  summarizeDependents,
+} from "../admin/dependents.js";
 import { chosenValue, settingFields } from "../admin/settings.js";
 import { api, can, format, isAttached, mapLimited, parseName, parsePairs } from "../kit/index.js";
 import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
@@ -32,7 +38,10 @@ const forceField = (label) => ({
 /** @param {{topic: string, name: string}} subscription */
 async function describeClearing(subscription) {
   /** @type {Api.SeekPreview} */
-  const { backlogBefore, backlogAfter } = await api.send({ ...clearRequest(subscription), query: { preview: true } });
+  const { backlogBefore, backlogAfter } = await api.send({
+    ...clearRequest(subscription),
+    query: { preview: true },
+  });
   return `skips ${format.count(backlogBefore - backlogAfter, "message")}`;
 }
 
@@ -147,7 +156,11 @@ export const topicActions = {
   noun: "topic",
   name: fullName,
   namespace: (topic) => topic.namespace,
-  doubt: (topics) => describeDoubt(topics.map((topic) => topic.namespace), topics.map((topic) => environmentOf(topic.namespace, topic.properties))),
+  doubt: (topics) =>
+    describeDoubt(
+      topics.map((topic) => topic.namespace),
+      topics.map((topic) => environmentOf(topic.namespace, topic.properties)),
+    ),
   actions: [
     changeAction({
       label: "Set properties",
@@ -172,7 +185,8 @@ export const topicActions = {
       label: "Set retention",
       icon: "timer",
       permission: "admin",
-      description: "Retention deletes messages that every subscription has acknowledged, and unhandled dead letters.",
+      description:
+        "Retention deletes messages that every subscription has acknowledged, and unhandled dead letters.",
       fields: [
         { name: "retention", label: "Retention", required: true, help: "For example, 7 days or forever." },
       ],
@@ -186,7 +200,8 @@ export const topicActions = {
       description: "To cover future topics too, change the setting of their namespace instead.",
       loadFields: loadSettingFields,
       skipReason: findChangeObstacle,
-      changes: (topics, { declaration, ...values }) => settingChanges(topics, declaration.name, chosenValue(declaration, values)),
+      changes: (topics, { declaration, ...values }) =>
+        settingChanges(topics, declaration.name, chosenValue(declaration, values)),
     }),
     {
       label: "Clone",
@@ -218,7 +233,9 @@ export const topicActions = {
       description:
         "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
       fields: [forceField("Disconnect their producers and consumers")],
-      previewRow: async (topic) => ({ note: await loadDependents(fullName(topic)).then(summarizeDependents, describeUnknown) }),
+      previewRow: async (topic) => ({
+        note: await loadDependents(fullName(topic)).then(summarizeDependents, describeUnknown),
+      }),
       request: (topic, query) => ({
         method: "DELETE",
         path: topicPath(topic),
@@ -234,7 +251,8 @@ export const subscriptionActions = {
   noun: "subscription",
   name: ({ topic, name }) => `${name} on ${topic}`,
   namespace: subscriptionNamespace,
-  doubt: (subscriptions) => describeDoubt(subscriptions.map(subscriptionNamespace), subscriptions.map(subscriptionEnvironment)),
+  doubt: (subscriptions) =>
+    describeDoubt(subscriptions.map(subscriptionNamespace), subscriptions.map(subscriptionEnvironment)),
   actions: [
     pauseAction,
     resetAction,

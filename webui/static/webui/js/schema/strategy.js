@@ -52,7 +52,9 @@ export function openStrategy({ own }) {
         options: { [INHERIT]: "Inherit from the namespace", ...Object.fromEntries(options) },
       },
     ],
-    changes: ({ strategy }) => [{ target: topic.name, setting: "schemaStrategy", old: toValue(own), new: toValue(strategy) }],
+    changes: ({ strategy }) => [
+      { target: topic.name, setting: "schemaStrategy", old: toValue(own), new: toValue(strategy) },
+    ],
     cli: ({ strategy }) => ["schemas", "strategy", topic.name, "--set", strategy],
     isUnchanged: ({ strategy }) => strategy === own,
     successMessage: "Saved the strategy.",

@@ -67,7 +67,8 @@ const resumeRequest = ({ topic, name }) => ({
 });
 
 /** @param {Api.SubscriptionSummary} subscription @returns {Promise<Api.PausePreview>} */
-const previewPause = (subscription, values) => api.send(pauseRequest(subscription, values, { preview: true }));
+const previewPause = (subscription, values) =>
+  api.send(pauseRequest(subscription, values, { preview: true }));
 
 /** Say what keeps a subscription from being paused, if anything. @param {Api.SubscriptionSummary} row */
 const findObstacle = ({ name, job, consumerCount }) =>

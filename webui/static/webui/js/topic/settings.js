@@ -97,7 +97,10 @@ function parseObject(text) {
 function describeContents(dependents) {
   const { storageSize, producerCount } = dependents.stats;
   const producers = format.count(producerCount, "connected producer");
-  return [h("p", {}, `It stores ${format.bytes(storageSize)}, and has ${producers}.`), listDependents(dependents)];
+  return [
+    h("p", {}, `It stores ${format.bytes(storageSize)}, and has ${producers}.`),
+    listDependents(dependents),
+  ];
 }
 
 function openDelete() {

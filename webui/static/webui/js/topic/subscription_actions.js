@@ -261,7 +261,9 @@ async function openReplication(name) {
       },
     ],
     isUnchanged: ({ enabled }) => enabled === replicated,
-    changes: ({ enabled }) => [{ target: topic.name, subscription: name, setting: "replicated", new: enabled }],
+    changes: ({ enabled }) => [
+      { target: topic.name, subscription: name, setting: "replicated", new: enabled },
+    ],
     cli: ({ enabled }) => [
       "subscriptions",
       "replication",
