@@ -1,0 +1,59 @@
+"""The `settings` commands, and the previews and questions of the other setters."""
+
+import io
+
+import pytest
+
+from scalable.cli import changes
+from scalable.client import Admin
+from tests.support.cli import Command
+
+PREVIEWS = {
+    "retention set orders --time 6m": "Retention: 0 seconds (default) -> 6 minutes",
+    "quotas set public/default --total-storage 1G": "Namespace storage: no limit (default) -> 1 GiB",
+    "quotas remove orders --only backlogBytes": "Backlog: 5 MB -> no limit (default)",
+    "session-grace set orders --time 1.5": "-> 1.5 seconds",
+    "storage set orders --backend postgres": "-> PostgreSQL",
+    "thresholds set orders --lag off": "-> off",
+    "thresholds remove orders": "Nothing changes.",
+    "schemas strategy orders --set forward": "-> Forward",
+    "namespaces deduplication public/default on": "off (default) -> on",
+    "autoscale set-policy orders maxSegments=8": "none -> maxSegments: 8",
+    "topics properties set orders team=a": "none -> team: a",
+    "settings set public/default autoCreateTopics on": "-> on",
+    "settings remove orders backlogQuota": "5 MB -> no limit",
+}
+
+
+def test_setters_preview_without_changing_anything(command: Command) -> None:
+    command("topics", "create", "orders")
+    assert "[applied]" in command("settings", "set", "orders", "backlogQuota", "5MB").out
+    assert "backlogQuota 5 MB topic" in command("settings", "get", "orders").text
+    events = command("-o", "json", "audit", "list").body
+
+    for line, expected in PREVIEWS.items():
+        result = command(*line.split(), "--preview")
+        assert result.status == 0, result.err
+        assert expected in result.out, line
+    assert command("-o", "json", "audit", "list").body == events
+
+
+def test_only_a_terminal_is_asked_before_harm(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    command("topics", "create", "orders")
+    monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+    with Admin() as admin:
+        admin.create_subscription("orders", "billing")
+        admin.publish_messages("orders", [{"value": "invoice"}])
+    harmful = ("quotas", "set", "orders", "--backlog", "1")
+
+    with monkeypatch.context() as terminal:
+        terminal.setattr(changes, "is_interactive", lambda: True)
+        assert command("quotas", "set", "orders", "--backlog", "1G").status == 0
+        declined = command(*harmful)
+    assert declined.status == 130
+    assert "! rejects producers" in declined.err
+
+    assert "change_harmful" in command("settings", "set", "orders", "backlogQuota", "1B").err
+    assert "backlogQuota 1 GiB" in command("settings", "get", "orders").text
+    assert command(*harmful).status == 0
+    assert "backlogQuota 1 B" in command("settings", "get", "orders").text
