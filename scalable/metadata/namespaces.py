@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Any
 
+from django.db.models.functions import Coalesce
+
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp, milliseconds
@@ -83,6 +85,16 @@ def begin_deleting(namespace_id: int) -> None:
 
 def count_topics(namespace_id: int) -> int:
     return Topic.objects.filter(namespace_id=namespace_id).count()
+
+
+def find_protected_topic(namespace: NamespaceRecord) -> TopicName | None:
+    """Return one topic that has or inherits deletion protection."""
+    is_protected = Coalesce("deletion_protection", "namespace__deletion_protection")
+    rows = Topic.objects.alias(is_protected=is_protected).filter(
+        is_protected=True, namespace_id=namespace.namespace_id
+    )
+    name = rows.values_list("name", flat=True).order_by("name").first()
+    return None if name is None else TopicName(namespace.tenant, namespace.name, name)
 
 
 def oldest_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:

@@ -18,6 +18,7 @@ from scalable.domain.errors import (
     ChangeHarmful,
     LimitExceeded,
     MalformedPolicy,
+    NamespaceDeleting,
     NamespaceNotFound,
     OwnedByPulsar,
     PolicyInvalid,
@@ -27,6 +28,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicNotFound,
+    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope, TopicName
 from scalable.services.configuration import changes
@@ -49,6 +51,8 @@ CHANGE_ERRORS = (
     ScalingWindowEnded,
     PulsarNotConfigured,
     LimitExceeded,
+    NamespaceDeleting,
+    UpgradeIncomplete,
     ChangeConflict,
     ChangeHarmful,
 )

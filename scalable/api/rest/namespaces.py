@@ -23,6 +23,7 @@ from scalable.domain.errors import (
     TenantNotFound,
     TenantProtected,
     TopicMigrating,
+    TopicProtected,
     TopicsDisabled,
 )
 from scalable.domain.names import NamespaceName
@@ -197,7 +198,14 @@ class DeleteNamespaceQuery(Query):
     NAMESPACE,
     Permission.ADMIN,
     level=Level.TENANT,
-    errors=[NamespaceNotFound, NamespaceNotEmpty, TopicMigrating, NamespaceProtected, TopicsDisabled],
+    errors=[
+        NamespaceNotFound,
+        NamespaceNotEmpty,
+        TopicProtected,
+        TopicMigrating,
+        NamespaceProtected,
+        TopicsDisabled,
+    ],
     audit="namespace.delete",
 )
 def delete_namespace(

@@ -44,6 +44,7 @@ from scalable.domain.errors import (
     TopicMigrating,
     TopicNameReserved,
     TopicNotFound,
+    TopicProtected,
 )
 from scalable.domain.keyspace import HashRange, bucket_hash, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
@@ -262,6 +263,7 @@ class DeleteTopicQuery(EpochQuery):
         TopicNotFound,
         TopicDeleted,
         TopicInUse,
+        TopicProtected,
         ReplicationPending,
         SegmentsProtected,
         SegmentClaimed,

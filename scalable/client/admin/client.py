@@ -235,6 +235,7 @@ class Admin(
             expected_epoch: Proceed only if the layout still has this epoch.
 
         Raises:
+            TopicProtected: The topic has deletion protection.
             TopicInUse: The topic has producers or consumers and `force` is not set.
             EpochMismatch: The epoch differs from `expected_epoch`.
             SegmentClaimed: Another operation is changing a segment involved.
@@ -265,6 +266,7 @@ class Admin(
         Raises:
             NamespaceNotFound: The namespace does not exist.
             NamespaceNotEmpty: The namespace has topics and `force` is not set.
+            TopicProtected: One of its topics has deletion protection.
             NamespaceProtected: The namespace is built in.
             TopicsDisabled: Scalable topics are disabled on the server.
         """

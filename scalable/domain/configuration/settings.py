@@ -252,6 +252,17 @@ STORAGE_BACKEND = _declare(
     action="storage",
     field="backend",
 )
+DELETION_PROTECTION = _declare(
+    "deletionProtection",
+    "Deletion protection",
+    "While it is on, nobody can delete a topic, even by force. Retention and quotas still delete messages.",
+    Switch(),
+    group="storage",
+    default=False,
+    column="deletion_protection",
+    action="deletion_protection",
+    field="enabled",
+)
 SCHEMA_STRATEGY = _declare(
     "schemaStrategy",
     "Schema strategy",

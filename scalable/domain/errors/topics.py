@@ -52,6 +52,13 @@ class TopicDeleted(NotFound):
     topic: str
 
 
+class TopicProtected(PreconditionFailed):
+    code = "topic_protected"
+    message_template = "Topic {topic} is protected from deletion."
+    hint_template = "To delete it, first turn off its deletionProtection setting."
+    topic: str
+
+
 class TopicInUse(Conflict):
     code = "topic_in_use"
     message_template = "Topic {topic} is in use by {clients}."

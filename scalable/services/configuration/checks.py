@@ -1,4 +1,4 @@
-"""Refuse a list of changes before any of it is made. The setters check again, under their locks."""
+"""Refuse a list of changes before any of it is made."""
 
 from dataclasses import astuple
 
@@ -6,6 +6,7 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import require_local
 from scalable.domain.configuration.changes import Address, Change, Configuration, level_of, namespace_of
 from scalable.domain.configuration.settings import (
+    DELETION_PROTECTION,
     EXCLUSIVE,
     GRANT,
     NEW_SUBSCRIPTION,
@@ -17,14 +18,16 @@ from scalable.domain.configuration.settings import (
     STORAGE_BACKEND,
 )
 from scalable.domain.errors import (
+    NamespaceDeleting,
     SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicNotFound,
 )
 from scalable.domain.names import TopicName
+from scalable.metadata import namespaces
 from scalable.metadata.overrides import Overrides
-from scalable.services import limits, policies, storage
+from scalable.services import limits, policies, storage, versions
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions import roles
 
@@ -69,6 +72,11 @@ def _check_value(change: Change, subject: Subject, before: Configuration, after:
         PROPERTIES.validate(value)  # The server's own properties count too.
     elif change.setting is STORAGE_BACKEND:
         storage.validate_backend(scope.tenant, value)
+    elif change.setting is DELETION_PROTECTION and value:
+        # Do not promise what a node of 0.5 would ignore, or what comes too late for some of the topics.
+        versions.require_upgraded("0.6.0", feature=DELETION_PROTECTION.label)
+        if namespaces.read(scope.tenant, scope.namespace).deleting:
+            raise NamespaceDeleting(namespace=str(namespace_of(scope)))
     elif change.setting is POLICY:
         inherited = after.get(Address(namespace_of(scope), POLICY))
         stored = Overrides(POLICY.column, level_of(scope), before.ids.get(scope, 0), None, inherited)

@@ -9,6 +9,7 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Scope, workers_role
+from scalable.domain.configuration.settings import DELETION_PROTECTION
 from scalable.domain.errors import (
     SegmentClaimed,
     SegmentsProtected,
@@ -16,18 +17,19 @@ from scalable.domain.errors import (
     TopicExists,
     TopicInUse,
     TopicNameReserved,
+    TopicProtected,
 )
 from scalable.domain.names import SAMPLES_TOPIC, NamespaceName, TopicName
 from scalable.domain.partitions import PARTITIONS_PROPERTY, count_partitions
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics import Layout, Segment
-from scalable.metadata import operations, subscriptions, topics, usage_history
+from scalable.metadata import operations, overrides, subscriptions, topics, usage_history
 from scalable.metadata.access import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
 from scalable.services import audit, limits
 from scalable.services.access import grants
-from scalable.services.policies import extend_default_retention
+from scalable.services.policies import extend_default_retention, resolve_setting
 from scalable.services.replication import links
 from scalable.services.subscriptions.lifecycle import describe_clients
 from scalable.storage.registry import get_storage
@@ -203,8 +205,8 @@ def delete_topic(
     `incarnation` is set, the topic must match it. The stores are deleted in batches after the commit, and
     `sweep_stores` finishes that after a crash.
 
-    Raises TopicNotFound, SegmentsProtected, EpochMismatch, TopicInUse, SegmentClaimed, ReplicationPending or
-    TopicDeleted.
+    Raises TopicNotFound, SegmentsProtected, EpochMismatch, TopicInUse, SegmentClaimed, ReplicationPending,
+    TopicProtected or TopicDeleted.
     """
     with transaction.atomic():
         topic = topics.lock_to_delete(name)
@@ -213,6 +215,10 @@ def delete_topic(
         if incarnation not in {None, topic.incarnation}:
             raise TopicDeleted(topic=str(name))
         topic.check_epoch(expected_epoch)
+
+        protection = overrides.read_incarnation(topic.incarnation, DELETION_PROTECTION.column)
+        if resolve_setting(DELETION_PROTECTION, protection).value:
+            raise TopicProtected(topic=str(name))
 
         clients = "" if force else describe_clients(topic.incarnation)
         if clients:

@@ -16,6 +16,7 @@ from scalable.domain.errors import (
     NamespaceProtected,
     TopicDeleted,
     TopicNotFound,
+    TopicProtected,
     TopicsDisabled,
 )
 from scalable.domain.names import validate_part
@@ -63,7 +64,8 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
     `force` is required if it has topics. The namespace rejects new topics from now on. Each call deletes a
     bounded number, and `finish_deletions` deletes the rest.
 
-    Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, TopicMigrating or TopicsDisabled.
+    Raises NamespaceNotFound, NamespaceProtected, NamespaceNotEmpty, TopicProtected, TopicMigrating or
+    TopicsDisabled.
     """
     with transaction.atomic():
         locked = namespace_metadata.lock(tenant, namespace)
@@ -74,6 +76,8 @@ def delete_namespace(*, tenant: str, namespace: str, force: bool = False, actor:
         topic_count = namespace_metadata.count_topics(locked.namespace_id)
         if topic_count and not settings.SCALABLE_TOPICS_ENABLED:
             raise TopicsDisabled(namespace=str(locked), topics=topic_count)
+        if protected := namespace_metadata.find_protected_topic(locked):
+            raise TopicProtected(topic=str(protected))
         if topic_count and not force and not locked.deleting:
             raise NamespaceNotEmpty(namespace=str(locked), topics=topic_count)
 
