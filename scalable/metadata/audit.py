@@ -12,9 +12,10 @@ from django.db.models import Exists, Func, OuterRef, Q, QuerySet, TextField, Val
 from django.db.models.functions import Replace
 from psycopg.types.json import Jsonb
 
-from scalable.domain.names import TOPIC_SCHEME
+from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import AuditEvent, Namespace, Topic
+from scalable.models.audit import IS_CHANGE, TARGET_TOPIC
 from scalable.utils import prepared
 
 Json = Mapping[str, Any]
@@ -164,6 +165,30 @@ def list_resource_changes(
         at__range=(to_datetime(from_ms), to_datetime(to_ms)),
     )
     return [_to_record(row) for row in rows.order_by("-at", "-id")[:limit]]
+
+
+def list_topic_changes(
+    name: TopicName,
+    incarnation: int,
+    *,
+    actions: Collection[str],
+    namespace_actions: Collection[str],
+    limit: int,
+    offset: int,
+) -> list[AuditRecord]:
+    """Return the successful actions on a topic and on its namespace since its creation, newest first."""
+    created_at = Topic.objects.filter(pk=incarnation).values("created_at")
+    events = AuditEvent.objects.filter(IS_CHANGE, at__gte=created_at[:1]).order_by("-id")
+
+    # A namespace's grant, `acme/shop/permissions/ROLE`, does not belong to a topic named `permissions`.
+    is_within = Q(target__startswith=TOPIC_SCHEME) | Q(target__startswith=f"{name.path}/permissions/")
+    own = events.alias(topic=TARGET_TOPIC).filter(is_within, topic=name.path, action__in=actions)
+    inherited = events.filter(target=f"{name.tenant}/{name.namespace}", action__in=namespace_actions)
+
+    end = offset + limit
+    ids = [event_id for rows in (own, inherited) for event_id in rows.values_list("id", flat=True)[:end]]
+    page_ids = sorted(ids, reverse=True)[offset:end]
+    return [_to_record(row) for row in AuditEvent.objects.filter(id__in=page_ids).order_by("-id")]
 
 
 def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:

@@ -1,7 +1,14 @@
 """The audit log and idempotency keys."""
 
 from django.db import models
-from django.db.models import Q
+from django.db.models import F, Func, Q, Value
+
+TARGET_TOPIC = Func(
+    "target", Value("[^/]+/[^/]+/[^/]+"), function="substring", output_field=models.TextField()
+)
+"""The `tenant/namespace/topic` in the target of an event on a topic, its subscriptions or its grants."""
+IS_CHANGE = Q(outcome="done") & ~Q(action__startswith="operation.") & ~Q(action__startswith="segment.")
+"""Leaves out refused requests, and the many events of autoscaling."""
 
 
 class AuditEvent(models.Model):
@@ -28,6 +35,7 @@ class AuditEvent(models.Model):
             models.Index(fields=["actor", "-id"], name="audit_by_actor"),
             models.Index(fields=["action", "-id"], name="audit_by_action"),
             models.Index(fields=["outcome", "-id"], name="audit_by_outcome"),
+            models.Index(TARGET_TOPIC, F("id").desc(), condition=IS_CHANGE, name="audit_by_topic"),
         ]
 
     def __str__(self) -> str:

@@ -6,11 +6,12 @@ from msgspec import UNSET, Meta
 
 from scalable.api.core.json_limits import JsonLimit
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import TOPIC, Identifier
+from scalable.api.rest.common import TOPIC, Identifier, PageQuery
 from scalable.api.rest.effects import serialize_effect
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.configuration.changes import MAX_CHANGES, Address, Change, level_of, parse_scope
+from scalable.domain.configuration.history import PastChange
 from scalable.domain.configuration.settings import SETTINGS, Setting, find_setting, list_settings
 from scalable.domain.configuration.values import Choice, Quantity
 from scalable.domain.errors import (
@@ -31,7 +32,8 @@ from scalable.domain.errors import (
     UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope, TopicName
-from scalable.services.configuration import changes
+from scalable.metadata.audit import AuditRecord
+from scalable.services.configuration import changes, history
 from scalable.services.configuration.changes import Outcome, Report
 from scalable.services.configuration.settings import read_settings
 from scalable.wire import rest
@@ -39,6 +41,7 @@ from scalable.wire import rest
 api = Router("Configuration")
 
 CONFIGURATION = "admin/v2/configuration"
+MAX_HISTORY_OFFSET = 100_000
 CHANGE_ERRORS = (
     NamespaceNotFound,
     TopicNotFound,
@@ -189,3 +192,35 @@ def serialize_change(change: Change) -> rest.SettingChange:
     if change.old is not UNSET:
         serialized["old"] = change.old
     return serialized
+
+
+class TopicChangesQuery(PageQuery):
+    """An administrator of the namespace also gets the changes of the namespace's settings."""
+
+    offset: Annotated[int, Meta(ge=0, le=MAX_HISTORY_OFFSET)] = 0
+
+
+@api.get(f"{TOPIC}/changes", Permission.ADMIN, errors=[TopicNotFound], attached=True)
+def list_topic_changes(topic: TopicName, query: TopicChangesQuery, subject: Subject) -> rest.TopicChangePage:
+    """List who changed a topic, its subscriptions and its grants."""
+    listed = history.list_topic_changes(
+        name=topic, subject=subject, limit=query.fetch_limit, offset=query.offset
+    )
+    return {
+        "changes": query.page(listed, lambda entry: _serialize_past_change(*entry)),
+        "nextOffset": query.next_offset(listed),
+    }
+
+
+def _serialize_past_change(event: AuditRecord, change: PastChange) -> rest.TopicChange:
+    return {
+        "eventId": event.event_id,
+        "atMs": event.at_ms,
+        "actor": event.actor,
+        "actorName": event.actor_name,
+        "action": event.action,
+        "resource": change.scope.path,
+        "subscription": change.subscription,
+        "text": change.text,
+        "restore": [serialize_change(restoring) for restoring in change.restore],
+    }

@@ -6,9 +6,11 @@ import click
 
 from scalable.cli import changes
 from scalable.cli.changes import disruption_option
-from scalable.cli.invocation import Invocation, with_admin
-from scalable.cli.params import Target, preview_option, target_argument
+from scalable.cli.invocation import Invocation, fetch_all, with_admin
+from scalable.cli.output import format_timestamp
+from scalable.cli.params import Target, limit_option, preview_option, target_argument, topic_argument
 from scalable.client import Admin
+from scalable.domain.names import TopicName
 from scalable.wire import rest
 
 SWITCHES = {"on": True, "true": True, "off": False, "false": False}
@@ -75,6 +77,49 @@ def remove_setting(
     """Make a topic or namespace inherit a setting."""
     change: rest.SettingChange = {"target": target.path, "setting": name, "new": None}
     _run(invocation, admin, [change], preview=preview, allow_disruption=allow_disruption)
+
+
+@settings.command()
+@topic_argument
+@limit_option
+@with_admin
+def history(invocation: Invocation, admin: Admin, topic: TopicName, limit: int | None) -> None:
+    """List who changed a topic, its subscriptions and its grants."""
+    rows = [
+        {**entry, "time": format_timestamp(entry["atMs"])} for entry in _fetch_history(admin, topic, limit)
+    ]
+    columns = ("eventId", "time", "actor", "resource", "subscription", "text")
+    invocation.output.rows(rows, columns, empty="No changes")
+
+
+@settings.command()
+@topic_argument
+@click.argument("event_id", type=int)
+@preview_option
+@disruption_option
+@with_admin
+def restore(
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    event_id: int,
+    preview: bool,
+    allow_disruption: bool,
+) -> None:
+    """Bring back the values that a change replaced.
+
+    EVENT_ID is from `settings history`.
+    """
+    restoring = {entry["eventId"]: entry["restore"] for entry in _fetch_history(admin, topic, None)}
+    if not restoring.get(event_id):
+        raise click.UsageError(
+            f"Event {event_id} changed no setting of {topic.path}. See `settings history`."
+        )
+    _run(invocation, admin, restoring[event_id], preview=preview, allow_disruption=allow_disruption)
+
+
+def _fetch_history(admin: Admin, topic: TopicName, limit: int | None) -> list[rest.TopicChange]:
+    return fetch_all(lambda size, offset: admin.list_topic_changes(topic, limit=size, offset=offset), limit)
 
 
 def _run(

@@ -90,6 +90,7 @@ class AsyncAdmin:
     get_settings = _to_async(Admin.get_settings)
     preview_changes = _to_async(Admin.preview_changes)
     apply_changes = _to_async(Admin.apply_changes)
+    list_topic_changes = _to_async(Admin.list_topic_changes)
     get_retention = _to_async(Admin.get_retention)
     set_retention = _to_async(Admin.set_retention)
     remove_retention = _to_async(Admin.remove_retention)

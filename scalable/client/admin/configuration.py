@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from scalable.client.admin.http import RestClient, scope_path
+from scalable.client.admin.http import RestClient, scope_path, topic_path
 from scalable.domain.errors import ScalableError, error_from_json
-from scalable.domain.names import SettingScope
+from scalable.domain.names import SettingScope, TopicName
 from scalable.wire import rest
 
 _CONFIGURATION = "/admin/v2/configuration"
@@ -68,3 +68,15 @@ class ConfigurationAdmin(RestClient):
         except ScalableError as error:
             error.fields["appliedIndexes"] = sorted(applied)
             raise
+
+    def list_topic_changes(
+        self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
+    ) -> list[rest.TopicChange]:
+        """Return who changed a topic, its subscriptions and its grants, newest first.
+
+        To bring back earlier values, pass an entry's `restore` to `apply_changes`.
+        """
+        params = {"limit": limit, "offset": offset}
+        return self._result(rest.TopicChangePage, "GET", topic_path(topic, "changes"), params=params)[
+            "changes"
+        ]

@@ -383,7 +383,9 @@ PROPERTIES = Setting(
     column="properties",
     action="properties",
 )
-GRANT = Setting("grant", "Grant", "The permissions of one role.", Names(_check_action, len(GRANTABLE)))
+GRANT = Setting(
+    "grant", "Grant", "The permissions of one role.", Names(_check_action, len(GRANTABLE)), field="actions"
+)
 NEW_TOPIC = Setting(
     "topic", "Topic", "Creates the topic.", Fields(partial(convert, shape=NewTopic)), levels=("topic",)
 )

@@ -2,7 +2,7 @@
 
 from typing import Any, Literal, NotRequired, TypedDict
 
-from scalable.wire.rest.common import Error
+from scalable.wire.rest.common import Error, Page
 from scalable.wire.rest.effects import Effect
 
 
@@ -86,3 +86,26 @@ class ChangeReport(TypedDict):
     harmful: bool
     complete: bool
     error: Error | None
+
+
+class TopicChange(TypedDict):
+    """A past change. `resource` is the topic or its namespace, and `action` is the name in the audit log.
+
+    Apply `restore` to bring back the values that it replaced. That list is empty if it changed no setting.
+    """
+
+    eventId: int
+    atMs: int
+    actor: str
+    actorName: str | None
+    action: str
+    resource: str
+    subscription: str | None
+    text: str
+    restore: list[SettingChange]
+
+
+class TopicChangePage(Page):
+    """A topic's changes, newest first."""
+
+    changes: list[TopicChange]

@@ -25,7 +25,7 @@ PREVIEWS = {
 }
 
 
-def test_setters_preview_without_changing_anything(command: Command) -> None:
+def test_setters_preview_and_a_change_can_be_restored(command: Command) -> None:
     command("topics", "create", "orders")
     assert "[applied]" in command("settings", "set", "orders", "backlogQuota", "5MB").out
     assert "backlogQuota 5 MB topic" in command("settings", "get", "orders").text
@@ -36,6 +36,12 @@ def test_setters_preview_without_changing_anything(command: Command) -> None:
         assert result.status == 0, result.err
         assert expected in result.out, line
     assert command("-o", "json", "audit", "list").body == events
+
+    latest, creation = (
+        str(entry["eventId"]) for entry in command("-o", "json", "settings", "history", "orders").body
+    )
+    assert command("settings", "restore", "orders", creation).status == 2
+    assert "5 MB -> no limit (default) [applied]" in command("settings", "restore", "orders", latest).out
 
 
 def test_only_a_terminal_is_asked_before_harm(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:

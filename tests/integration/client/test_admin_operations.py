@@ -139,6 +139,7 @@ CALLS: dict[str, Call] = {
     "getSettings": lambda admin: admin.get_settings(TOPIC),
     "getNamespaceSettings": lambda admin: admin.get_settings(NamespaceName.parse(NAMESPACE)),
     "applyChanges": lambda admin: admin.preview_changes([]),
+    "listTopicChanges": lambda admin: admin.list_topic_changes(TOPIC),
     "getThresholds": lambda admin: admin.get_thresholds(TOPIC),
     "acknowledgeLoss": lambda admin: admin.acknowledge_loss(TOPIC),
     "setThresholds": lambda admin: admin.set_thresholds(TOPIC, lag_seconds=60),
@@ -370,6 +371,7 @@ CALLS: dict[str, Call] = {
 SPECIAL_BODIES = {
     "batches": b"",
     "backlog": b"0",
+    "changes": b'{"changes": []}',
     "settings": b'{"settings": []}',
     "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',

@@ -215,4 +215,22 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     await console.log_in("vera")
     await console.open_topic("orders", "activity")
     await expect(page.get_by_role("button", name="Retry")).to_be_disabled()
-    await expect(page.locator("#audit")).to_contain_text("Only superusers")
+    await expect(page.locator("#changes")).to_contain_text("Only the topic's administrators")
+
+    # A tenant's administrator finds who changed the policy, and restores it.
+    console.call("POST", "tenants/public/permissions/user:vera", ["admin"])
+    console.call("POST", "namespaces/public/default/quota", {"storageBytes": 10**9})
+    for count in (8, 4):
+        console.call("POST", f"{TOPIC}/autoScalePolicy", {"maxSegments": count})
+    await console.open_topic("orders", "activity")
+    change = page.locator("#changes").get_by_role("row").filter(has_text="from 8 to 4")
+    await expect(change).to_contain_text("admin")
+    await expect(page.locator("#audit-card")).to_be_hidden()
+    await console.screenshot("changes")
+
+    await change.get_by_role("button", name="Restore…").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("Autoscaling policy")
+    await console.screenshot("restore")
+    await page.get_by_role("button", name="Restore", exact=True).click()
+    await expect(page.locator("#changes")).to_contain_text("from 4 to 8")
+    assert console.call("GET", f"{TOPIC}/autoScalePolicy") == {"maxSegments": 8}

@@ -189,6 +189,7 @@ EXPECTED_PERMISSIONS = {
     "createDeadLetterTopic": Permission.PRODUCE,
     "redrive": Permission.PRODUCE,
     "seek": Permission.CONSUME,
+    "listTopicChanges": Permission.ADMIN,
     "getAssignments": Permission.ADMIN,
     "grantOnTopic": Permission.ADMIN,
     "grantOnNamespace": Permission.ADMIN,

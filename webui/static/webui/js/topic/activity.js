@@ -1,4 +1,4 @@
-/** A topic's activity tab: its operations and audit events. */
+/** A topic's activity tab: its changes, operations and audit events. */
 
 import { actorLabel, openDetails, outcomePill } from "../admin/audit_event.js";
 import {
@@ -10,10 +10,10 @@ import {
   h,
   params,
   remoteTable,
-  render,
   timestamp,
 } from "../kit/index.js";
 import { mountOperations, openOperation } from "../scaling/operations.js";
+import { mountChanges } from "./changes.js";
 import { topic } from "./store.js";
 
 const PAGE_SIZE = 10;
@@ -43,10 +43,12 @@ async function load(query) {
   return { ...page, rows: page.events };
 }
 
+mountChanges({ pageSize: PAGE_SIZE });
 mountOperations({ pageSize: PAGE_SIZE });
 if (params.get("operation")) openOperation(params.get("operation"));
 
 if (can("superuser")) {
+  byId("audit-card").hidden = false;
   const empty = () => emptyState({ icon: "scroll-text", title: "No audit events for this topic" });
   remoteTable(byId("audit"), {
     label: "Audit events",
@@ -57,6 +59,4 @@ if (can("superuser")) {
     load,
     empty,
   });
-} else {
-  render(byId("audit"), emptyState({ icon: "lock", title: "Only superusers can read the audit log" }));
 }
