@@ -12,6 +12,7 @@ from scalable.domain.configuration.settings import (
     NEW_SUBSCRIPTION,
     NEW_TOPIC,
     POLICY,
+    RETENTION,
     SETTINGS,
     Setting,
     SettingLevel,
@@ -19,7 +20,7 @@ from scalable.domain.configuration.settings import (
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import NamespaceName, SettingScope, TopicName, validate_part
 from scalable.domain.replication import reject_reserved
-from scalable.domain.retention import Resolved, resolve
+from scalable.domain.retention import INFINITE_RETENTION_SECONDS, Resolved, resolve
 
 MAX_CHANGES = 10_000
 
@@ -175,9 +176,8 @@ def _is_expected(change: Change, stored: Any) -> bool:
 def order_safely(changes: Iterable[Change], before: Configuration, after: Configuration) -> list[Change]:
     """Order changes so that no state on the way deletes what both `before` and `after` keep.
 
-    All changes that keep more come before all that keep less. Until then, each topic keeps at least what it
-    kept before, and from then on, at least what it will keep in the end. This holds however the settings
-    combine, such as a quota's limit with its action.
+    The changes that are sure to keep more come first. Otherwise a new value could combine with an old one
+    that is about to go, such as the action "drop oldest" with a low limit.
     """
 
     def find_position(change: Change) -> tuple[bool, tuple[int, int]]:
@@ -210,9 +210,14 @@ def _find_stage(change: Change, before: Configuration, after: Configuration) -> 
     if change.level == "subscription":
         return _SUBSCRIPTIONS, 2
 
-    old_rank = setting.type.rank(before.resolve(change.address).value)
-    new_rank = setting.type.rank(after.resolve(change.address).value)
-    stage = _KEEP_MORE if new_rank >= old_rank else _KEEP_LESS
+    old = before.resolve(change.address).value
+    new = after.resolve(change.address).value
+    if setting is RETENTION:
+        # A longer time does not always keep more: only 0 spares a topic that has no subscription yet.
+        keeps_more = new == INFINITE_RETENTION_SECONDS
+    else:
+        keeps_more = setting.type.rank(new) > setting.type.rank(old)
+    stage = _KEEP_MORE if keeps_more else _KEEP_LESS
 
     # A topic must not inherit a value that is not meant for it.
     if change.level == "namespace":

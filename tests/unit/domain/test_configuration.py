@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from scalable.domain.configuration.changes import Address, Change, Configuration, order_safely
 from scalable.domain.configuration.settings import (
     MESSAGE_TTL,
+    NEW_SUBSCRIPTION,
     QUOTA_ACTION,
     RETENTION,
     SESSION_GRACE,
@@ -58,11 +59,11 @@ TOPIC = TopicName("acme", "shop", "orders")
 IDS: dict[SettingScope, int] = {NamespaceName("acme", "shop"): 1, TOPIC: 1}
 DEFAULTS: dict[Setting, Any] = {RETENTION: 2, STORAGE_QUOTA: -1, QUOTA_ACTION: "reject"}
 VALUES: dict[Setting, list[Any]] = {
-    RETENTION: [1, 2, 3, -1],
+    RETENTION: [0, 2, 3, -1],
     STORAGE_QUOTA: [1, 2, -1],
     QUOTA_ACTION: ["drop_oldest", "reject"],
 }
-"""Each value keeps more than the one before it."""
+"""Under a quota, each value keeps at least as much as the one before it."""
 STATES = st.fixed_dictionaries(
     {
         Address(scope, setting): st.none() | st.sampled_from(values)
@@ -74,7 +75,9 @@ STATES = st.fixed_dictionaries(
 
 def keeps_as_much(state: Configuration, other: Configuration) -> bool:
     def strength(configuration: Configuration, setting: Setting) -> int:
-        return VALUES[setting].index(configuration.resolve(Address(TOPIC, setting)).value)
+        value = configuration.resolve(Address(TOPIC, setting)).value
+        # A quota deletes acknowledged messages early, unless they are kept forever.
+        return int(value == -1) if setting is RETENTION else VALUES[setting].index(value)
 
     return all(strength(state, setting) >= strength(other, setting) for setting in VALUES)
 
@@ -87,9 +90,21 @@ def test_each_step_keeps_what_the_old_or_the_final_state_keeps(
     changes = [Change(address.scope, address.setting, value) for address, value in new.items()]
     before = Configuration(old, IDS, DEFAULTS)
     after = before.after(changes)
+    retention = Address(TOPIC, RETENTION)
+    retentions = {before.resolve(retention).value, after.resolve(retention).value, -1}
 
     for listed in (changes, changes[::-1]):
         state = before
         for change in order_safely(listed, before, after):
             state = state.after([change])
             assert keeps_as_much(state, before) or keeps_as_much(state, after)
+            assert state.resolve(retention).value in retentions
+
+
+def test_first_subscription_is_created_before_retention_leaves_zero() -> None:
+    longer = Change(TOPIC, RETENTION, 3)
+    subscribing = Change(TOPIC, NEW_SUBSCRIPTION, {}, subscription="s").validated()
+    before = Configuration({Address(TOPIC, RETENTION): 0}, IDS, DEFAULTS)
+
+    changes = [longer, subscribing]
+    assert order_safely(changes, before, before.after(changes)) == [subscribing, longer]
