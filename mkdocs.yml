@@ -71,6 +71,7 @@ nav:
           - how-to/flink.md
       - Manage topics:
           - how-to/manage-topics.md
+          - how-to/settings.md
           - how-to/messages.md
           - how-to/search.md
           - how-to/pause.md
@@ -144,6 +145,7 @@ nav:
           - design/operations.md
           - design/retention.md
           - design/quotas.md
+          - design/configuration.md
           - design/effects.md
       - Producing and storage:
           - design/producers.md

@@ -23,6 +23,8 @@ from scalable.cli import exit_codes
 from scalable.client.connection import RETRIABLE_ERRORS
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import ATTRIBUTES, AutoScalePolicy, resolve
+from scalable.domain.configuration.settings import SETTINGS
+from scalable.domain.configuration.values import Choice, Quantity
 from scalable.domain.errors import BY_CODE, ScalableError
 from scalable.domain.jobs import OPTIONS
 from tools import interface
@@ -87,6 +89,7 @@ def audit_actions() -> Rows:
     """List the actions that endpoints declare, and those that any other code records."""
     yield "Subject", "Actions"
     actions = {each.audit for each in _load_endpoints() if each.audit}
+    actions |= {f"{level}.{setting.action}" for setting in SETTINGS.values() for level in setting.levels}
     for path in (server_settings.BASE_DIR / "scalable").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
@@ -97,6 +100,20 @@ def audit_actions() -> Rows:
                     actions.add(action)
     for subject, names in groupby(sorted(actions), key=lambda name: name.partition(".")[0]):
         yield subject.capitalize(), _code(*names)
+
+
+@table
+def declared_settings() -> Rows:
+    yield "Setting", "Of", "Values", "Meaning"
+    for setting in SETTINGS.values():
+        match setting.type:
+            case Quantity(units=units, unlimited=unlimited):
+                values = f"Such as {units.example}" + (f", or {_code(unlimited)}" if unlimited else "")
+            case Choice(labels=labels):
+                values = _code(*labels)
+            case _:
+                values = _code("true", "false") if setting.type.kind == "switch" else "A list"
+        yield _code(setting.name), ", ".join(setting.levels), values, setting.help
 
 
 @table

@@ -35,7 +35,7 @@ export const findBefore = (changes, problem) =>
     return leadMs >= 0 && leadMs <= LEAD_MS && affects(change, problem);
   });
 
-/** @param {Api.Change} change */
+/** @param {Api.Change|Api.TopicChange} change */
 export function describeChange({ action, text, subscription }) {
   if (action.endsWith(".policy")) return rewordPolicy(text);
   if (action === "namespace.limits") return rewordLimits(text);
