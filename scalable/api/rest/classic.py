@@ -12,7 +12,7 @@ from rest_framework.request import Request
 
 from scalable.api.core.errors import no_such_path
 from scalable.api.core.parsing import Query
-from scalable.api.rest import access, stats, subscriptions, topics
+from scalable.api.rest import access, cluster, stats, subscriptions, topics
 from scalable.api.rest.common import MAX_BIGINT, NAMESPACE
 from scalable.api.rest.router import Router
 from scalable.api.rest.settings import PulsarRetentionBody, parse_retention_seconds, serialize_retention
@@ -214,6 +214,12 @@ def delete_partitioned_topic(
 ) -> None:
     """Delete a topic and its messages."""
     delete_classic_topic(topic, query, subject, request)
+
+
+@api.like(cluster.move_topic, "PUT", f"{TOPIC}/unload")
+def unload_classic_topic(topic: TopicName) -> None:
+    """Move a topic to another node."""
+    cluster.move_topic(topic, None)
 
 
 # Properties, retention and permissions

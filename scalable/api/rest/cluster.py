@@ -5,12 +5,19 @@ from typing import Any, Literal
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from scalable.api.core.parsing import Body, Query
-from scalable.api.rest.common import PageQuery
+from scalable.api.rest.common import TOPIC, PageQuery
 from scalable.api.rest.namespaces import CLUSTER_NAME
 from scalable.api.rest.openapi import openapi_schema
 from scalable.api.rest.router import Router, TextResponse
 from scalable.domain.access import Permission, Subject
-from scalable.domain.errors import NodeNotFound, ScheduleNotFound
+from scalable.domain.errors import (
+    MoveRefused,
+    NodeNotFound,
+    ScheduleNotFound,
+    TopicNotFound,
+    UpgradeIncomplete,
+)
+from scalable.domain.names import TopicName
 from scalable.domain.quotas import DiskSpace
 from scalable.domain.usage import DatabaseRates, NodeUsage
 from scalable.domain.versions import VERSION
@@ -21,7 +28,7 @@ from scalable.node import metrics
 from scalable.services import cluster as cluster_service
 from scalable.services.access import authorization
 from scalable.services.cluster import Health
-from scalable.services.controller import sessions
+from scalable.services.controller import moves, sessions
 from scalable.wire import rest
 from scalable.wire.load import Name
 
@@ -218,6 +225,25 @@ def list_led_topics(node_id: str, query: PageQuery) -> rest.LedTopicPage:
 
 def serialize_led_topic(led: LedTopic) -> rest.LedTopic:
     return {"topic": str(led.name), "term": led.term, "sinceMs": led.since_ms}
+
+
+class MoveBody(Body):
+    """`node` is the id or the advertised URL of a node. Without it, the topic goes to any other node."""
+
+    node: str | None = None
+
+
+@api.post(
+    f"{TOPIC}/move",
+    Permission.SUPERUSER,
+    errors=[TopicNotFound, NodeNotFound, MoveRefused, UpgradeIncomplete],
+    audit="topic.move",
+    needs_topics=True,
+)
+def move_topic(topic: TopicName, body: MoveBody | None) -> rest.TopicLeader:
+    """Move a topic to another node."""
+    leader = moves.move_by_hand(name=topic, node=body.node if body else None)
+    return {"nodeId": str(leader.node_id), "url": leader.url}
 
 
 @api.get("metrics", Permission.METRICS)

@@ -233,6 +233,16 @@ def writers(
 
 
 @topics.command()
+@topic_argument
+@click.option("--node", help="The node's URL or id. By default, the server chooses another node.")
+@with_admin
+def move(invocation: Invocation, admin: Admin, topic: TopicName, node: str | None) -> None:
+    """Move a topic to another node (superusers only)."""
+    leader = admin.move_topic(topic, node)
+    invocation.output.done(f"{topic} is now on {leader['url']}", topic=str(topic), **leader)
+
+
+@topics.command()
 @click.argument("namespace", type=NAMESPACE, required=False)
 @click.option("--search", default="", help="Filter by part of the name.")
 @filter_option

@@ -272,6 +272,7 @@ class AsyncAdmin:
     list_schedules = _to_async(Admin.list_schedules)
     pause_schedule = _to_async(Admin.pause_schedule)
     resume_schedule = _to_async(Admin.resume_schedule)
+    move_topic = _to_async(Admin.move_topic)
     run_schedule = _to_async(Admin.run_schedule)
     start_job = _to_async(Admin.start_job)
     list_jobs = _to_async(Admin.list_jobs)

@@ -1,15 +1,16 @@
-"""Admin operations for cluster health and periodic tasks."""
+"""Admin operations for cluster health, moves of topics and periodic tasks."""
 
 from __future__ import annotations
 
-from scalable.client.admin.http import RestClient, join_path, page_items
+from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
+from scalable.domain.names import TopicName
 from scalable.wire import rest
 
 SCHEDULE_ROOT = "/admin/v2/schedules"
 
 
 class ClusterAdmin(RestClient):
-    """Health and schedule methods of `Admin`."""
+    """Health, move and schedule methods of `Admin`."""
 
     def get_health(self) -> rest.Health:
         """Return the cluster's health. Only superusers and the system role receive the components.
@@ -31,6 +32,24 @@ class ClusterAdmin(RestClient):
         """
         body = {"kind": kind, "name": name, "error": error}
         self._call("POST", "/admin/v2/scalable-cluster/restarts", json=body)
+
+    def move_topic(self, topic: TopicName | str, node: str | None = None) -> rest.TopicLeader:
+        """Move a topic to another node. Its clients follow by themselves. Requires a superuser.
+
+        Args:
+            topic: The topic to move.
+            node: The id or the advertised URL of the node. By default, the server chooses another node.
+
+        Returns:
+            The node that now leads the topic.
+
+        Raises:
+            TopicNotFound: The topic does not exist.
+            NodeNotFound: No live node has this id or URL.
+            MoveRefused: The node cannot take the topic, or some of the topic's clients could not follow.
+            UpgradeIncomplete: A process still runs a version before 0.6.
+        """
+        return self._result(rest.TopicLeader, "POST", topic_path(topic, "move"), json={"node": node})
 
     def list_schedules(self) -> list[rest.ScheduledTask]:
         """Return the periodic tasks, ordered by name. Requires a superuser."""

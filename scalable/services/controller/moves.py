@@ -13,7 +13,7 @@ from scalable.domain.moves import FIRST_VERSION, Candidate, Move, MoveReason, fi
 from scalable.domain.names import TopicName
 from scalable.domain.segments import home_node
 from scalable.metadata import controller, moves, subscriptions, topics
-from scalable.services import versions
+from scalable.services import audit, versions
 from scalable.services.controller.sessions import V5_PREFIX, list_candidates
 
 HAND_BACK_SECONDS = 5.0
@@ -61,6 +61,24 @@ def move_topic(
     return moves.insert(
         incarnation, term=term, source_url=source.url, target_url=target.url, reason=reason, detail=detail
     )
+
+
+@transaction.atomic
+def move_by_hand(*, name: TopicName, node: str | None) -> Candidate:
+    """Move a topic to the node with this id or URL, or else to any other. Return that node."""
+    urls_by_id = {str(candidate.node_id): candidate.url for candidate in list_candidates()}
+    target_url = None if node is None else urls_by_id.get(node, node.rstrip("/"))
+
+    move = move_topic(name=name, target_url=target_url, reason=MoveReason.MANUAL)
+    source_url = target_url
+    if move is not None:
+        source_url, target_url = move.source_url, move.target_url
+
+    audit.record("topic.move", name, before={"node": source_url}, after={"node": target_url})
+    for candidate in list_candidates():
+        if candidate.url == target_url:
+            return candidate
+    raise MoveRefused(topic=str(name), problem=f"the node {target_url} has stopped")
 
 
 def _find_source(name: TopicName, incarnation: int, nodes: dict[str, Candidate]) -> Candidate:

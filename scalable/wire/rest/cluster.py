@@ -160,6 +160,13 @@ class NodePage(Page):
     timeoutMs: int
 
 
+class TopicLeader(TypedDict):
+    """The node that leads a topic after a move."""
+
+    nodeId: str
+    url: str
+
+
 class LedTopic(TypedDict):
     """A topic that the node leads, with the leadership term and its start time."""
 

@@ -323,6 +323,7 @@ CALLS: dict[str, Call] = {
     "listSchedules": lambda admin: admin.list_schedules(),
     "pauseSchedule": lambda admin: admin.pause_schedule("autoscale-tick"),
     "resumeSchedule": lambda admin: admin.resume_schedule("autoscale-tick"),
+    "moveTopic": lambda admin: admin.move_topic(TOPIC, NODE),
     "runSchedule": lambda admin: admin.run_schedule("autoscale-tick"),
     "listJobs": lambda admin: admin.list_jobs(kind="compact"),
     "startJob": lambda admin: admin.start_job("compact", {"before": TODAY}),

@@ -207,6 +207,8 @@ EXPECTED_PERMISSIONS = {
     "previewMappingChange": Permission.SUPERUSER,
     "removeRoleMapping": Permission.SUPERUSER,
     "mintToken": Permission.SUPERUSER,
+    "moveTopic": Permission.SUPERUSER,
+    "unloadClassicTopic": Permission.SUPERUSER,
     "reportLoads": Permission.SYSTEM,
     "claimReporterLease": Permission.SYSTEM,
     "releaseReporterLease": Permission.SYSTEM,
