@@ -446,7 +446,10 @@ class AsyncTopologyWatch(Watch[Topology]):
                 raise TopicDeleted(topic=str(self._topic))
             return
 
-        if current is not None and topology.order <= current.order:
+        if current is not None and topology.order < current.order:
+            return
+        # When a node joins or leaves, segments get other nodes without a new revision.
+        if current is not None and topology.order == current.order and topology.active == current.active:
             return
 
         self._current = topology

@@ -190,6 +190,16 @@ class ReservationSender:
         """Whether a request is unsent or unanswered. Checks do not count."""
         return bool(self._waiting) or len(self._in_flight) > self._checks_in_flight
 
+    def list_reserving(self, segment_id: int) -> set[int]:
+        """Return a segment's offsets whose reservation is unsent or unanswered."""
+        offsets: set[int] = set()
+        for request in [*self._waiting, *(sent.request for sent in self._in_flight)]:
+            if isinstance(request, ReservationRequest):
+                for source, reserved in request.sources.items():
+                    if source.segment_id == segment_id:
+                        offsets.update(reserved.offsets)
+        return offsets
+
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name=f"reservations of {self._membership.consumer}")
 

@@ -22,6 +22,7 @@ class ScriptedNode:
 
     def __init__(self, frames: msgspec.json.Decoder[Frame]) -> None:
         self._frames = frames
+        self.advertised_url = ""
         self._open: asyncio.Future[ServerConnection] = asyncio.get_running_loop().create_future()
         self._over = asyncio.Event()
 
@@ -29,7 +30,7 @@ class ScriptedNode:
         assert isinstance(decode(self._frames, await socket.recv()), Hello)
         welcome = Welcome(
             protocol=PROTOCOL_VERSION,
-            node="",
+            node=self.advertised_url,
             max_frame_bytes=0,
             max_message_bytes=0,
             ack_timeout_ms=3_600_000,

@@ -1,4 +1,4 @@
-"""Open a queue consumer's sockets, and create its subscription with the first one."""
+"""Open a queue consumer's sockets and send on them. The first socket creates the subscription."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Connection, ServiceAddress, SpareSocket
-from scalable.client.consumer.base import Membership, registration, to_unix_ms
+from scalable.client.connection import Connection, ServiceAddress, SpareSocket, open_connection
+from scalable.client.consumer.base import FRAME_RANGES, Membership, registration, to_unix_ms
 from scalable.client.consumer.options import InitialPosition
 from scalable.domain.errors import FrameInvalid
-from scalable.wire.frames import Hello, Subscribe
+from scalable.wire.frames import Hello, NegativeAck, QueueAck, QueueBatch, QueueRequest, Renew, Subscribe
+from scalable.wire.frames.queue import group_by_ranges
 
 
 class QueueConnector:
@@ -58,6 +59,15 @@ class QueueConnector:
             await asyncio.to_thread(self._create_by_rest)
             return await self._open(hello)
 
+    async def connect_to(self, url: str) -> Connection:
+        """Open a socket with a closed window at an advertised node. The consumer must have joined."""
+        member = self._membership
+        address = self._address.advertised(url)
+        hello = member.hello(window_bytes=0)
+        return await open_connection(
+            address, "queue", member.topic, member.subscription, hello=hello, history=member.history
+        )
+
     async def _open(self, hello: Hello) -> Connection:
         member = self._membership
         return await self._spare.connect(
@@ -84,3 +94,14 @@ class QueueConnector:
                 initial_position=to_unix_ms(position) if isinstance(position, datetime) else position,
                 replicated=self._replicated,
             )
+
+
+async def send_together(connection: Connection, frames: list[QueueRequest]) -> None:
+    """Send the frames in order, combined into as few as their size allows."""
+    for group in group_by_ranges(frames, _size_in_ranges):
+        await connection.send(QueueBatch(frames=group) if len(group) > 1 else group[0])
+
+
+def _size_in_ranges(frame: QueueRequest) -> int:
+    """Estimate a frame's size in offset ranges, the unit in which `group_by_ranges` limits a group."""
+    return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | NegativeAck | Renew) else 0)

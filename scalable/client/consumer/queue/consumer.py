@@ -8,7 +8,8 @@ The consumer ties together the *receive queue*, which holds all messages and ack
 * A *reservation* is an acknowledgement in an open transaction.
 * A *suspect* is a message that may have crashed a consumer. While one is being *isolated*, other buffered
   messages may have to wait (isolation.py).
-* The *watch* is a further socket, which reports the topic's segments.
+* The *watch* is a further socket, which reports the topic's segments and their nodes. The fetchers move
+  to one of those nodes (moves.py).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from scalable.client.consumer.options import QueueOptions
 from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.fetcher import TICK_FRACTION, QueueFetcher
 from scalable.client.consumer.queue.isolation import mark_batches
+from scalable.client.consumer.queue.moves import choose_node
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.queue.reservations import QueueReservations
 from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueSegment
@@ -117,7 +119,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._reservation_sender = ReservationSender(
             self._address,
             self._membership,
-            on_change=self._notify,
+            on_change=self._on_reserved,
             on_failure=self._fail,
             on_rejected=self._on_reservation_rejected,
             max_deliveries=max_deliveries,
@@ -148,6 +150,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             replicated=options.get("replicated", False),
         )
 
+        self._preferred_url: str | None = None
         self._fetchers: list[QueueFetcher] = []
         """One per socket. A socket can attach only a limited number of segments."""
         self._fetcher_tasks: list[asyncio.Task[None]] = []
@@ -212,6 +215,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         """Start enough fetchers to attach every segment. Most topics need only one."""
         while len(self._fetchers) < self._receive_queue.sockets:
             fetcher = self._make_fetcher(len(self._fetchers))
+            fetcher.preferred_node.set_url(self._preferred_url)
             self._fetchers.append(fetcher)
             self._fetcher_tasks.append(
                 asyncio.create_task(self._serve(fetcher.run), name=f"consumer {self.name}")
@@ -228,6 +232,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             on_change=self._on_frame,
             on_new_segments=self._attach_new_segments,
             on_lost_batch=self._on_lost_batch,
+            list_reserving=self._reservation_sender.list_reserving,
         )
 
     async def _wait_until_connected(self) -> None:
@@ -410,6 +415,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._wake_fetchers()
         return is_extended
 
+    def _on_reserved(self) -> None:
+        for fetcher in self._fetchers:
+            fetcher.on_reserved()
+        self._notify()
+
     def _on_reservation_rejected(self, rejected: ReservationRequest) -> None:
         self._reservations.return_rejected(rejected)
         self._wake_fetchers()
@@ -526,6 +536,11 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             self._fail(error)
 
     def _follow_topology(self, topology: Topology) -> None:
+        node_urls = {segment.nodeUrl for segment in topology.active if segment.nodeUrl}
+        self._preferred_url = choose_node(node_urls, self.name)
+        for fetcher in self._fetchers:
+            fetcher.preferred_node.set_url(self._preferred_url)
+
         self._receive_queue.set_segments(topology.segments.keys())
         self._attach_new_segments()
         self._notify()

@@ -7,6 +7,7 @@
   bytes, and under a worker, the socket's *limit* in messages (demand.py).
 * An *outcome* is an acknowledgement, or a negative one, which *returns* the message to the server.
 * A *suspect* may have crashed a consumer. The server must record its *attempt* before it runs (isolation.py).
+* After a move to another node, an *old socket* keeps the claims on the messages that it delivered (moves.py).
 
 The consumer only changes its state and wakes the send loop. That loop calls the `_take_*` methods, which
 return the frames that are due and record them as sent. See docs/design/queues.md.
@@ -27,9 +28,10 @@ from scalable.client.connection import (
     race,
     run_with_retries,
 )
-from scalable.client.consumer.base import FRAME_RANGES, Membership, Prefetch, ReceiveWindow
+from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.demand import MessageWindow
-from scalable.client.consumer.queue.connector import QueueConnector
+from scalable.client.consumer.queue.connector import QueueConnector, send_together
+from scalable.client.consumer.queue.moves import OldSocket, PreferredNode, Received
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
 from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
@@ -38,10 +40,8 @@ from scalable.wire.frames import (
     Detached,
     ErrorFrame,
     NegativeAck,
-    QueueAck,
     QueueAcked,
     QueueAttach,
-    QueueBatch,
     QueueDeliveries,
     QueueDelivery,
     QueueFlow,
@@ -55,13 +55,14 @@ from scalable.wire.frames import (
     WatchDrained,
     Window,
 )
-from scalable.wire.frames.queue import group_by_ranges
 
 ACK_INTERVAL_SECONDS = 0.1
 """After sending acknowledgements, the fetcher collects further ones for this long."""
 RETRY_SECONDS = 1.0
 MAX_BUFFERED_SEGMENTS = 256
 """A socket pauses while this many segments have prefetched messages, because permits limit only each one."""
+MAX_OLD_SOCKETS = 4
+"""A further move waits while long jobs keep this many connections open."""
 TICK_FRACTION = 1 / 32
 """The interval between event loop liveness checks, as a fraction of the lease."""
 
@@ -70,6 +71,7 @@ class QueueFetcher:
     """Maintains one queue socket and calls `on_change` after each frame.
 
     `socket` is the index of this socket. It selects the segments that the fetcher serves.
+    `list_reserving` returns a segment's offsets whose acknowledgement in a transaction is not stored yet.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class QueueFetcher:
         on_change: Callable[[], None],
         on_new_segments: Callable[[], None] = lambda: None,
         on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
+        list_reserving: Callable[[int], set[int]] = lambda _: set(),
     ) -> None:
         self._connector = connector
         self._membership = membership
@@ -94,6 +97,12 @@ class QueueFetcher:
         self.interruptions = 0
         self._leaving = False
         self._suspended = False
+
+        self.preferred_node = PreferredNode(connector)
+        self._next_connection: Connection | None = None
+        """A connection to the preferred node, which is about to replace the current one."""
+        self._old_sockets: set[OldSocket] = set()
+        self._list_reserving = list_reserving
 
         self._receive_queue = receive_queue
         self._on_change = on_change
@@ -150,6 +159,11 @@ class QueueFetcher:
         if not self._delays_acks or self._receive_queue.isolation.is_active:
             self._wake.set()
 
+    def on_reserved(self) -> None:
+        """React to the answer to a transaction's acknowledgements, which an old socket may be waiting for."""
+        if self._old_sockets:
+            self._wake.set()
+
     def leave(self) -> None:
         """Send the queued acknowledgements, release prefetched messages and stop."""
         self._leaving = True
@@ -175,6 +189,29 @@ class QueueFetcher:
         """Connect, and exchange frames until the socket fails, or the fetcher leaves or is suspended."""
         window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
         connection = await self._connector.connect(window_bytes=window.limit_bytes)
+
+        try:
+            await self._exchange(connection, window)
+            while self._next_connection is not None and self._is_wanted:
+                self._retire(connection)
+                connection, self._next_connection = self._next_connection, None
+                window = ReceiveWindow(self._prefetch, self._receive_queue.buffered_bytes)
+                window.close()  # As the new connection's `hello` has said.
+                await self._exchange(connection, window)
+
+            await self._return_messages(connection)
+        finally:
+            self.interruptions += 1
+            self._receive_queue.on_connection_lost(self._socket)
+            self._on_change()
+            await self._close_all(connection)
+
+    @property
+    def _is_wanted(self) -> bool:
+        return not (self._leaving or self._suspended)
+
+    async def _exchange(self, connection: Connection, window: ReceiveWindow) -> None:
+        """Use a connection until the next one is ready, or the fetcher leaves or is suspended."""
         if self._receive_queue.demand is not None:
             self._message_window = MessageWindow(self._receive_queue.demand, self.wake)
 
@@ -184,15 +221,23 @@ class QueueFetcher:
             if connection.welcome.drained_segments:
                 await connection.send(WatchDrained())
             await race(
-                self._send(connection, window), self._receive(connection, window), self._track_arrival_time()
+                self._send(connection, window),
+                self._receive(connection, window),
+                self._track_arrival_time(),
+                self._prepare_move(connection),
             )
         finally:
             if self._message_window is not None:
                 self._message_window.close()
-            self.interruptions += 1
-            self._receive_queue.on_connection_lost(self._socket)
-            self._on_change()
-            await connection.close()
+
+    async def _close_all(self, connection: Connection) -> None:
+        closing = [connection.close(), *(old.abort() for old in self._old_sockets)]
+        if self._next_connection is not None:
+            closing.append(self._next_connection.close())
+
+        self._next_connection = None
+        self._old_sockets.clear()
+        await asyncio.gather(*closing)
 
     def _on_welcome(self, connection: Connection) -> None:
         """Apply the server's first frame: the subscription's id, the timeout and the drained segments."""
@@ -205,8 +250,9 @@ class QueueFetcher:
         # lease is longer than the timeout by that interval, so the application still gets the whole timeout.
         timeout_seconds = self._ack_timeout_seconds or welcome.ack_timeout_ms / 1_000
         self._receive_queue.lease_seconds = timeout_seconds / PROCESSING_FRACTION
-        self._renew_at = monotonic() + self._renewal_seconds
-        self._last_tick = self._arrived_after = monotonic()
+        if not self._old_sockets:  # After a move, the earlier claims keep their schedule.
+            self._renew_at = monotonic() + self._renewal_seconds
+            self._last_tick = self._arrived_after = monotonic()
 
         self._receive_queue.on_welcome(
             self._socket, expand_ranges(welcome.drained_segments), max_attached=welcome.max_attached
@@ -221,11 +267,15 @@ class QueueFetcher:
     # Sending
 
     async def _send(self, connection: Connection, window: ReceiveWindow) -> None:
-        """Send the frames that are due after each wake-up, and release all messages at the end."""
-        while not (self._leaving or self._suspended):
+        """Send the frames that are due after each wake-up."""
+        while self._is_wanted and self._next_connection is None:
             self._wake.clear()
             prefetch = self._prefetch.within(connection.welcome.permits)
-            await _send_together(connection, self._take_requests(window, prefetch))
+            frames = self._take_requests(window, prefetch)
+            if self._old_sockets:
+                frames = self._divert(frames)
+                self._finish_old_sockets()
+            await send_together(connection, frames)
 
             wake_at = min(self._renew_at, self._next_ack_at) if self._delays_acks else self._renew_at
             timer = asyncio.get_running_loop().call_later(wake_at - monotonic(), self.wake)
@@ -233,8 +283,6 @@ class QueueFetcher:
                 await self._wake.wait()
             finally:
                 timer.cancel()
-
-        await self._return_messages(connection)
 
     async def _return_messages(self, connection: Connection) -> None:
         """Send the last acknowledgements, and release all other messages of this socket."""
@@ -246,7 +294,11 @@ class QueueFetcher:
         for segment in queue.busy_segments(self._socket):
             outcomes += queue.take_outcomes(segment)
         # Stop deliveries first, or the server could send the released messages straight back.
-        await _send_together(connection, [Window(limit_bytes=0), *outcomes])
+        await send_together(connection, [Window(limit_bytes=0), *self._divert(outcomes)])
+
+        for old in self._old_sockets:
+            old.finish()
+        await asyncio.gather(*(old.task for old in self._old_sockets))
 
     def _take_requests(self, window: ReceiveWindow, prefetch: int) -> list[QueueRequest]:
         """Return all frames that are due, in the order in which the server must apply them.
@@ -272,9 +324,7 @@ class QueueFetcher:
             if segment.attached:
                 if permits := segment.take_permits(prefetch):
                     frames.append(QueueFlow(segment_id=segment.segment_id, permits=permits))
-            # Attach only once earlier acknowledgements are confirmed, or the server could redeliver their
-            # messages.
-            elif not (segment.paused or segment.has_unconfirmed_acks):
+            elif segment.may_attach:
                 frames.append(self._attach(segment, prefetch))
 
             if segment.is_idle:
@@ -371,7 +421,8 @@ class QueueFetcher:
         bound is the tick before the last one, because the last tick may have been the first after the pause.
         """
         while True:
-            await asyncio.sleep(self._receive_queue.lease_seconds * TICK_FRACTION)
+            next_tick = self._last_tick + self._receive_queue.lease_seconds * TICK_FRACTION
+            await asyncio.sleep(next_tick - monotonic())
             self._arrived_after = self._last_tick
             self._last_tick = monotonic()
 
@@ -382,21 +433,26 @@ class QueueFetcher:
             if isinstance(frame, QueueDeliveries):
                 for delivery in frame.deliveries:
                     self._on_delivery(delivery, window)
-            elif isinstance(frame, QueueAcked):
-                for ack in frame.acks:
-                    self._receive_queue.on_acked(*ack)
-            elif isinstance(frame, Renewed):
-                self._receive_queue.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
-            elif isinstance(frame, QueuePaused):
-                self._return_prefetched()
             elif isinstance(frame, ErrorFrame):
                 self._on_error(frame)
             elif isinstance(frame, SegmentDone | SegmentReopened | Detached):
                 self._on_state(frame)
+            else:
+                self._on_claim_frame(frame)
 
             self._on_change()
             # Any frame can free permits or require an acknowledgement to be resent.
             self.wake()
+
+    def _on_claim_frame(self, frame: Received) -> None:
+        """Apply a frame about the messages that the consumer already has."""
+        if isinstance(frame, QueueAcked):
+            for ack in frame.acks:
+                self._receive_queue.on_acked(*ack)
+        elif isinstance(frame, Renewed):
+            self._receive_queue.on_renewed(frame.segment_id, frame.request_id, complete=frame.complete)
+        elif isinstance(frame, QueuePaused):
+            self._return_prefetched()
 
     def _on_delivery(self, delivery: QueueDelivery, window: ReceiveWindow) -> None:
         window.on_delivery(delivery.batch)
@@ -450,13 +506,80 @@ class QueueFetcher:
         segment.resend_acks()
         self.wake()
 
+    # Moving to another node
 
-async def _send_together(connection: Connection, frames: list[QueueRequest]) -> None:
-    """Send the frames in order, combined into as few as their size allows."""
-    for group in group_by_ranges(frames, _size_in_ranges):
-        await connection.send(QueueBatch(frames=group) if len(group) > 1 else group[0])
+    async def _prepare_move(self, connection: Connection) -> None:
+        """Connect to the preferred node, once that is another one. Never returns."""
+        while len(self._old_sockets) >= MAX_OLD_SOCKETS:
+            await asyncio.wait([old.task for old in self._old_sockets], return_when=asyncio.FIRST_COMPLETED)
 
+        self._next_connection = await self.preferred_node.connect(current_url=connection.welcome.node)
+        # The send loop must end by itself. Cancelling it could lose the frames that it has taken.
+        self.wake()
+        await asyncio.Event().wait()
 
-def _size_in_ranges(frame: QueueRequest) -> int:
-    """Estimate a frame's size in offset ranges, the unit in which `group_by_ranges` limits a group."""
-    return FRAME_RANGES + (len(frame.ranges) if isinstance(frame, QueueAck | NegativeAck | Renew) else 0)
+    def _retire(self, connection: Connection) -> None:
+        """Make a connection an old socket, and have the next one attach the segments."""
+        old = OldSocket(connection, on_frame=self._on_old_frame, on_end=self._on_old_socket_end)
+        self._old_sockets.add(old)
+        old.task.add_done_callback(lambda _: self._old_sockets.discard(old))
+
+        for segment in self._receive_queue.use_segments(self._socket):
+            segment.leave_claims_with(old, reserving=self._list_reserving(segment.segment_id))
+
+    def _divert(self, frames: list[QueueRequest]) -> list[QueueRequest]:
+        """Give the old sockets the frames about their claims, and return the other frames."""
+        remaining = []
+        for frame in frames:
+            old = None
+            # Any connection can acknowledge a message.
+            if isinstance(frame, NegativeAck | Renew):
+                first_offset, _ = frame.ranges[0]
+                old = self._receive_queue.segments[frame.segment_id].old_claims.get(first_offset)
+
+            if old is None:
+                remaining.append(frame)
+            else:
+                old.send(frame)
+        return remaining
+
+    def _finish_old_sockets(self) -> None:
+        """Close the old sockets whose messages are all finished."""
+        needed = {old for old in self._old_sockets if old.may_deliver}
+        for segment in self._receive_queue.busy_segments(self._socket):
+            if segment.old_claims:
+                segment.forget_finished_claims(reserving=self._list_reserving(segment.segment_id))
+                needed.update(segment.old_claims.values())
+
+        for old in self._old_sockets - needed:
+            old.finish()
+
+    def _on_old_frame(self, old: OldSocket, frame: Received) -> None:
+        """Apply a frame of an old socket. Only the current socket decides about the states of segments."""
+        if isinstance(frame, QueueDeliveries):
+            for delivery in frame.deliveries:
+                self._receive_queue.deliver(delivery, self._arrived_after, old)
+        elif isinstance(frame, ErrorFrame):
+            error = error_from_frame(frame)
+            if frame.segment_id is not None and not isinstance(error, CursorReset | SegmentNotFound):
+                raise error  # A write has failed. Closing the socket releases its claims.
+            self._on_error(frame)
+        else:
+            self._on_claim_frame(frame)
+
+        self._on_change()
+        self.wake()
+
+    def _on_old_socket_end(self, old: OldSocket) -> None:
+        """Drop any claims that an old socket still had, and repeat the requests that it left open."""
+        segments = self._receive_queue.busy_segments(self._socket)
+        if any(old in segment.old_claims.values() for segment in segments):
+            self.interruptions += 1
+
+        for segment in segments:
+            segment.drop_claims_of(old)
+            segment.resend_acks()
+        self._renew_at = monotonic()
+
+        self._on_change()
+        self.wake()

@@ -29,6 +29,7 @@ from scalable.client.consumer.base import (
 )
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.queue.isolation import SuspectIsolation
+from scalable.client.consumer.queue.moves import OldSocket
 from scalable.client.consumer.queue.segment import (
     UNSEEN,
     Claimed,
@@ -178,6 +179,12 @@ class QueueReceiveQueue:
             self.isolation.segments.add(segment)
         return segment
 
+    def use_segments(self, socket: int) -> list[QueueSegment]:
+        """Return all segments of a socket, and mark them busy."""
+        for segment_id in self._segments_by_socket[socket]:
+            self.use_segment(segment_id)
+        return self.busy_segments(socket)
+
     def busy_segments(self, socket: int) -> list[QueueSegment]:
         return [segment for segment in self._busy if segment.socket == socket]
 
@@ -210,16 +217,16 @@ class QueueReceiveQueue:
 
     def on_connection_lost(self, socket: int) -> None:
         """Drop the claims of a socket's segments, and have its fetcher attach the segments again."""
-        for segment in self._segments_by_socket[socket].values():
+        for segment in self.use_segments(socket):
             segment.on_connection_lost()
-            self.use_segment(segment.segment_id)
 
     # Messages
 
-    def deliver(self, delivery: QueueDelivery, since: float) -> None:
+    def deliver(self, delivery: QueueDelivery, since: float, old: OldSocket | None = None) -> None:
         """Buffer claimed messages, without duplicating those already buffered or acknowledged.
 
         `since` is the earliest time that the frame can have arrived. The lease is measured from it.
+        `old` is the frame's socket, if the consumer has moved away from it (moves.py).
         """
         segment = self.use_segment(delivery.segment_id)
         if segment is None:
@@ -227,6 +234,11 @@ class QueueReceiveQueue:
 
         if delivery.incarnation > segment.incarnation:
             self._begin_incarnation(segment, delivery.incarnation)
+        elif delivery.incarnation < segment.incarnation and old is not None:
+            return  # The current socket has already reported a later seek.
+
+        for delivered in delivery.ranges:
+            segment.record_claims(range(delivered.first, delivered.end), old)
 
         for claims in self._decode(delivery, since):
             # The messages of one range have the same delivery count, so the first one stands for all.
@@ -246,7 +258,7 @@ class QueueReceiveQueue:
             return claims
 
         for claimed in claims:
-            segment.running.pop(claimed.offset, None)
+            segment.stop_running(claimed.offset)
             segment.discard(claimed.offset)
 
         unacknowledged = [claimed for claimed in claims if not segment.is_acknowledged(claimed.message)]
@@ -397,6 +409,8 @@ class QueueReceiveQueue:
                 claimed.started_at = now
                 segment.running[message_id.offset] = claimed
                 started.append(claimed)
+            elif claimed is not None:
+                segment.received_at[message_id.offset] = now
 
         for segment in segments.values():
             self._rotation.move_to_end(segment)
@@ -430,7 +444,7 @@ class QueueReceiveQueue:
             return
 
         offset = message.message_id.offset
-        segment.running.pop(offset, None)
+        segment.stop_running(offset)
         segment.acknowledged.add((message.incarnation, offset))
         if offset >= segment.seen_end:
             segment.seen_end = offset + 1
@@ -556,6 +570,11 @@ class QueueReceiveQueue:
 
         expired = []
         for segment in self._busy:
+            # These messages need no report. Their claims just expire.
+            for offset, received_at in list(segment.received_at.items()):
+                if now - received_at >= self.lease_seconds:
+                    del segment.received_at[offset]
+
             for claimed in list(segment.running.values()):
                 age_seconds = now - claimed.since
                 left_seconds = max(0.0, self._deadline(claimed) - now)
@@ -618,7 +637,7 @@ class QueueReceiveQueue:
         for release, returned_offsets in segment.returned.items():
             frames += [
                 NegativeAck(segment_id=segment.segment_id, ranges=page, **release._asdict())
-                for page in group_ranges(returned_offsets)
+                for page in segment.group_claims(returned_offsets)
             ]
         segment.returned.clear()
         return frames
@@ -630,7 +649,7 @@ class QueueReceiveQueue:
         if any(renewal.attempt is None and renewal.running is None for renewal in segment.renewals.values()):
             return []
 
-        pages = group_ranges(segment.buffer.keys() | segment.dead.keys())
+        pages = segment.group_claims(segment.buffer.keys() | segment.dead.keys())
         renewals = {next(self._request_ids): Renewal(now, page) for page in pages}
         segment.renewals |= renewals
 

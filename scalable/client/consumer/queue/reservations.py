@@ -78,7 +78,7 @@ class QueueReservations:
                 report_conflict(work, segment.segment_id, "repeated")
 
             # From here on, the transaction's outcome decides about the message, and not its deadline.
-            claimed = segment.running.pop(message_id.offset, None)
+            claimed = segment.stop_running(message_id.offset)
             if claimed is not None:
                 claimed.transaction = work
                 has_batch_message = has_batch_message or claimed.batch is not None

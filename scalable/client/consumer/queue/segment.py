@@ -6,6 +6,7 @@
 * The *incarnation* is the version of the subscription's cursor. A seek starts a new one.
 * A *suspect* is a message that may have crashed a consumer. Its attempt is *reported* to the server before
   the application gets the message, so that another crash counts. See isolation.py.
+* After a move to another node, an *old socket* keeps the claims on the messages that it delivered (moves.py).
 
 A message usually moves from `buffer` to `running`, `acknowledged` and `sent`. See docs/design/queues.md.
 """
@@ -13,14 +14,15 @@ A message usually moves from `buffer` to `running`, `acknowledged` and `sent`. S
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import msgspec
 
-from scalable.client.consumer.base import permits_due
+from scalable.client.consumer.base import group_ranges, permits_due
 from scalable.client.consumer.message import BaseMessage
+from scalable.client.consumer.queue.moves import OldSocket
 from scalable.client.serializers import ValueT_co
 from scalable.client.transactions.work import TransactionWork
 
@@ -163,6 +165,10 @@ class QueueSegment:
 
     Without a worker or `max_deliveries`, only the extended ones.
     """
+    received_at: dict[int, float] = field(default_factory=dict)
+    """Without a worker or `max_deliveries`: when the application got each unfinished message, by offset."""
+    old_claims: dict[int, OldSocket] = field(default_factory=dict)
+    """The offsets that are claimed by an old socket, and not by the current one."""
     has_new_deadline: bool = False
     """Whether a running message may need its claim renewed at once."""
     acknowledged: set[tuple[int, int]] = field(default_factory=set)
@@ -187,9 +193,17 @@ class QueueSegment:
     @property
     def is_idle(self) -> bool:
         """Whether the segment only waits for deliveries."""
-        has_messages = self.buffer or self.dead or self.running or self.starting
+        has_messages = self.buffer or self.dead or self.running or self.starting or self.received_at
         has_requests = self.returned or self.renewals or self.has_unconfirmed_acks
-        return self.attached and not (has_messages or has_requests)
+        return self.attached and not (has_messages or has_requests or self.old_claims)
+
+    @property
+    def may_attach(self) -> bool:
+        # The server could redeliver a message with an unconfirmed acknowledgement, unless it is claimed.
+        return not self.paused and self._list_unconfirmed() <= self.old_claims.keys()
+
+    def _list_unconfirmed(self) -> set[int]:
+        return {offset for _, offset in self.acknowledged | self.sent}
 
     def drop_claims(self) -> None:
         """Forget all messages, and the requests about them, because the server has released their claims."""
@@ -197,6 +211,8 @@ class QueueSegment:
         self.buffer.clear()
         self.dead.clear()
         self.running.clear()
+        self.received_at.clear()
+        self.old_claims.clear()
         self.returned.clear()
         self.renewals.clear()
 
@@ -207,6 +223,49 @@ class QueueSegment:
         self.owed_permits = 0
         self.resend_acks()
 
+    def leave_claims_with(self, old: OldSocket, *, reserving: set[int]) -> None:
+        """Record that the current socket has become an old one."""
+        if self.attached:
+            self.old_claims = dict.fromkeys(self._list_unfinished() | reserving, old) | self.old_claims
+        self.attached = False
+
+    def record_claims(self, offsets: range, old: OldSocket | None) -> None:
+        """Record which socket has delivered these messages. None stands for the current one."""
+        if old is not None:
+            self.old_claims.update(dict.fromkeys(offsets, old))
+            self.owed_permits -= len(offsets)  # They have used none of the current socket's permits.
+        elif self.old_claims:
+            for offset in offsets:
+                self.old_claims.pop(offset, None)
+
+    def forget_finished_claims(self, *, reserving: set[int]) -> None:
+        for offset in self.old_claims.keys() - self._list_unfinished() - reserving:
+            del self.old_claims[offset]
+
+    def _list_unfinished(self) -> set[int]:
+        """Return the offsets whose claims are still needed, apart from those that are being reserved."""
+        return self._list_unconfirmed().union(
+            self.buffer, self.dead, self.running, self.received_at, *self.returned.values()
+        )
+
+    def drop_claims_of(self, old: OldSocket) -> None:
+        """Forget the messages of an old socket that has ended."""
+        lost_offsets = {offset for offset, socket in self.old_claims.items() if socket is old}
+        for offset in lost_offsets:
+            del self.old_claims[offset]
+            self.stop_running(offset)
+            self.discard(offset)
+
+        for returned_offsets in self.returned.values():
+            returned_offsets.difference_update(lost_offsets)
+
+    def group_claims(self, offsets: Collection[int]) -> list[list[Range]]:
+        """Divide offsets into pages of ranges. Each page fits one frame, and has the claims of one socket."""
+        by_socket: dict[OldSocket | None, list[int]] = {}
+        for offset in offsets:
+            by_socket.setdefault(self.old_claims.get(offset), []).append(offset)
+        return [page for socket_offsets in by_socket.values() for page in group_ranges(socket_offsets)]
+
     def resend_acks(self) -> None:
         """Queue unconfirmed acknowledgements to be sent again, after a disconnect or a server error."""
         self.acknowledged |= self.sent
@@ -216,9 +275,10 @@ class QueueSegment:
 
     def initial_permits(self, prefetch: int) -> int:
         """Reset flow control and return the permits for the `attach` frame."""
-        self.granted_permits = prefetch
+        buffered_count = len(self.buffer) + len(self.dead)  # A move keeps the buffers.
+        self.granted_permits = max(prefetch, buffered_count)
         self.owed_permits = 0
-        return prefetch
+        return self.granted_permits - buffered_count
 
     def take_permits(self, prefetch: int) -> int:
         """Return the permits to grant, or 0 until half of the prefetch limit has been consumed."""
@@ -238,6 +298,11 @@ class QueueSegment:
         self.discard(offset)
         self.returned.setdefault(UNSEEN, set()).add(offset)
 
+    def stop_running(self, offset: int) -> Claimed | None:
+        """Record that the application no longer has a message. Return its entry in `running`, if any."""
+        self.received_at.pop(offset, None)
+        return self.running.pop(offset, None)
+
     def fail_attempt(self, offset: int, *, delay_ms: int = 0, suspect: bool = False) -> None:
         """Release a message that the application has failed to process, for redelivery after `delay_ms`.
 
@@ -245,7 +310,7 @@ class QueueSegment:
         attempt that was rejected with a reason is not released: only this consumer knows the reason, so it
         publishes the dead letter itself.
         """
-        claimed = self.running.pop(offset, None)
+        claimed = self.stop_running(offset)
         if claimed is not None and claimed.last and claimed.reason is not None and not suspect:
             self._keep_as_dead_letter(claimed)
         else:

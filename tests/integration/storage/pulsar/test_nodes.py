@@ -119,6 +119,7 @@ def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
 
     # Started earlier, it could be given the producer before it has opened the Pulsar topic.
     reader = start_node()
+    writer.process.stop()  # Otherwise, the consumers might follow the topic there.
     expected = [b"socket", b"rest", b"idempotent", b"committed", b"redriven", b"inline"]
     with StreamConsumer(reader.url, TOPIC, "stream", token) as stream:
         assert receive(stream, len(expected)) == expected
