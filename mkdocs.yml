@@ -97,6 +97,7 @@ nav:
           - how-to/audit.md
           - how-to/problems.md
           - how-to/cluster-health.md
+          - how-to/balance.md
           - how-to/notifications.md
           - how-to/high-availability.md
           - how-to/backup-and-restore.md
