@@ -1,4 +1,4 @@
-"""Run producers and consumers on a temporary instance under random splits, merges and failures.
+"""Run producers and consumers on a temporary instance under random splits, merges, moves and failures.
 
 Every stored message must reach every subscription. Ordered subscriptions must receive each key in order.
 Acknowledged messages must not be redelivered.

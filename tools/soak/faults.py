@@ -30,12 +30,14 @@ from tools.soak.plan import (
     SoakPlan,
 )
 
-# Random process kills, application faults, splits and merges, chosen from the soak test's seed
+# Random process kills, application faults, splits, merges and moves, chosen from the soak test's seed
 
 SHORT_DOWNTIME_SECONDS = (0.2, 2.0)
 LONG_DOWNTIME_SECONDS = (8.0, 12.0)
 """Exceeds the session grace period, so the consumer's segments are reassigned."""
 LONG_DOWNTIME_PROBABILITY = 0.2
+V5_UPTIME_SECONDS = 30.0
+V5_DOWNTIME_SECONDS = 15.0
 
 
 class Killer:
@@ -161,6 +163,45 @@ class LayoutChanger:
         done = [each["kind"] for each in operations if each["outcome"] == "SUCCEEDED"]
         self.splits, self.merges = done.count("SPLIT"), done.count("MERGE")
         self.unfinished = sum(each["outcome"] is None for each in operations)
+
+
+class Mover:
+    """Moves each topic in turn to the other node."""
+
+    def __init__(self, plan: SoakPlan, clients: ClientPool, admin: Admin, journal: Journal) -> None:
+        self._random = random.Random(f"{plan.seed}/moves")
+        self._pause_seconds = plan.mean_move_pause_seconds
+        self._clients = clients
+        self._admin = admin
+        self._journal = journal
+        self._turns = cycle(plan.topics)
+        self.moves = 0
+
+    async def run(self) -> None:
+        stop_v5_at = time.monotonic() + V5_UPTIME_SECONDS
+        while True:
+            await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
+            if time.monotonic() >= stop_v5_at:
+                await asyncio.to_thread(self._stop_v5_stream_consumers)
+                stop_v5_at = time.monotonic() + V5_DOWNTIME_SECONDS + V5_UPTIME_SECONDS
+            await asyncio.to_thread(self._try_move)
+
+    def _stop_v5_stream_consumers(self) -> None:
+        """A topic cannot move while any of these consumers is connected."""
+        for member in self._clients.with_role(Role.V5_STREAM):
+            self._journal.record_fault(member.name, V5_DOWNTIME_SECONDS)
+            self._clients.kill(member, downtime_seconds=V5_DOWNTIME_SECONDS)
+
+    def _try_move(self) -> None:
+        """Request a move. Either node may be dead, so errors are ignored."""
+        topic = next(self._turns)
+        try:
+            leader = self._admin.move_topic(topic)
+        except (ScalableError, ConnectionLost, httpx.HTTPError):
+            return
+
+        self._journal.record_fault(f"move of {topic} to {leader['url']}")
+        self.moves += 1
 
 
 # Infrastructure faults: dropped database sessions, paused nodes and server crashes

@@ -96,6 +96,7 @@ class SoakPlan:
     mean_kill_pause_seconds: float = 3.0
     mean_application_fault_pause_seconds: float = 6.0
     mean_layout_change_pause_seconds: float = 2.0
+    mean_move_pause_seconds: float = 3.0
     mean_interruption_pause_seconds: float = 4.0
     inspection_interval_seconds: float = 0.4
 
@@ -177,6 +178,7 @@ def old_topic_plan(*, seconds: float, seed: int, segments: int) -> SoakPlan:
         mean_kill_pause_seconds=12.0,
         mean_application_fault_pause_seconds=20.0,
         mean_layout_change_pause_seconds=10.0,
+        mean_move_pause_seconds=12.0,
         mean_interruption_pause_seconds=20.0,
         inspection_interval_seconds=30.0,
     )

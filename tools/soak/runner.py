@@ -19,7 +19,7 @@ from scalable.client import Admin
 from scalable.client.admin.subscriptions import Kind
 from tools.soak import ledger, pulsar_clients, verification
 from tools.soak.client_pool import ClientPool
-from tools.soak.faults import ApplicationFaults, BrokerKiller, Interrupter, Killer, LayoutChanger
+from tools.soak.faults import ApplicationFaults, BrokerKiller, Interrupter, Killer, LayoutChanger, Mover
 from tools.soak.history import History
 from tools.soak.invariants import Inspector
 from tools.soak.journal import Journal
@@ -42,7 +42,7 @@ LAYOUT_CHANGE_SECONDS = 180.0
 """Extra time without faults for a slow machine to complete at least one split and one merge."""
 EXTRA_SECONDS = 1_800.0
 """Extra time with faults for a slow machine to commit the planned number of transactions."""
-MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges", "replacement", "hang")
+MUST_BE_POSITIVE = ("produced", "kills", "splits", "merges", "moves", "replacement", "hang")
 KINDS: dict[Role, Kind] = {
     Role.STREAM: "STREAM",
     Role.QUEUE: "QUEUE",
@@ -84,6 +84,7 @@ class Soak:
         self.interrupter = Interrupter(plan, instance, faults)
         self.broker_killer = BrokerKiller(plan, instance, self._admin, faults)
         self.layout_changer = LayoutChanger(plan, self._admin)
+        self.mover = Mover(plan, self.clients, self._admin, faults)
         self.inspector = Inspector(plan, self._admin)
         self._history = History(plan, instance, self._admin)
         self._pruned: dict[str, int] = {}
@@ -153,7 +154,8 @@ class Soak:
         injecting = [asyncio.create_task(each.run()) for each in (self.killer, self.interrupter)]
         killing_broker = [asyncio.create_task(self.broker_killer.run())] if self.plan.pulsar else []
         disturbing = asyncio.create_task(self.application_faults.run())
-        tasks = [inspecting, restarting, changing_layout, disturbing, *injecting, *killing_broker]
+        moving = asyncio.create_task(self.mover.run())
+        tasks = [inspecting, restarting, changing_layout, moving, disturbing, *injecting, *killing_broker]
         try:
             done, _ = await asyncio.wait(
                 tasks, timeout=self.plan.seconds, return_when=asyncio.FIRST_EXCEPTION
@@ -165,6 +167,8 @@ class Soak:
             )
             await _until(lambda: any(self.killer.kills.values()), WAIT_SECONDS)
             await _cancel(injecting)
+            await _until(lambda: self.mover.moves > 0, WAIT_SECONDS)
+            await _cancel([moving])
             await _until(lambda: all(self.broker_killer.counts.values()), WAIT_SECONDS)
             await _cancel(killing_broker)
             await self.broker_killer.wait_for_restart()
@@ -255,6 +259,7 @@ class Soak:
             "kills": sum(self.killer.kills.values()),
             "splits": self.layout_changer.splits,
             "merges": self.layout_changer.merges,
+            "moves": self.mover.moves,
             **self.broker_killer.counts,
             **self._pruned,
             **self._allowed,
@@ -361,6 +366,7 @@ def collect_stats(soak: Soak) -> dict[str, str]:
         ),
         "interrupted": interruptions,
         "splits, merges": f"{soak.layout_changer.splits}, {soak.layout_changer.merges}",
+        "moves": f"{soak.mover.moves}",
         "assignments checked": f"{soak.inspector.snapshots:,}, {len(soak.inspector.violations)} violations",
     }
 

@@ -55,7 +55,7 @@ def test_delivery_guarantees_hold_under_random_faults(
     result = json.loads(line)
     assert list(result) == [
         *("produced", "lost", "reordered", "duplicated_beyond_window", "assignment_violations"),
-        *("kills", "splits", "merges"),
+        *("kills", "splits", "merges", "moves"),
     ]
     assert result["produced"] > 0
     assert (result["lost"], result["reordered"], result["duplicated_beyond_window"]) == (0, 0, 0)
@@ -63,6 +63,7 @@ def test_delivery_guarantees_hold_under_random_faults(
     assert result["kills"] > 0
     assert result["splits"] > 0
     assert result["merges"] > 0
+    assert result["moves"] > 0
 
 
 @pytest.mark.slow
