@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -15,8 +16,11 @@ PERIOD_US = 100_000
 
 
 @contextmanager
-def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
-    """Start a node, and limit it once it is ready. Stop it and remove its group afterwards."""
+def limited_node(bench: Bench, *, cores: float, replaces: LiveNode | None = None) -> Iterator[LiveNode]:
+    """Start a node, and limit it once it is ready. Stop it and remove its group afterwards.
+
+    If the node `replaces` another, that one is stopped first, and the new one gets its addresses.
+    """
     name = f"scalable-bench-{uuid4().hex[:12]}"
     if (ROOT / "cgroup.controllers").exists():  # Version 2
         quota_file = ROOT / name / "cpu.max"
@@ -37,7 +41,12 @@ def limited_node(bench: Bench, *, cores: float) -> Iterator[LiveNode]:
                 "With cgroup v2, its cgroup.subtree_control must list `cpu`",
             ) from error
 
-        node = bench.node()
+        if replaces is None:
+            node = bench.node()
+        else:
+            replaces.process.stop()
+            node = replace(replaces, process=bench.processes.run(replaces.process.spec))
+
         stack.callback(node.process.stop)
         stack.callback(quota_file.write_text, unlimited)
         quota_file.with_name("cgroup.procs").write_text(str(node.process.pid))
