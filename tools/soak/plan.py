@@ -96,7 +96,7 @@ class SoakPlan:
     mean_kill_pause_seconds: float = 3.0
     mean_application_fault_pause_seconds: float = 6.0
     mean_layout_change_pause_seconds: float = 2.0
-    mean_move_pause_seconds: float = 3.0
+    mean_move_pause_seconds: float = 2.0
     mean_interruption_pause_seconds: float = 4.0
     inspection_interval_seconds: float = 0.4
 
