@@ -38,7 +38,10 @@ class Move(NamedTuple):
     at_ms: int
 
     def describe(self) -> str:
-        text = f"Moved from {self.source_url} to {self.target_url} {EXPLANATIONS[self.reason]}"
+        return f"Moved from {self.source_url} to {self.target_url} {self.explain()}"
+
+    def explain(self) -> str:
+        text = EXPLANATIONS[self.reason]
         return f"{text}: {self.detail}" if self.detail else text
 
 

@@ -1,8 +1,10 @@
 """How busy the nodes and the database are. See docs/design/health.md."""
 
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from heapq import nlargest
+from operator import itemgetter
 from typing import Literal, NamedTuple
 
 from scalable.domain.stats import Rates
@@ -15,6 +17,9 @@ SATURATED_WINDOWS = 20
 RECOVERED_WINDOWS = 12
 LOAD_WINDOWS = 8
 MAIN_SOURCE_SHARE = 0.4
+MAX_MEASURED_SOURCES = 300
+MAX_REPORTED_TOPICS = 5
+MIN_REPORTED_RATIO = 0.005
 
 LoadSource = Literal["segments", "groups", "queues", "classic", "rest"]
 """The causes of a node's work. Only the work of `segments` moves to the node that a segment is placed on.
@@ -22,6 +27,26 @@ LoadSource = Literal["segments", "groups", "queues", "classic", "rest"]
 `groups` is the fixed cost of each append statement and each delivery to a stream consumer. The others are
 the work for queue consumers, classic Pulsar clients, and messages over REST.
 """
+TopicSource = tuple[int, LoadSource]
+"""A topic's incarnation, and one cause of its work."""
+
+
+class TopicWork(NamedTuple):
+    """The fraction of a node's CPU limit that each source of a topic uses."""
+
+    incarnation: int
+    sources: Mapping[LoadSource, float]
+
+    @property
+    def ratio(self) -> float:
+        return sum(self.sources.values())
+
+
+class BusyTopic(NamedTuple):
+    """A topic, and the fraction of a node's CPU limit that it uses."""
+
+    incarnation: int
+    ratio: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +90,9 @@ class NodeUsage:
         load_ratio: How much of its capacity the node has used recently. See `RecentWork`.
         main_source: The `LoadSource` of most of that work, if one stands out.
         pulsar_fault: Why the node's writes to Pulsar or its reads from Pulsar are failing.
+        used_ratio: Like `load_ratio`, but with the fixed cost of groups, which moves with a whole topic.
+        topics: The topics that have recently caused the most work, largest first.
+        obstacle: If the node is full, why it gives no topic away. See `scalable.domain.shedding.Obstacle`.
     """
 
     cpu_ratio: float
@@ -78,11 +106,18 @@ class NodeUsage:
     load_ratio: float | None = None
     main_source: str | None = None
     pulsar_fault: str | None = None
+    used_ratio: float | None = None
+    topics: tuple[BusyTopic, ...] = ()
+    obstacle: str | None = None
 
     @property
     def limit_ratio(self) -> float:
         """The CPU use as a fraction of the node's limit, or of one core if the limit is unknown."""
         return self.cpu_ratio / (self.cpu_limit_cores or 1)
+
+    @property
+    def is_busy(self) -> bool:
+        return _is_busy(self.limit_ratio, self.loop_delay_ms)
 
 
 class Saturation:
@@ -117,18 +152,25 @@ class RecentWork:
 
     def __init__(self) -> None:
         self._loads: deque[float] = deque(maxlen=LOAD_WINDOWS)
+        self._used: deque[float] = deque(maxlen=LOAD_WINDOWS)
         self._shares: deque[Mapping[LoadSource, float]] = deque(maxlen=LOAD_WINDOWS)
 
     def add(self, shares: Mapping[LoadSource, float], *, limit_ratio: float, loop_delay_ms: float) -> None:
         """Add a window. `shares` has each source's fraction of the window's CPU time."""
         used_ratio = 1.0 if _is_busy(limit_ratio, loop_delay_ms) else limit_ratio
         self._loads.append(used_ratio * (1 - shares.get("groups", 0)))
+        self._used.append(used_ratio)
         self._shares.append(shares)
 
     @property
     def load_ratio(self) -> float | None:
         """The mean load, from 0 to 1. It is None while the node is too new to tell."""
-        return round(sum(self._loads) / LOAD_WINDOWS, 3) if len(self._loads) == LOAD_WINDOWS else None
+        return _average(self._loads)
+
+    @property
+    def used_ratio(self) -> float | None:
+        """Like `load_ratio`, but with the fixed cost of groups."""
+        return _average(self._used)
 
     @property
     def main_source(self) -> LoadSource | None:
@@ -141,47 +183,36 @@ class RecentWork:
         return largest if largest and totals[largest] >= MAIN_SOURCE_SHARE else None
 
 
-REMEDIES: Mapping[str | None, str] = {
-    "segments": (
-        "Most of its work is for producers and stream consumers. Send larger batches, or add a node."
-        " Autoscaling spreads a busy topic over the nodes that have room."
-    ),
-    "groups": (
-        "Most of its work is for many small commits and deliveries, which a split would not reduce."
-        " Send, receive and acknowledge in batches. A new node helps if the work is for many topics."
-    ),
-    "queues": (
-        "Most of its work is for queue consumers, which a split does not move. Connect some of them to other"
-        " nodes, or receive and acknowledge in batches."
-    ),
-    "classic": (
-        "Most of its work is for classic Pulsar clients, and one node serves all those of a topic even after"
-        " a split. Send larger batches, divide the traffic among several topics, or use the SDK or Pulsar's"
-        " V5 client."
-    ),
-    "rest": (
-        "Most of its work is for messages over REST, which a split does not move. Put more messages in each"
-        " request, spread the requests over several nodes, or use the SDK's producers and consumers."
-    ),
-}
-GENERAL_REMEDY = (
-    "Send larger batches. Add a node if the load has several segments. One node serves each segment, and all"
-    " classic Pulsar clients of a topic."
-)
+def _average(windows: Sequence[float]) -> float | None:
+    return round(sum(windows) / LOAD_WINDOWS, 3) if len(windows) == LOAD_WINDOWS else None
 
 
-def describe_saturation(usage: NodeUsage) -> str:
-    """Return the effect of a node's saturation, and what will help."""
-    if usage.limit_ratio < BUSY_CPU_RATIO and usage.loop_delay_ms >= BUSY_LOOP_DELAY_MS:
-        return (
-            "Its clients wait although it uses less CPU time than it may."
-            " Check its CPU limit and the other processes on its host."
-        )
+class RecentTopics:
+    """Divides a node's recent CPU time among its topics. It includes the fixed cost of groups."""
 
-    remedy = REMEDIES.get(usage.main_source, GENERAL_REMEDY)
-    if usage.cpu_limit_cores and usage.cpu_limit_cores < 1:
-        return (
-            f"It has reached its CPU limit of {usage.cpu_limit_cores:.2g} cores, so its clients wait."
-            f" Raise the limit to one core. {remedy}"
-        )
-    return f"A node can use only about one core, so its clients wait. {remedy}"
+    def __init__(self) -> None:
+        self._windows: deque[Mapping[TopicSource, float]] = deque(maxlen=LOAD_WINDOWS)
+
+    def add(self, ratios: Mapping[TopicSource, float]) -> None:
+        """Add a window. `ratios` are fractions of the node's CPU limit."""
+        self._windows.append(dict(nlargest(MAX_MEASURED_SOURCES, ratios.items(), key=itemgetter(1))))
+
+    def list_busiest(self) -> list[TopicWork]:
+        """Return each topic's mean work, largest first."""
+        topics: defaultdict[int, dict[LoadSource, float]] = defaultdict(dict)
+        for window in self._windows:
+            for (incarnation, source), ratio in window.items():
+                sources = topics[incarnation]
+                sources[source] = sources.get(source, 0) + ratio / len(self._windows)
+
+        work = [TopicWork(incarnation, sources) for incarnation, sources in topics.items()]
+        return sorted(work, key=lambda topic: (-topic.ratio, topic.incarnation))
+
+
+def select_reported(busiest: Sequence[TopicWork]) -> tuple[BusyTopic, ...]:
+    """Return the topics for a heartbeat, whose row must stay small."""
+    return tuple(
+        BusyTopic(topic.incarnation, round(topic.ratio, 3))
+        for topic in busiest[:MAX_REPORTED_TOPICS]
+        if topic.ratio >= MIN_REPORTED_RATIO
+    )

@@ -3,11 +3,14 @@
 import uuid
 from collections.abc import Collection
 
+from django.db.models import QuerySet
+
 from scalable.domain.moves import Candidate, Move, MoveReason
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.subscriptions import NODE_IS_ALIVE
-from scalable.models import TopicMove
+from scalable.metadata.topics import read_names
+from scalable.models import Topic, TopicMove
 from scalable.utils import lookups, prepared
 
 MAX_MOVES_PER_TOPIC = 100
@@ -105,6 +108,24 @@ def list_moves(incarnation: int, *, from_ms: int) -> list[Move]:
     """Return a topic's moves since a time, oldest first."""
     rows = TopicMove.objects.filter(topic_id=incarnation, moved_at__gte=to_datetime(from_ms))
     return [_to_move(row) for row in rows.order_by("term")]
+
+
+def list_newest(*, limit: int, offset: int) -> list[tuple[TopicName, Move]]:
+    return _page(TopicMove.objects.all(), limit=limit, offset=offset)
+
+
+def list_between(
+    topics: QuerySet[Topic], *, from_ms: int, to_ms: int, limit: int
+) -> list[tuple[TopicName, Move]]:
+    """Return the moves of these topics in a time range, newest first."""
+    period = (to_datetime(from_ms), to_datetime(to_ms + 1))  # The rows have microseconds.
+    return _page(TopicMove.objects.filter(topic__in=topics, moved_at__range=period), limit=limit, offset=0)
+
+
+def _page(rows: QuerySet[TopicMove], *, limit: int, offset: int) -> list[tuple[TopicName, Move]]:
+    page = list(rows.order_by("-moved_at", "-pk")[offset : offset + limit])
+    names = read_names({row.topic_id for row in page})
+    return [(names[row.topic_id], _to_move(row)) for row in page if row.topic_id in names]
 
 
 def read_seconds_since_move(incarnation: int) -> float | None:

@@ -169,6 +169,13 @@ def find_name(incarnation: int) -> TopicName | None:
     return TopicName(*rows[0]) if rows else None
 
 
+def read_names(incarnations: Collection[int]) -> dict[int, TopicName]:
+    """Return the names of those of the topics that exist."""
+    topics = TopicRow.objects.filter(pk__in=list(incarnations))
+    rows = topics.values_list("pk", "namespace__tenant", "namespace__name", "name")
+    return {incarnation: TopicName(*parts) for incarnation, *parts in rows}
+
+
 def has_allocated(incarnation: int, segment_id: int) -> bool:
     """Return whether the topic has ever allocated this segment id."""
     return TopicRow.objects.filter(pk=incarnation, next_segment_id__gt=segment_id).exists()

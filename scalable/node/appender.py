@@ -42,7 +42,6 @@ from scalable.node.fairness import Caller, TenantAllocation
 from scalable.node.notifier import notifier, segment_key
 from scalable.node.sampling import sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.node.work import APPEND_GROUP_US
 from scalable.services import quotas
 from scalable.services.messages import appends
 from scalable.storage.postgres import disk
@@ -304,7 +303,7 @@ class Appender:
                 return await self._call(appends.explain, rejections)
 
             GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
-            sampler.work.add("groups", APPEND_GROUP_US)
+            sampler.work.add_append_group()
 
             with GROUP_SECONDS.time():
                 if key == MAIN_LANE and self._direct and self._direct.database.check():

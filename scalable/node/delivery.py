@@ -269,10 +269,10 @@ class DeliveryStages:
 
     def _count(self, sent: Sequence[Sent]) -> None:
         """Add a delivery to the topic's statistics and to the estimate of this node's CPU work."""
-        sampler.work.add(*DELIVERY_COSTS[self._source])
+        sampler.work.add(self._incarnation, *DELIVERY_COSTS[self._source])
         for segment_id, messages, size_bytes in sent:
             if self._source == "queues":
-                sampler.work.add_claim(messages)
+                sampler.work.add_claim(self._incarnation, messages)
             sampler.count_out(
                 self._topic,
                 self._incarnation,

@@ -43,7 +43,7 @@ from scalable.node.leader import SessionTracker
 from scalable.node.pauses import PausedSubscriptions
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
-from scalable.node.usage import UsageMeter
+from scalable.node.usage import SHED_CHECK_SECONDS, UsageMeter
 from scalable.services import clock_steps, cluster, dependents, quotas, timelines
 from scalable.services.access import provider, token_use
 from scalable.services.access.authorization import rules
@@ -240,6 +240,9 @@ class Node:
             "reconcile", self._reconcile_next_page, every_seconds=settings.SCALABLE_WATCH_RESYNC_SECONDS
         )
 
+        self._start_task(
+            "shedding", partial(self.usage.shed, self.url, self.call), every_seconds=SHED_CHECK_SECONDS
+        )
         self._start_task("sampler", partial(sampler.run, publisher, self.call))
         self._start_task("traffic", partial(sampler.traffic.run, self.call))
 

@@ -34,7 +34,7 @@ from scalable.domain.stats import STEP_MS, Traffic
 from scalable.domain.usage import LoadSource
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
-from scalable.node.work import DELIVERED_BATCH_US, STORED_BATCH_US, Reading, WorkLedger
+from scalable.node.work import Reading, WorkLedger
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.reports import record_gap
@@ -377,7 +377,7 @@ class Sampler:
         self.traffic.counts.clear()
         self._counts: dict[int, dict[int, SegmentCounts]] = {}
         """The traffic since the last sample, by incarnation and segment id."""
-        self._waiting: list[tuple[SegmentCounts, Publish, BatchHeader, LoadSource]] = []
+        self._waiting: list[tuple[int, SegmentCounts, Publish, BatchHeader, LoadSource]] = []
         """The stored batches that are not yet added to their counts."""
         self._waiting_bytes = 0
 
@@ -424,7 +424,7 @@ class Sampler:
 
         if topic.tenant != SYSTEM_TENANT:
             counts = self._get_counts(incarnation, publish.segment_id)
-            self._waiting.append((counts, publish, header, source))
+            self._waiting.append((incarnation, counts, publish, header, source))
             self._waiting_bytes += len(publish.batch)
             if len(self._waiting) >= MAX_WAITING_BATCHES or self._waiting_bytes >= MAX_WAITING_BYTES:
                 self._count_waiting()
@@ -434,10 +434,10 @@ class Sampler:
         waiting, self._waiting = self._waiting, []
         self._waiting_bytes = 0
 
-        for counts, publish, header, source in waiting:
+        for incarnation, counts, publish, header, source in waiting:
             span = (header.hash_min, header.hash_max)
             counts.add_in(header.count, len(publish.batch), parts=publish.parts, span=span)
-            counts.work_us += self.work.add_batch(source, STORED_BATCH_US, header.count, len(publish.batch))
+            counts.work_us += self.work.add_stored(incarnation, source, header.count, len(publish.batch))
 
             if header.mode is Mode.KEYLESS:
                 counts.keyless += header.count
@@ -467,7 +467,7 @@ class Sampler:
 
         counts = self._get_counts(incarnation, segment_id)
         counts.add_out(messages, size)
-        counts.work_us += self.work.add_batch(source, DELIVERED_BATCH_US, messages, size)
+        counts.work_us += self.work.add_delivered(incarnation, source, messages, size)
 
     async def run(self, publisher: SamplePublisher, call: Call) -> None:
         """Sample until cancelled. Restarting after an error loses no counts."""

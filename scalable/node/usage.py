@@ -2,30 +2,38 @@
 
 import asyncio
 import time
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from operator import sub
 from statistics import fmean
 
 from prometheus_client import Histogram
 
+from scalable.domain.shedding import Obstacle, is_full
 from scalable.domain.stats import Traffic
 from scalable.domain.usage import (
     WINDOW_SECONDS,
     DatabaseCounters,
     DatabaseRates,
     NodeUsage,
+    RecentTopics,
     RecentWork,
     Saturation,
+    TopicWork,
+    select_reported,
 )
 from scalable.metadata.cluster import DatabaseStatistics
 from scalable.node.connections import connection_registry
 from scalable.node.executor import Call
 from scalable.node.sampling import sampler
+from scalable.services import shedding
 from scalable.storage.postgres import disk
 from scalable.storage.pulsar.payloads import find_recent_problem
 from scalable.utils.cpu_limit import read_cpu_limit_cores
 
 PROBE_SECONDS = 0.25
+SHED_CHECK_SECONDS = 1.0
+SHED_RETRY_SECONDS = 10.0
+"""Planning takes CPU time, of which a full node has none to spare."""
 
 LOOP_DELAY_SECONDS = Histogram(
     "scalable_event_loop_delay_seconds",
@@ -45,12 +53,16 @@ class UsageMeter:
         self._statistics = DatabaseStatistics()
         self._saturation = Saturation()
         self._recent_work = RecentWork()
+        self._recent_topics = RecentTopics()
+        self._busiest: list[TopicWork] = []
+        self._obstacle: Obstacle | None = None
         self.is_disk_full = False
 
     async def measure_node(self, window_seconds: float = WINDOW_SECONDS) -> None:
         """Watch the node for one window."""
         started_at = time.monotonic()
         earlier_work = sampler.work.read()
+        sampler.work.take_topics()  # Work from before the window would be scaled to the wrong CPU time.
         earlier_totals = astuple(sampler.totals)
 
         delays_seconds = [await _measure_delay_seconds()]
@@ -69,6 +81,11 @@ class UsageMeter:
             work.shares_since(earlier_work), limit_ratio=limit_ratio, loop_delay_ms=loop_delay_ms
         )
 
+        ratio_per_us = limit_ratio * work.share_per_us_since(earlier_work)
+        topics_us = sampler.work.take_topics()
+        self._recent_topics.add({key: work_us * ratio_per_us for key, work_us in topics_us.items()})
+        self._busiest = self._recent_topics.list_busiest()
+
         self.latest = NodeUsage(
             cpu_ratio=cpu_ratio,
             loop_delay_ms=loop_delay_ms,
@@ -81,7 +98,28 @@ class UsageMeter:
             load_ratio=self._recent_work.load_ratio,
             main_source=self._recent_work.main_source,
             pulsar_fault=find_recent_problem(),
+            used_ratio=self._recent_work.used_ratio,
+            topics=select_reported(self._busiest),
+            obstacle=self._obstacle,
         )
+
+    async def shed(self, url: str, call: Call) -> None:
+        """If this node is full, give some of its topics to nodes that have room."""
+        usage = self.latest
+        if usage is None or not is_full(usage):
+            if usage and not usage.is_saturated:  # A short dip must not change the problem's remedy.
+                self._obstacle = None
+            return
+
+        plan = await call(shedding.shed_topics, url=url, usage=usage, busiest=self._busiest)
+        self._obstacle = plan.obstacle
+        if plan.moves:
+            # The autoscaler must not split a topic because of load that has just left.
+            self._recent_work = RecentWork()
+            self._recent_topics = RecentTopics()
+            self.latest = replace(usage, load_ratio=None, used_ratio=None)
+        else:
+            await asyncio.sleep(SHED_RETRY_SECONDS)
 
     async def measure_database(self, call: Call) -> None:
         earlier_counters = self.database_counters

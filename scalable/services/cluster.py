@@ -1,7 +1,7 @@
 """The health of the cluster's components, processes and periodic tasks."""
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
@@ -11,10 +11,11 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.diagnosis import MAKE_ROOM
 from scalable.domain.load import MIN_STALE_SECONDS
-from scalable.domain.names import validate_part
+from scalable.domain.names import TopicName, validate_part
 from scalable.domain.quotas import DiskSpace
-from scalable.domain.usage import DatabaseRates, describe_saturation
-from scalable.metadata import clock_steps
+from scalable.domain.saturation import describe_saturation
+from scalable.domain.usage import DatabaseRates, NodeUsage
+from scalable.metadata import clock_steps, topics
 from scalable.metadata import cluster as cluster_metadata
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.cluster import (
@@ -391,12 +392,22 @@ def _check_age(
     return Component(kind, name, "down" if seen_ms is None else "stalled", seen_ms, OUTAGES[kind])
 
 
+def name_busiest_topics(usages: Iterable[NodeUsage | None]) -> dict[int, TopicName]:
+    """Return the names of these nodes' busiest topics by incarnation, unless they have been deleted."""
+    return topics.read_names({topic.incarnation for usage in usages if usage for topic in usage.topics})
+
+
 def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
     cutoff_ms = now_ms - page.timeout_seconds * 1000
+    usages = {node.url: node.usage for node in page.nodes if page.is_alive(node)}
+    names = name_busiest_topics(usage for usage in usages.values() if usage and usage.is_saturated)
+
     for node in page.nodes:
         seen_ms = now_ms - round(node.heartbeat_age_seconds * 1000)
         if node.usage and node.usage.is_saturated and page.is_alive(node):
-            yield Component("node", node.url, "saturated", seen_ms, describe_saturation(node.usage))
+            others = {url: usage for url, usage in usages.items() if url != node.url}
+            detail = describe_saturation(node.usage, names=names, others=others)
+            yield Component("node", node.url, "saturated", seen_ms, detail)
         else:
             yield _check_age(
                 "node", node.url, seen_ms, cutoff_ms=cutoff_ms, detail="Serves clients and the console."

@@ -1,5 +1,6 @@
 """The cluster's health, periodic tasks, nodes and metrics."""
 
+from collections.abc import Mapping
 from typing import Any, Literal
 
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
@@ -17,6 +18,7 @@ from scalable.domain.errors import (
     TopicNotFound,
     UpgradeIncomplete,
 )
+from scalable.domain.moves import Move
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import DiskSpace
 from scalable.domain.usage import DatabaseRates, NodeUsage
@@ -180,15 +182,18 @@ def run_schedule(schedule: str) -> None:
 def list_nodes(query: PageQuery) -> rest.NodePage:
     """List web nodes."""
     listing = sessions.list_nodes(limit=query.fetch_limit, offset=query.offset)
+    names = cluster_service.name_busiest_topics(node.usage for node in listing.nodes)
     return {
-        "nodes": query.page(listing.nodes, lambda node: _serialize_node(node, alive=listing.is_alive(node))),
+        "nodes": query.page(
+            listing.nodes, lambda node: _serialize_node(node, names, alive=listing.is_alive(node))
+        ),
         "nextOffset": query.next_offset(listing.nodes),
         "total": listing.total,
         "timeoutMs": round(listing.timeout_seconds * 1000),
     }
 
 
-def _serialize_node(node: NodeRecord, *, alive: bool) -> rest.Node:
+def _serialize_node(node: NodeRecord, names: Mapping[int, TopicName], *, alive: bool) -> rest.Node:
     return {
         "nodeId": str(node.node_id),
         "url": node.url,
@@ -198,11 +203,11 @@ def _serialize_node(node: NodeRecord, *, alive: bool) -> rest.Node:
         "heartbeatAgeMs": max(0, round(node.heartbeat_age_seconds * 1000)),
         "alive": alive,
         "topicsLed": node.topics_led,
-        "usage": _serialize_usage(node.usage) if alive and node.usage else None,
+        "usage": _serialize_usage(node.usage, names) if alive and node.usage else None,
     }
 
 
-def _serialize_usage(usage: NodeUsage) -> rest.NodeUsage:
+def _serialize_usage(usage: NodeUsage, names: Mapping[int, TopicName]) -> rest.NodeUsage:
     return {
         "cpuRatio": usage.cpu_ratio,
         "cpuLimitCores": usage.cpu_limit_cores,
@@ -213,6 +218,11 @@ def _serialize_usage(usage: NodeUsage) -> rest.NodeUsage:
         "msgRateOut": usage.rates.msg_rate_out,
         "byteRateOut": usage.rates.byte_rate_out,
         "saturated": usage.is_saturated,
+        "busiestTopics": [
+            {"topic": str(names[incarnation]), "nodeShare": ratio}
+            for incarnation, ratio in usage.topics
+            if incarnation in names
+        ],
     }
 
 
@@ -244,6 +254,27 @@ def move_topic(topic: TopicName, body: MoveBody | None) -> rest.TopicLeader:
     """Move a topic to another node."""
     leader = moves.move_by_hand(name=topic, node=body.node if body else None)
     return {"nodeId": str(leader.node_id), "url": leader.url}
+
+
+@api.get(f"{CLUSTER}/moves", Permission.SUPERUSER)
+def list_moves(query: PageQuery) -> rest.TopicMovePage:
+    """List the moves of topics between nodes, with their reasons."""
+    rows = moves.list_moves(limit=query.fetch_limit, offset=query.offset)
+    return {
+        "moves": query.page(rows, lambda row: _serialize_move(*row)),
+        "nextOffset": query.next_offset(rows),
+    }
+
+
+def _serialize_move(topic: TopicName, move: Move) -> rest.TopicMove:
+    return {
+        "topic": str(topic),
+        "atMs": move.at_ms,
+        "sourceUrl": move.source_url,
+        "targetUrl": move.target_url,
+        "reason": move.reason.value,
+        "text": f"Moved {move.explain()}",
+    }
 
 
 @api.get("metrics", Permission.METRICS)

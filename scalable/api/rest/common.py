@@ -127,7 +127,7 @@ def count_stored(
         dependents.writes.note(incarnation, writer, permission)
 
     def count() -> None:
-        sampler.work.add("rest", REST_REQUEST_US)
+        sampler.work.add(incarnation, "rest", REST_REQUEST_US)
         for batch in batches:
             sampler.count_in(topic, incarnation, batch, decode_header(batch.batch), "rest")
 

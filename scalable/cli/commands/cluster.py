@@ -73,6 +73,8 @@ USAGE_COLUMNS = (
     "msgRateOut",
     "saturated",
 )
+BUSY_COLUMNS = ("url", "topic", "nodeShare")
+MOVE_COLUMNS = ("time", "topic", "sourceUrl", "targetUrl", "text")
 LED_COLUMNS = ("topic", "term")
 
 
@@ -85,13 +87,32 @@ def nodes() -> None:
 @limit_option
 @with_admin
 def list_nodes(invocation: Invocation, admin: Admin, limit: int | None) -> None:
-    """List nodes, oldest first, and show how busy they are."""
+    """List nodes, oldest first, and show how busy they are and with which topics."""
     rows = fetch_all(lambda size, offset: admin.list_nodes(limit=size, offset=offset), limit)
     invocation.output.rows(rows, NODE_COLUMNS, empty="No nodes.")
 
     usages = [{"url": row["url"], **row["usage"]} for row in rows if row["usage"]]
     if usages and not invocation.output.as_json:
         invocation.output.rows(usages, USAGE_COLUMNS, empty="")
+
+    busiest = [
+        {"url": row["url"], **topic}
+        for row in rows
+        if row["usage"]
+        for topic in row["usage"].get("busiestTopics", [])  # A server of 0.5 does not report them.
+    ]
+    if busiest and not invocation.output.as_json:
+        invocation.output.rows(busiest, BUSY_COLUMNS, empty="")
+
+
+@nodes.command("moves")
+@limit_option
+@with_admin
+def list_moves(invocation: Invocation, admin: Admin, limit: int | None) -> None:
+    """List the moves of topics between nodes with their reasons, newest first."""
+    moves = fetch_all(lambda size, offset: admin.list_moves(limit=size, offset=offset), limit)
+    rows = [{**move, "time": format_timestamp(move["atMs"])} for move in moves]
+    invocation.output.rows(moves if invocation.output.as_json else rows, MOVE_COLUMNS, empty="No moves.")
 
 
 @nodes.command()

@@ -319,6 +319,7 @@ class AsyncAdmin:
     search_namespaces = _to_async(Admin.search_namespaces)
     get_identity = _to_async(Admin.get_identity)
     list_nodes = _to_async(Admin.list_nodes)
+    list_moves = _to_async(Admin.list_moves)
     list_led_topics = _to_async(Admin.list_led_topics)
     get_metrics = _to_async(Admin.get_metrics)
     ensure_segment = _to_async(Admin.ensure_segment)

@@ -171,6 +171,16 @@ class TenantAdmin(RestClient):
         """
         return page_items(self._json("GET", NODE_ROOT, params={"limit": limit, "offset": offset}), "nodes")
 
+    def list_moves(self, *, limit: int = 100, offset: int = 0) -> list[rest.TopicMove]:
+        """Return the moves of topics between nodes with their reasons, newest first.
+
+        Args:
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {"limit": limit, "offset": offset}
+        return page_items(self._json("GET", "/admin/v2/scalable-cluster/moves", params=params), "moves")
+
     def list_led_topics(self, node_id: str, *, limit: int = 100, offset: int = 0) -> list[rest.LedTopic]:
         """Return the topics whose controller runs on a node.
 

@@ -120,12 +120,22 @@ def _find_obstacle(incarnation: int, source: Candidate, target: Candidate) -> st
     return None
 
 
+def list_moves(*, limit: int, offset: int) -> list[tuple[TopicName, Move]]:
+    """Return a page of the moves of all topics, newest first."""
+    return moves.list_newest(limit=limit, offset=offset)
+
+
 # Automatic moves
+
+
+def are_automatic() -> bool:
+    """Return whether the setting and the state of an upgrade let the cluster move topics by itself."""
+    return bool(settings.SCALABLE_AUTO_MOVE_TOPICS) and not versions.list_older_processes(FIRST_VERSION)
 
 
 def list_target_urls() -> set[str]:
     """Return the nodes that may get topics automatically. There are none while such moves are off."""
-    if not settings.SCALABLE_AUTO_MOVE_TOPICS or versions.list_older_processes(FIRST_VERSION):
+    if not are_automatic():
         return set()
     return {node.url for node in list_candidates() if node.can_lead and node.is_settled}
 

@@ -200,6 +200,10 @@ def _find_node_overloads(policies: Mapping[int, AutoScalePolicy], now_ms: int) -
 
         explanation = decisions[incarnation].explanation if incarnation in decisions else {}
         obstacle = _find_node_obstacle(proposal, snapshot.policy, explanation)
+        has_new_node = any(node.load_ratio is None for node in snapshot.nodes.values())
+        if obstacle == GuardCode.NODES_BUSY and has_new_node:
+            continue  # It may be idle, so do not advise adding another.
+
         if obstacle and snapshot.nodes[node_url].is_saturated:
             yield diagnosis.describe_node_overload(
                 resource,

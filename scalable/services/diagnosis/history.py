@@ -11,7 +11,7 @@ from scalable.domain.diagnosis import Problem, ProblemKind
 from scalable.domain.names import TopicName
 from scalable.domain.problem_history import RECURRENCE_MS, RETENTION_MS, EndedProblem, join_recurrences
 from scalable.domain.stats import TimeRange
-from scalable.metadata import access, audit, diagnosis, operations, problem_history
+from scalable.metadata import access, audit, diagnosis, moves, operations, problem_history
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import Audience
@@ -91,6 +91,7 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
     is_everything = not (selector.topic or selector.namespace or selector.search)
 
     layouts = operations.list_succeeded(topics, from_ms=from_ms, to_ms=to_ms, limit=limit + 1)
+    moved = moves.list_between(topics, from_ms=from_ms, to_ms=to_ms, limit=limit + 1)
     events = audit.list_resource_changes(
         topics,
         access.whole_namespaces(scopes).filter(pk__in=topics.values("namespace")),
@@ -102,6 +103,10 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
     )
 
     listed = [_describe_operation(operation) for operation in layouts[:limit]]
+    listed += [
+        Change(move.at_ms, "layout", "topic.move", name.path, None, move.describe(), actor=None)
+        for name, move in moved[:limit]
+    ]
     listed += [
         changes.describe_event(
             event.action,
@@ -115,7 +120,7 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
         for event in events[:limit]
     ]
     listed.sort(key=lambda change: change.at_ms, reverse=True)
-    return Changes(listed, max(len(layouts), len(events)) > limit)
+    return Changes(listed, max(len(layouts), len(moved), len(events)) > limit)
 
 
 def _describe_operation(operation: OperationRecord) -> Change:

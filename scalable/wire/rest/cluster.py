@@ -119,12 +119,20 @@ class SchedulePage(Page):
     schedules: list[ScheduledTask]
 
 
+class BusyTopic(TypedDict):
+    """A topic's estimated use of a node over 40 seconds, as a fraction of the node's CPU limit."""
+
+    topic: str
+    nodeShare: float
+
+
 class NodeUsage(TypedDict):
     """A live node's means over five seconds. `cpuRatio` is a fraction of one core.
 
     `cpuLimitCores` is what the node can use: one core, or its container's limit if that is lower.
 
     The node is `saturated` if it was short of CPU for most of the last two minutes.
+    `busiestTopics` has up to five topics, largest first.
     """
 
     cpuRatio: float
@@ -136,6 +144,7 @@ class NodeUsage(TypedDict):
     msgRateOut: float
     byteRateOut: float
     saturated: bool
+    busiestTopics: list[BusyTopic]
 
 
 class Node(TypedDict):
@@ -165,6 +174,23 @@ class TopicLeader(TypedDict):
 
     nodeId: str
     url: str
+
+
+class TopicMove(TypedDict):
+    """A move of a topic between nodes. `text` explains the `reason`: `hand_back`, `shed` or `manual`."""
+
+    topic: str
+    atMs: int
+    sourceUrl: str
+    targetUrl: str
+    reason: str
+    text: str
+
+
+class TopicMovePage(Page):
+    """A page of moves, newest first."""
+
+    moves: list[TopicMove]
 
 
 class LedTopic(TypedDict):

@@ -54,7 +54,7 @@ class Change(TypedDict):
     """A change of a layout or a setting. `resource` is a topic or namespace, or empty for the cluster.
 
     `action` is its name in the audit log. Only superusers get the `actor` of a `configuration` change, and
-    the old and new values in its `text`.
+    the old and new values in its `text`. A move to another node counts as a `layout` change.
     """
 
     atMs: int

@@ -236,6 +236,7 @@ def test_node_commands(command: Command, topic: str) -> None:
     node = _body(command, "nodes", "list")[0]
     assert node["alive"]
     assert isinstance(_body(command, "nodes", "topics", node["nodeId"]), list)
+    assert command("nodes", "moves").status == 0
     absent = command("-o", "json", "nodes", "topics", "00000000-0000-0000-0000-000000000000")
     assert (absent.status, absent.error["code"]) == (1, "node_not_found")
     assert "scalable_node_ready" in command("nodes", "metrics").out

@@ -317,6 +317,7 @@ CALLS: dict[str, Call] = {
     "revokeToken": lambda admin: admin.revoke_token(NODE),
     "listAuditEvents": lambda admin: admin.list_audit_events(actor="a"),
     "listNodes": lambda admin: admin.list_nodes(),
+    "listMoves": lambda admin: admin.list_moves(),
     "listLedTopics": lambda admin: admin.list_led_topics(NODE),
     "getHealth": lambda admin: admin.get_health(),
     "reportRestart": lambda admin: admin.report_restart("valkey", "valkey"),

@@ -5,6 +5,8 @@ from functools import partial
 
 import pytest
 
+from scalable.domain.moves import MoveReason
+from scalable.metadata import moves
 from scalable.models import Namespace, ReplicationSource, Topic
 from scalable.services import dependents
 from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
@@ -19,6 +21,7 @@ LISTS = {
     "/admin/v2/scalable-failover": "topics",
     "/admin/v2/scalable-writers": "writers",
     "/admin/v2/scalable-grant-uses?scope=public&role=app": "uses",
+    "/admin/v2/scalable-cluster/moves": "moves",
     PROBLEMS: "problems",
     f"{PROBLEMS}/history": "problems",
     f"{PROBLEMS}/changes": "changes",
@@ -45,7 +48,9 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             rest.call("POST", f"{ROOT}/{topic}/retentionPolicy", {"retentionSeconds": 60})
             Rest("app").call("POST", f"{ROOT}/{topic}/messages", {"value": "v"})
             dependents.writes.store()
-            ReplicationSource.objects.create(topic=Topic.objects.get(name=f"t{number}"), lineage_id="east")
+            row = Topic.objects.get(name=f"t{number}")
+            ReplicationSource.objects.create(topic=row, lineage_id="east")
+            moves.insert(row.pk, term=2, source_url="a", target_url="b", reason=MoveReason.SHED, detail="")
         silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
         rest.call("POST", f"{PROBLEMS}/silences", silence)
 

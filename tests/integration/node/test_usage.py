@@ -9,6 +9,7 @@ from django.db import connection, transaction
 from scalable.client import Admin, Producer
 from scalable.metadata.cluster import DatabaseStatistics
 from scalable.node.usage import PROBE_SECONDS, UsageMeter
+from scalable.node.work import APPEND_GROUP_US, STORED_BATCH_US, WorkLedger
 from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until
@@ -22,6 +23,17 @@ async def test_blocked_event_loop_is_measured() -> None:
     await meter.measure_node(window_seconds=0)
     assert meter.latest is not None
     assert meter.latest.loop_delay_ms >= 100
+
+
+def test_topics_share_the_cost_of_an_append_statement() -> None:
+    ledger = WorkLedger()
+    ledger.add_append_group()
+    ledger.add_stored(1, "segments", 0, 0)
+    ledger.add_stored(2, "classic", 0, 0)
+
+    each_us = STORED_BATCH_US + APPEND_GROUP_US / 2
+    assert ledger.take_topics() == {(1, "segments"): each_us, (2, "classic"): each_us}
+    assert not ledger.take_topics()
 
 
 @pytest.mark.django_db

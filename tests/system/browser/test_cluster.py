@@ -1,7 +1,6 @@
 """Cluster health, periodic tasks, Spark jobs and the login link."""
 
 import signal
-import uuid
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -16,14 +15,16 @@ from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.client import AsyncStreamConsumer
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.domain.stats import Rates
-from scalable.domain.usage import DatabaseRates, NodeUsage
+from scalable.domain.usage import BusyTopic, DatabaseRates, NodeUsage
 from scalable.models import Heartbeat, Schedule
 from scalable.services import cluster, jobs
 from scalable.services.access import users
 from scalable.services.controller.sessions import heartbeat_node
 from tests.support.console import Console
 from tests.support.heartbeats import Repeat, report_as_spark
+from tests.support.leaders import make_leader, register_node
 from tests.support.processes import ProcessFactory
+from tests.support.topology import make_topic
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -99,8 +100,13 @@ async def test_see_autoscale_schedule_and_stalled_components(
 
 
 @pytest.mark.fresh_servers
-async def test_see_a_saturated_node(console: Console, repeat: Repeat) -> None:
-    node_id, rates = uuid.uuid4(), Rates(13_400, 14_700_000, 26_800, 29_400_000)
+async def test_see_a_saturated_node_and_move_a_topic(console: Console, repeat: Repeat) -> None:
+    page, url = console.page, "https://node-2.example:8443"
+    orders, clicks = [await run_sync(make_topic, name, segments=1) for name in ("orders", "clicks")]
+    node_id = await run_sync(register_node, url)
+    await run_sync(make_leader, url, clicks.name)
+
+    rates = Rates(13_400, 14_700_000, 26_800, 29_400_000)
     usage = NodeUsage(
         0.485,
         140,
@@ -109,13 +115,22 @@ async def test_see_a_saturated_node(console: Console, repeat: Repeat) -> None:
         is_saturated=True,
         database=DatabaseRates(900, 16_000_000),
         cpu_limit_cores=0.5,
+        topics=(BusyTopic(orders.incarnation, 0.55), BusyTopic(clicks.incarnation, 0.3)),
     )
-    await repeat(lambda: heartbeat_node(node_id=node_id, url="https://node-2.example:8443", usage=usage))
+    await repeat(lambda: heartbeat_node(node_id=node_id, url=url, usage=usage))
     await console.open("/cluster")
     cells = console.page.locator(f'#nodes tr[data-key="{node_id}"] td')
     await expect(cells).to_contain_text(["Saturated", "97%", "140 ms", "2,400", "13.4k/s", "29.4 MB/s"])
-    for text in ("limit of 0.5 cores", "Add a node", "B/s"):
+    for text in ("limit of 0.5 cores", "public/default/orders (55%)", "B/s"):
         await expect(console.page.locator("#summary")).to_contain_text(text)
+    shares = page.get_by_role("list", name=f"Load of {url}").locator(".node-share")
+    await expect(shares).to_have_text(["55%", "30%", "12%"])
+
+    await click(page, "Move public/default/clicks")
+    await console.screenshot("move")
+    await click(page, "Move")
+    moved = ["public/default/clicks", url, console.node.url, "by an operator"]
+    await expect(page.locator("#moves td")).to_contain_text(moved)
     await console.check_accessibility()
     await console.screenshot("saturated")
 

@@ -2,16 +2,17 @@
 
 import pytest
 
+from scalable.domain.saturation import describe_saturation
 from scalable.domain.stats import Rates
 from scalable.domain.usage import (
     LOAD_WINDOWS,
+    BusyTopic,
     DatabaseCounters,
     DatabaseRates,
     LoadSource,
     NodeUsage,
     RecentWork,
     Saturation,
-    describe_saturation,
 )
 
 IDLE, BUSY, STARVED = (0.1, 1), (0.95, 5), (0.3, 200)
@@ -42,11 +43,11 @@ def test_reset_counters_give_no_rates() -> None:
     ("shares", "load_ratio", "remedy"),
     [
         ({"segments": 0.9, "groups": 0.1}, 0.9, "Autoscaling spreads a busy topic"),
-        ({"segments": 0.3, "groups": 0.7}, 0.3, "a split would not reduce"),
-        ({"queues": 0.6, "segments": 0.4}, 1, "queue consumers, which a split does not move"),
-        ({"classic": 0.8, "groups": 0.2}, 0.8, "one node serves all those of a topic"),
+        ({"segments": 0.3, "groups": 0.7}, 0.3, "fewer, larger batches"),
+        ({"queues": 0.6, "segments": 0.4}, 1, "queue consumers"),
+        ({"classic": 0.8, "groups": 0.2}, 0.8, "One node serves all those of a topic"),
         ({"rest": 1}, 1, "messages over REST"),
-        ({"segments": 0.1}, 1, "Add a node if the load has several segments"),
+        ({"segments": 0.1}, 1, "Add a node"),
     ],
 )
 def test_load_and_remedy_follow_the_work(
@@ -57,7 +58,19 @@ def test_load_and_remedy_follow_the_work(
         assert work.load_ratio is None
         work.add(shares, limit_ratio=0.98, loop_delay_ms=30)
     assert work.load_ratio == load_ratio
+    assert work.used_ratio == 1
 
-    usage = NodeUsage(0.245, 30, 1, Rates(), True, None, cpu_limit_cores=0.25, main_source=work.main_source)
-    assert "its CPU limit of 0.25 cores" in describe_saturation(usage)
-    assert remedy in describe_saturation(usage)
+    usage = NodeUsage(
+        0.245,
+        30,
+        1,
+        Rates(),
+        True,
+        None,
+        cpu_limit_cores=0.25,
+        main_source=work.main_source,
+        topics=(BusyTopic(1, 0.9),),
+    )
+    text = describe_saturation(usage, names={}, others={})
+    assert "its CPU limit of 0.25 cores" in text
+    assert remedy in text

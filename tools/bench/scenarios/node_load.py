@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from itertools import count
+from itertools import count, product
 from statistics import median
 
 from launch.java import java_environment
@@ -36,18 +36,28 @@ SETTLE_SECONDS, MEASURE_SECONDS, POLL_SECONDS = 3.0, 10.0, 1.0
 
 
 class Load:
-    """The clients of one topic."""
+    """The producers and consumers of each of some topics."""
 
-    def __init__(self, target: Target) -> None:
-        self._target = target
-        self._sent = [0] * PRODUCERS
+    def __init__(
+        self,
+        targets: Sequence[Target],
+        *,
+        producers: int = PRODUCERS,
+        subscriptions: Sequence[str] = SUBSCRIPTIONS,
+    ) -> None:
+        self._subscriptions = list(product(targets, subscriptions))
+        self._producer_targets = list(targets) * producers
+        self._sent: list[int] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._is_stopping = False
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        consumers = [asyncio.create_task(self._consume(name)) for name in SUBSCRIPTIONS]
-        producers = [asyncio.create_task(self._produce(number)) for number in range(PRODUCERS)]
+        self._sent = [0] * len(self._producer_targets)
+        self._is_stopping = False
+
+        consumers = [asyncio.create_task(self._consume(target, name)) for target, name in self._subscriptions]
+        producers = [asyncio.create_task(self._produce(number)) for number in range(len(self._sent))]
         self._tasks = [*consumers, *producers]
         try:
             yield
@@ -74,15 +84,15 @@ class Load:
         return (sum(self._sent) - sent) / (time.perf_counter() - started)
 
     async def _produce(self, number: int) -> None:
-        async with AsyncProducer(*self._target) as producer:
+        async with AsyncProducer(*self._producer_targets[number]) as producer:
             for index in count():
                 if self._is_stopping:
                     return
                 await producer.send(f"customer-{number}-{index % KEYS_PER_PRODUCER}", VALUE)
                 self._sent[number] += 1
 
-    async def _consume(self, subscription: str) -> None:
-        url, topic, token = self._target
+    async def _consume(self, target: Target, subscription: str) -> None:
+        url, topic, token = target
         async with AsyncStreamConsumer(url, topic, subscription, token) as consumer:
             async for message in consumer:
                 consumer.acknowledge(message)
@@ -107,7 +117,7 @@ def start_reporter(bench: Bench, node: LiveNode, admin: Admin) -> None:
 
 async def watch_autoscaler(bench: Bench, target: Target) -> tuple[float, float, int]:
     """Return the rate of one segment, the seconds until it splits, and the later layout changes."""
-    load = Load(target)
+    load = Load([target])
     async with AsyncAdmin(target.url, target.token) as admin, load.running():
         started, epoch = time.monotonic(), 0
         first_rate = await load.measure_rate()
@@ -128,9 +138,8 @@ async def watch_autoscaler(bench: Bench, target: Target) -> tuple[float, float, 
     return first_rate, split_seconds, changes
 
 
-def measure_rate(target: Target) -> float:
+def measure_rate(load: Load) -> float:
     async def measure() -> float:
-        load = Load(target)
         async with load.running():
             return await load.measure_rate()
 
@@ -171,7 +180,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
             stack.enter_context(temporary_topic(node, segments=number, subscriptions=SUBSCRIPTIONS))
             for number in MANUAL_SEGMENTS
         ]
-        sides = (partial(measure_rate, target) for target in (automatic, *manual))
+        sides = (partial(measure_rate, Load([target])) for target in (automatic, *manual))
         automatic_rates, *manual_rates = bench.interleave("rates", *sides, warm_up_rounds=0)
 
     yield Comparison(

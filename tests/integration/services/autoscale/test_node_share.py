@@ -73,6 +73,9 @@ def test_following_the_advice_of_each_problem_spreads_the_topic(topic: TopicReco
     assert find_obstacles()["SINGLE_NODE"].startswith("Add a node")
     assert due_in_seconds(topic) <= NODE_POLL_MS / 1000
 
+    heartbeat_node(node_id=uuid.uuid5(uuid.NAMESPACE_URL, SECOND), url=SECOND)
+    assert not find_obstacles()  # The new node may be idle.
+
     set_load(SECOND, 0.85)
     assert list(find_obstacles()) == ["NODES_BUSY"]
 

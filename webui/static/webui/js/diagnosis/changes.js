@@ -13,6 +13,7 @@ const contains = (outer, inner) => outer !== "" && `${inner}/`.startsWith(`${out
 
 /** @param {Api.Change} change @param {Api.Problem} problem */
 export function affects(change, problem) {
+  if (change.action === "topic.move" && problem.details.status === "saturated") return true;
   if (!problem.resource) return problem.kind === "service" && change.action.startsWith("schedule.");
   if (problem.kind !== "dead_letters") return concerns(change, problem.resource, problem.subscription);
 

@@ -92,7 +92,7 @@ export function legend() {
     entry(h("span", { class: "swatch is-warning" }), "Warning"),
     entry(h("span", { class: "swatch is-critical" }), "Critical"),
     entry(h("span", { class: "swatch change configuration" }), "Setting"),
-    entry(h("span", { class: "swatch change layout" }), "Split or merge"),
+    entry(h("span", { class: "swatch change layout" }), "Split, merge or move"),
   ];
 }
 

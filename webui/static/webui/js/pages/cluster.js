@@ -3,6 +3,7 @@
  * usage and the topics that they lead.
  */
 
+import { limitRatio, mountMoves, moveButton, nodeLoads, topicLink } from "../cluster/balance.js";
 import { DATABASE_OUTAGE, isDatabaseOutage } from "../diagnosis/store.js";
 import {
   api,
@@ -26,7 +27,6 @@ import {
   remoteTable,
   render,
   timestamp,
-  topicUrl,
 } from "../kit/index.js";
 
 const KINDS = {
@@ -254,11 +254,11 @@ const withNote = (value, note) =>
 const traffic = (messages, bytes) => withNote(format.rate(messages), format.byteRate(bytes));
 
 /** @param {Api.NodeUsage} usage */
-function cpu({ cpuRatio, cpuLimitCores, saturated }) {
-  const limit = cpuLimitCores ?? 1;
-  const ratio = cpuRatio / limit;
+function cpu(usage) {
+  const limit = usage.cpuLimitCores ?? 1;
+  const ratio = limitRatio(usage);
   const note = limit < 1 && h("p", { class: "muted small nowrap" }, `of ${Number(limit.toFixed(2))} cores`);
-  return h("div", {}, format.percent(ratio), meter(ratio, saturated ? "warning" : ""), note);
+  return h("div", {}, format.percent(ratio), meter(ratio, usage.saturated ? "warning" : ""), note);
 }
 
 /** @param {string} label @param {(usage: Api.NodeUsage) => any} cell */
@@ -274,12 +274,20 @@ function nodeStatus({ alive, usage }) {
   return statusPill(usage?.saturated ? "saturated" : "healthy");
 }
 
+/** The nodes on the table's page. @type {Api.Node[]} */
+let nodes = [];
+
 const nodeTable = remoteTable(byId("nodes"), {
   label: "Nodes",
   prefix: "nodes-",
   intervalMs: 5000,
   key: (node) => node.nodeId,
-  load: (page) => api.get("nodes", page).then((body) => ({ ...body, rows: body.nodes })),
+  async load(page) {
+    const body = await api.get("nodes", page);
+    nodes = body.nodes;
+    render(byId("node-loads"), nodeLoads(nodes));
+    return { ...body, rows: nodes };
+  },
   /** @type {import("../kit/table.js").Column<Api.Node>[]} */
   columns: [
     { label: "Node", cell: nodeButton },
@@ -300,6 +308,7 @@ const nodeTable = remoteTable(byId("nodes"), {
     emptyState({ icon: "server", title: "No nodes", text: "A node appears after its first heartbeat." }),
 });
 params.subscribe(["node"], nodeTable.refresh);
+mountMoves(byId("moves"));
 
 remoteTable(byId("led-topics"), {
   label: "Led topics",
@@ -315,9 +324,10 @@ remoteTable(byId("led-topics"), {
   },
   /** @type {import("../kit/table.js").Column<Api.LedTopic>[]} */
   columns: [
-    { label: "Topic", cell: ({ topic }) => h("a", { href: topicUrl(topic) }, topic.replace("topic://", "")) },
+    { label: "Topic", cell: ({ topic }) => topicLink(topic) },
     { label: "Elected", cell: (led) => timestamp(led.sinceMs) },
     { label: "Election number", numeric: true, cell: (led) => format.number(led.term) },
+    { label: "Actions", cell: ({ topic }) => moveButton(topic, params.get("node"), nodes) },
   ],
   empty: () =>
     emptyState({
