@@ -1,6 +1,6 @@
 """Tenants and their namespaces, with Pulsar's paths and field names."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Annotated, Any
 
@@ -8,16 +8,20 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import MAX_NAMES_PAGE, NAMESPACE, TENANT, TOTAL_HEADER, NamespaceText, PageQuery
+from scalable.api.rest.initial_policies import parse_policies, set_policies
 from scalable.api.rest.router import Accepted, Reply, Router
 from scalable.domain.access import Level, Permission, Subject
 from scalable.domain.errors import (
+    AccessQuotaExceeded,
     ClusterNotFound,
-    InvalidParameter,
     LimitExceeded,
+    MalformedPolicy,
     NamespaceDeleting,
     NamespaceNotEmpty,
     NamespaceNotFound,
     NamespaceProtected,
+    PolicyInvalid,
+    ScalingWindowEnded,
     TenantExists,
     TenantNotEmpty,
     TenantNotFound,
@@ -38,13 +42,6 @@ api = Router("Tenants and namespaces", needs_topics=False)
 TOTAL = {TOTAL_HEADER: "The number of items on all pages."}
 CLUSTER_NAME = "standalone"
 """The name of the only cluster. Pulsar uses the same name in standalone mode."""
-_POLICY_DEFAULTS = {
-    "offload_threshold": -1,
-    "offload_threshold_in_seconds": -1,
-    "subscription_auth_mode": "None",
-    "schema_compatibility_strategy": "UNDEFINED",
-    "is_allow_auto_update_schema_with_replicator": True,
-}
 
 Role = Annotated[str, Meta(min_length=1, max_length=255)]
 NamespacePolicies = dict[str, Any]
@@ -160,32 +157,26 @@ def get_namespace(namespace: NamespaceName) -> rest.Namespace:
     NAMESPACE,
     Permission.ADMIN,
     level=Level.TENANT,
-    errors=[TenantNotFound, NamespaceProtected, NamespaceDeleting, ClusterNotFound, LimitExceeded],
+    errors=[
+        TenantNotFound,
+        NamespaceProtected,
+        NamespaceDeleting,
+        ClusterNotFound,
+        LimitExceeded,
+        AccessQuotaExceeded,
+        MalformedPolicy,
+        PolicyInvalid,
+        ScalingWindowEnded,
+    ],
     audit="namespace.create",
 )
-def create_namespace(namespace: NamespaceName, body: NamespacePolicies | None) -> None:
-    """Create a namespace if it does not exist."""
-    check_namespace_policies(body or {})
-    namespaces.create_namespace(**asdict(namespace))
-
-
-def check_namespace_policies(policies: NamespacePolicies) -> None:
-    """Reject any policy that would be ignored. Bundles only spread load over brokers, so they may be set."""
-    for name, value in policies.items():
-        if name in {"replication_clusters", "allowed_clusters"} and isinstance(value, list):
-            check_clusters(map(str, value))
-            continue
-
-        is_default = _is_unset(value) or value == _POLICY_DEFAULTS.get(name)
-        if name != "bundles" and not is_default:
-            problem = "a new namespace has no policies; create it first, then set them"
-            raise InvalidParameter(parameter=name[:100], value=str(value)[:100], problem=problem)
-
-
-def _is_unset(value: object) -> bool:
-    if isinstance(value, Mapping):
-        return all(nested == {} for nested in value.values())
-    return value is None or value is False or value == []
+def create_namespace(namespace: NamespaceName, body: NamespacePolicies | None, subject: Subject) -> None:
+    """Create a namespace with these policies, unless it exists."""
+    initial = parse_policies(body or {})
+    check_clusters([*(initial.replication_clusters or ()), *(initial.allowed_clusters or ())])
+    namespaces.create_namespace(
+        **asdict(namespace), configure=lambda: set_policies(namespace, initial, subject)
+    )
 
 
 class DeleteNamespaceQuery(Query):

@@ -1,6 +1,7 @@
 """Create and delete namespaces. Deletion proceeds topic by topic and resumes after a crash."""
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 
@@ -37,8 +38,8 @@ SECONDS_PER_CALL = 15.0
 NAMESPACES_PER_SWEEP = 10
 
 
-def create_namespace(*, tenant: str, namespace: str) -> None:
-    """Create a namespace if it does not exist.
+def create_namespace(*, tenant: str, namespace: str, configure: Callable[[], None] | None = None) -> None:
+    """Create a namespace if it does not exist. `configure` sets up a new one in the same transaction.
 
     Raises InvalidName, NamespaceProtected, TenantNotFound, NamespaceDeleting or LimitExceeded.
     """
@@ -53,6 +54,8 @@ def create_namespace(*, tenant: str, namespace: str) -> None:
         if is_new:
             limits.check_namespace(tenant)
             audit.record("namespace.create", record)
+            if configure:
+                configure()
 
     if record.deleting:
         raise NamespaceDeleting(namespace=str(record))
