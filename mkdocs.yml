@@ -76,6 +76,7 @@ nav:
           - how-to/search.md
           - how-to/pause.md
           - how-to/undo.md
+          - how-to/configuration-files.md
           - how-to/quotas.md
           - how-to/limits.md
       - Scale with load:
@@ -145,6 +146,7 @@ nav:
           - design/segment-dag.md
           - design/operations.md
           - design/retention.md
+          - design/documents.md
           - design/quotas.md
           - design/configuration.md
           - design/effects.md

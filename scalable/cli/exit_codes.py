@@ -8,6 +8,8 @@ UNREACHABLE = 3
 """No node is reachable (code `unreachable`)."""
 NO_ACCESS = 4
 """The token is missing or invalid, or its role lacks a permission."""
+DIFFERENT = 5
+"""`config plan` found differences."""
 INTERRUPTED = 130
 """Interrupted, or a confirmation was declined."""
 TERMINATED = 143

@@ -18,6 +18,7 @@ from scalable.cli.commands import (
     configuration,
     consume,
     diagnosis,
+    documents,
     jobs,
     limits,
     messages,
@@ -146,6 +147,7 @@ def command(
 
 command.add_command(audit.audit)
 command.add_command(autoscale.autoscale)
+command.add_command(documents.config)
 command.add_command(consume.consume)
 command.add_command(cluster.cluster)
 command.add_command(cluster.schedules)

@@ -16,6 +16,7 @@ from scalable.client.admin.capacity import CapacityAdmin
 from scalable.client.admin.cluster import ClusterAdmin
 from scalable.client.admin.configuration import ConfigurationAdmin
 from scalable.client.admin.diagnosis import DiagnosisAdmin
+from scalable.client.admin.documents import DocumentAdmin
 from scalable.client.admin.http import (
     LOAD_ROOT,
     ROOT,
@@ -87,6 +88,7 @@ class Admin(
     LayoutAdmin,
     TenantAdmin,
     SettingsAdmin,
+    DocumentAdmin,
     ConfigurationAdmin,
     LimitAdmin,
     ReplicationAdmin,

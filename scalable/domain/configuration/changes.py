@@ -141,6 +141,8 @@ class Configuration:
         stored = self.get(change.address)
         if change.is_creation:
             return "unchanged" if stored else "pending"
+        if change.setting is RETENTION and change.old is UNSET and change.scope not in self.ids:
+            return "pending"  # A new dead-letter topic starts with a retention, which None then removes.
         if change.setting.complete(change.new, stored) == stored:
             return "unchanged"
         return "pending" if change.old is UNSET or _is_expected(change, stored) else "conflict"

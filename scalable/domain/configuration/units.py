@@ -19,14 +19,19 @@ class Units:
     ambiguous: Mapping[str, str] = field(default_factory=dict)
     """The units that people read in different ways, with the advice for each."""
 
+    @property
+    def accepted(self) -> dict[str, int]:
+        """The size of each unit that `parse` accepts, in lower case."""
+        sizes = {unit.lower(): size for unit, size in {**self.sizes, **self.aliases}.items()}
+        return sizes | {_singular(unit).lower(): size for unit, size in self.sizes.items()}
+
     def parse(self, text: str) -> int | float:
         """Return the quantity in the smallest unit. Raises ValueError."""
         match = _QUANTITY.fullmatch(text.strip().lower())
         if match and match[2] in self.ambiguous:
             raise ValueError(self.ambiguous[match[2]])
 
-        sizes = {unit.lower(): size for unit, size in {**self.sizes, **self.aliases}.items()}
-        sizes |= {_singular(unit): size for unit, size in self.sizes.items()}
+        sizes = self.accepted
         if not match or match[2] not in sizes:
             raise ValueError(f"write a value such as {self.example}")
 

@@ -12,6 +12,7 @@ from scalable.domain.errors.base import *
 from scalable.domain.errors.cluster import *
 from scalable.domain.errors.configuration import *
 from scalable.domain.errors.connections import *
+from scalable.domain.errors.documents import *
 from scalable.domain.errors.jobs import *
 from scalable.domain.errors.limits import *
 from scalable.domain.errors.messages import *

@@ -14,6 +14,7 @@ from scalable.wire.rest.common import *
 from scalable.wire.rest.configuration import *
 from scalable.wire.rest.dependents import *
 from scalable.wire.rest.diagnosis import *
+from scalable.wire.rest.documents import *
 from scalable.wire.rest.effects import *
 from scalable.wire.rest.jobs import *
 from scalable.wire.rest.messages import *

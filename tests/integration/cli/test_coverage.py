@@ -19,6 +19,7 @@ pytestmark = pytest.mark.core
 WITHOUT_COMMAND = {
     "close",
     "merge_pair",  # Covered by `segments merge`.
+    "apply_config",  # `config apply` asks between its two steps.
     "read_batches",  # Returns encoded batches; `consume` prints messages.
     "align_checkpoint",  # For callers of `read_batches`.
     "find_oldest_unread",

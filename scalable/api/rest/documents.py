@@ -1,0 +1,94 @@
+"""A namespace's configuration as one document."""
+
+from typing import Any
+
+from msgspec import UNSET, UnsetType
+
+from scalable.api.core.json_limits import JsonLimit
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import NAMESPACE
+from scalable.api.rest.configuration import CHANGE_ERRORS, CONFIGURATION, serialize_report
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.documents.model import MAX_VALUES
+from scalable.domain.documents.plan import WARNINGS
+from scalable.domain.documents.schema import SCHEMA
+from scalable.domain.errors import DocumentTooLarge, InvalidDocument, NamespaceNotFound, TopicNotFound
+from scalable.domain.names import NamespaceName
+from scalable.services import documents
+from scalable.services.configuration import changes
+from scalable.wire import rest
+
+api = Router("Configuration")
+
+CONFIG = f"{NAMESPACE}/config"
+
+
+@api.get(f"{CONFIGURATION}/schema", Permission.AUTHENTICATED)
+def get_config_schema() -> dict[str, Any]:
+    """Get the JSON Schema of a configuration file."""
+    return SCHEMA
+
+
+class ExportConfigQuery(Query):
+    """`grants` adds the grants, and needs the admin permission. Repeat `topic` to export only some topics."""
+
+    grants: bool = False
+    topic: list[str] = []
+
+
+@api.get(CONFIG, Permission.LOOKUP, errors=[NamespaceNotFound, TopicNotFound, DocumentTooLarge])
+def export_config(namespace: NamespaceName, query: ExportConfigQuery, subject: Subject) -> dict[str, Any]:
+    """Export the configuration of a namespace, its topics and their subscriptions."""
+    return documents.export(
+        name=namespace, subject=subject, with_grants=query.grants, topic_names=query.topic
+    )
+
+
+class ApplyConfigQuery(Query):
+    """`preview` only plans. `copyAccess` takes grants and subscription roles from another namespace's file.
+
+    `standby` leaves replicated subscriptions to replication. By default, it is true if a peer has created
+    one of the namespace's topics or subscriptions.
+    """
+
+    preview: bool = False
+    allow_disruption: bool = False
+    copy_access: bool = False
+    standby: bool | UnsetType = UNSET
+
+
+@api.post(
+    CONFIG,
+    Permission.ADMIN,
+    errors=[InvalidDocument, DocumentTooLarge, *CHANGE_ERRORS],
+    audit=changes.APPLY_ACTION,
+    body_limit=JsonLimit(values=MAX_VALUES, keys=MAX_VALUES),
+    replayable=False,  # Sending a document again is how a client finishes applying it.
+)
+def apply_config(
+    namespace: NamespaceName, query: ApplyConfigQuery, body: dict[str, Any], subject: Subject
+) -> rest.ConfigPlan:
+    """Plan or apply a configuration file."""
+    standby = None if query.standby is UNSET else query.standby
+    plan, omitted_topics = documents.plan(
+        name=namespace, body=body, subject=subject, copy_access=query.copy_access, standby=standby
+    )
+
+    with documents.locate_errors(plan):
+        if query.preview:
+            report = changes.preview(changes=plan.changes, subject=subject)
+        else:
+            report = changes.apply(
+                changes=plan.changes, subject=subject, allow_disruption=query.allow_disruption
+            )
+
+    return {
+        "namespace": namespace.path,
+        **serialize_report(report),
+        "omittedTopics": omitted_topics,
+        "omittedSubscriptions": plan.omitted_subscriptions,
+        "warnings": [
+            {"kind": kind, "message": WARNINGS[kind], "names": names} for kind, names in plan.warnings.items()
+        ],
+    }

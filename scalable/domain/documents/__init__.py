@@ -1,0 +1,1 @@
+"""A namespace's configuration as one document. See docs/design/documents.md."""
