@@ -44,6 +44,12 @@ PACKAGES = (
         "sha512-svtcdpS8CgJyqAjEQIXdb3OjhFVVYjzGAPO8WGCmRbrml64SPw/jJD4GoE98aR7r25A0XcgrK3F02yw9R/vhQw==",
         ("LICENSE", "dist/diff.min.js"),
     ),
+    Package(
+        "js-yaml",
+        "5.6.2",
+        "sha512-sdRI1lX9CcF2TGbGBgpzy7A4+IBwOKVtasPmXuU/L/vrW2IJABgSUpsZu0+N1OoSSsIgarWLaFCR7VvqQv2/5w==",
+        ("LICENSE", "dist/browser/js-yaml.umd.min.js"),
+    ),
     # Inter's author does not publish to npm, but Inter's README names this package.
     Package(
         "inter-ui",

@@ -138,6 +138,11 @@ export function parseName(text) {
   return text;
 }
 
+export function parseNamespace(text) {
+  if (!/^[^/]+\/[^/]+$/.test(text)) throw new Error("Expected tenant/namespace.");
+  return text;
+}
+
 /** Parse lines of `key=value` into an object. */
 export function parsePairs(text) {
   const pairs = new Map();

@@ -32,7 +32,7 @@ import { createField } from "./fields.js";
 import { live } from "./live.js";
 import { debounce } from "./url.js";
 
-export { parseName, parsePairs } from "./fields.js";
+export { parseName, parseNamespace, parsePairs } from "./fields.js";
 
 /**
  * Open an action's form in a dialog that closes on success.

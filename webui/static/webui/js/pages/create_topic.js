@@ -8,6 +8,7 @@ import {
   config,
   isAttached,
   parseName,
+  parseNamespace,
   parsePairs,
   topicUrl,
 } from "../kit/index.js";
@@ -78,9 +79,4 @@ export async function openCreateTopic() {
     ],
     onSuccess: (_, { namespace, topic }) => location.assign(topicUrl(`${namespace}/${topic}`)),
   });
-}
-
-function parseNamespace(text) {
-  if (!/^[^/]+\/[^/]+$/.test(text)) throw new Error("Expected tenant/namespace.");
-  return text;
 }

@@ -1,0 +1,74 @@
+"""Compare namespaces, and export and apply files that the CLI understands too."""
+
+from pathlib import Path
+
+from playwright.async_api import expect
+
+from scalable.cli import yaml_files
+from tests.support.console import Console
+
+STAGING = "namespaces/public/staging"
+PROPERTIES = {"no": "1e3", "089": "2027-01-01", "__proto__": "<b>é</b>"}
+PRODUCTION = {
+    "version": 1,
+    "namespace": "public/default",
+    "settings": {"retention": "7 days"},
+    "grants": {"app": ["produce"]},
+    "topics": {
+        "orders": {"properties": PROPERTIES, "subscriptions": {"billing": {"roles": ["app"]}}},
+        "refunds": {"settings": {"lagThreshold": "off"}},
+    },
+}
+
+
+async def test_staging_copies_differences_and_applies_an_edited_export(
+    console: Console, tmp_path: Path
+) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("POST", "namespaces/public/default/config", PRODUCTION)
+    console.call("PUT", STAGING)
+    console.call("POST", f"{STAGING}/permissions/user:team", ["admin"])
+    console.call("POST", "namespaces/public/default/permissions/user:team", ["lookup"])
+    await console.log_in("team")
+    await console.open(f"/{STAGING}")
+
+    await page.get_by_role("button", name="Compare").click()
+    await dialog.get_by_label("Compare with").fill("public/default")
+    await dialog.get_by_label("refunds Topic").uncheck()
+    await console.screenshot("config-compare")
+    await console.check_accessibility()
+    await dialog.get_by_role("button", name="Copy selected").click()
+    await dialog.get_by_role("button", name="Copy", exact=True).click()
+    await expect(page.get_by_text("Copied the differences.")).to_be_visible()
+    await console.screenshot("config-namespace")
+
+    await page.get_by_role("button", name="Export").click()
+    await dialog.get_by_label("Include grants").check()
+    async with page.expect_download() as download:
+        await dialog.get_by_role("button", name="Download").click()
+    exported = yaml_files.load((await (await download.value).path()).read_text())
+    assert exported == console.call("GET", f"{STAGING}/config?grants=true")
+    assert (list(exported["topics"]), list(exported["grants"])) == (["orders"], ["user:team"])
+
+    async def choose_file(name: str, text: str) -> None:
+        (tmp_path / name).write_text(text)
+        await dialog.get_by_label("File", exact=True).set_input_files(tmp_path / name)
+
+    text = yaml_files.dump(exported)
+    await page.get_by_role("button", name="Apply file").click()
+    await choose_file("cycle.yaml", "a: &a [*a]")
+    await expect(dialog).to_contain_text("aliases are expanded")
+    await choose_file("twice.yaml", f"{text}version: 1\n")
+    await expect(dialog).to_contain_text("duplicated mapping key")
+    await choose_file("months.yaml", text.replace("7 days", "6M"))
+    await expect(dialog).to_contain_text("at .settings.retention")
+
+    await choose_file("staging.yaml", text.replace("7 days", "9 days"))
+    await expect(dialog).to_contain_text("9 days")
+    await console.screenshot("config-apply")
+    await dialog.get_by_role("button", name="Apply").click()
+    await expect(dialog).to_be_hidden()
+
+    applied = console.call("GET", f"{STAGING}/config")
+    assert applied["settings"] == {"retention": "9 days"}
+    assert applied["topics"]["orders"]["properties"] == PROPERTIES

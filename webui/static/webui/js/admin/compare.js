@@ -1,0 +1,124 @@
+/** Compare a namespace with another, and copy selected differences from it. */
+
+import { actionDialog, api, format, h, isAttached, parseNamespace } from "../kit/index.js";
+import { changeDialog } from "./changes.js";
+import { configPath, planConfig, planNotes } from "./documents.js";
+
+export async function openCompare(namespace) {
+  // The form also works without suggestions.
+  const { namespaces } = await api.get("namespaces").catch(() => ({ namespaces: [] }));
+  if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
+
+  /** @type {WeakMap<Element, Api.SettingChange>} */
+  const changeByCheckbox = new WeakMap();
+  /** @returns {Api.Request} */
+  const request = ({ source, copyAccess }) => ({
+    method: "GET",
+    path: configPath(source),
+    query: { grants: copyAccess },
+  });
+
+  const dialog = actionDialog({
+    title: "Compare namespaces",
+    submitLabel: "Copy selected…",
+    wide: true,
+    description: `Shows how ${namespace} differs from another namespace. You can then copy values to ${namespace}.`,
+    fields: [
+      {
+        name: "source",
+        label: "Compare with",
+        required: true,
+        placeholder: "tenant/namespace",
+        suggestions: namespaces.filter((other) => other !== namespace && !isAttached(other)),
+        parse: parseNamespace,
+        errorCodes: ["namespace_not_found", "forbidden"],
+      },
+      { name: "copyAccess", label: "Include grants and subscription roles", type: "checkbox" },
+    ],
+    request,
+    async preview(values) {
+      const plan = await planConfig(namespace, await api.send(request(values)), values.copyAccess);
+      const differences = plan.complete
+        ? h("p", {}, "There is nothing to copy.")
+        : differenceTable(plan, values.source, changeByCheckbox);
+      return [differences, planNotes(plan, values.source)];
+    },
+    async send() {
+      const checkboxes = [...dialog.querySelectorAll("tbody :checked")];
+      if (checkboxes.length === 0) throw new api.ApiError(400, { reason: "No difference is selected." });
+      return checkboxes.map((checkbox) => changeByCheckbox.get(checkbox));
+    },
+    onSuccess: (changes, { source }) =>
+      changeDialog({
+        title: `Copy ${format.count(changes.length, "difference")}`,
+        submitLabel: "Copy",
+        wide: true,
+        description: `From ${source} to ${namespace}.`,
+        changes: () => changes,
+        confirmText: namespace,
+        successMessage: "Copied the differences.",
+      }),
+  });
+}
+
+/** @param {Api.ConfigPlan} plan @param {string} source @param {WeakMap<Element, Api.SettingChange>} changeByCheckbox */
+function differenceTable(plan, source, changeByCheckbox) {
+  const selectAll = h("input", {
+    type: "checkbox",
+    checked: true,
+    "aria-label": "Select all differences",
+    onchange: toggleAll,
+  });
+  const rows = plan.changes.map((outcome) => {
+    const checkbox = h("input", {
+      type: "checkbox",
+      checked: true,
+      onchange: () => toggle(outcome.change, checkbox.checked),
+    });
+    changeByCheckbox.set(checkbox, outcome.change);
+    return { ...outcome, checkbox };
+  });
+
+  function toggleAll() {
+    for (const { checkbox } of rows) checkbox.checked = selectAll.checked;
+  }
+
+  /** The settings of a new topic cannot be copied without the topic. */
+  function toggle(toggled, isChecked) {
+    for (const { change, checkbox } of rows) {
+      const follows = (isChecked ? change : toggled).setting === "topic";
+      if (follows && change.target === toggled.target) checkbox.checked = isChecked;
+    }
+    selectAll.checked = rows.every(({ checkbox }) => checkbox.checked);
+  }
+
+  const headings = [[selectAll, "Difference"], plan.namespace, source];
+  return h(
+    "table",
+    { class: "differences", "aria-label": "Differences" },
+    h(
+      "thead",
+      {},
+      h(
+        "tr",
+        {},
+        headings.map((heading) => h("th", { scope: "col" }, heading)),
+      ),
+    ),
+    h("tbody", {}, rows.map(differenceRow)),
+  );
+}
+
+/** @param {Api.ChangeOutcome & {checkbox: Element}} row */
+function differenceRow({ change, label, oldText, newText, checkbox }) {
+  const place = [change.target.split("/")[2] ?? "Namespace", change.subscription ?? change.role].filter(
+    Boolean,
+  );
+  return h(
+    "tr",
+    {},
+    h("td", {}, h("label", {}, checkbox, h("b", {}, place.join(" / ")), " ", label)),
+    h("td", {}, oldText),
+    h("td", {}, change.new === null && change.setting !== "grant" ? "not set" : newText),
+  );
+}
