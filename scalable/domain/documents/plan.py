@@ -41,6 +41,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 WarningKind = Literal[
     "no_role",
     "access_not_copied",
+    "revokes_admin",
     "needs_superuser",
     "other_type",
     "left_to_worker",
@@ -51,6 +52,7 @@ WarningKind = Literal[
 WARNINGS: Mapping[WarningKind, str] = {
     "no_role": "Only administrators can use a new subscription without a role, and it collects a backlog",
     "access_not_copied": "Grants and subscription roles are copied only on request from another namespace",
+    "revokes_admin": "These roles lose their admin grant on the namespace, which applying a file needs",
     "needs_superuser": "These settings differ but stay as they are, because they need a superuser",
     "other_type": "These subscriptions keep their type and holdsPruning, which a file cannot change",
     "left_to_worker": "These dead-letter topics can be configured once a worker has created them",
@@ -191,6 +193,8 @@ class _Planner:
             new = sorted(kept.union(wanted.get(role, ()))) or None
             if new != old:
                 self._add(topic, GRANT, new, old, role=role)
+            if topic is None and Permission.ADMIN in set(old or ()).difference(new or ()):
+                self.plan.warnings["revokes_admin"].append(role)
 
     def _compare_subscription(self, topic: TopicState, name: str, entry: SubscriptionEntry) -> None:
         label = f"{topic.name.name}/{name}"

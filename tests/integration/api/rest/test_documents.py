@@ -253,6 +253,9 @@ def test_document_grants_nothing_beyond_the_role(rest: Rest) -> None:
     assert app.json(CONFIG) == document(settings={"totalStorageQuota": "1 GB"}, autoScalePolicy={}, topics={})
     assert app.error("GET", f"{CONFIG}?grants=true") == (403, "forbidden")
 
+    assert apply(team, document(grants={}), query="allowDisruption=true") == {"revokes_admin": ["team"]}
+    assert export(rest)["grants"] == {}
+
 
 def test_bad_document_names_the_field_and_changes_nothing(rest: Rest) -> None:
     malformed: Json = {
