@@ -96,6 +96,7 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
         console.call("PUT", f"scalable/public/default/{name}", {"team": "sales", "note": "y" * 100})
     console.call("POST", "scalable/public/default/orders/quota", {"messageTtlSeconds": 600})
     console.call("POST", "scalable/public/default/orders/autoScalePolicy", {"maxSegments": 5})
+    console.call("PUT", "scalable/public/default/orders/schemaCompatibilityStrategy", "FORWARD")
     await console.open("/topics")
     await expect(page.get_by_role("columnheader", name="Storage")).to_be_in_viewport(ratio=1)
     await page.get_by_label("Select all on this page").press("Space")
@@ -103,21 +104,33 @@ async def test_bulk_actions_report_each_topic(console: Console) -> None:
     await console.check_accessibility()
 
     await page.get_by_role("button", name="Clone").press("Enter")
-    await dialog.get_by_label("Name suffix").press("Enter")
-    await expect(dialog.get_by_role("alert")).to_contain_text("Not done for 1 topic.")
-    await expect(dialog.get_by_role("listitem")).to_contain_text(["Failed", "Done", "Done"])
-    await console.screenshot("bulk-errors")
-    await console.check_accessibility()
+    await expect(dialog.get_by_role("alert")).to_contain_text("260 characters")
     await page.keyboard.press("Escape")
-    assert console.topic("orders-copy")["autoScalePolicy"] == {"maxSegments": 5}
-    assert (
-        console.call("GET", "scalable/public/default/orders-copy/quota")["quota"]["messageTtlSeconds"] == 600
-    )
+    await page.get_by_label(f"Select public/default/{long_name}").uncheck()
+    await page.get_by_role("button", name="Clone").click()
+    await dialog.locator("[type=submit]").click()
+    await expect(dialog).to_be_hidden()
+    topics = console.call("GET", "namespaces/public/default/config")["topics"]
+    assert topics["orders-copy"] == topics["orders"]
 
-    await expect(page.get_by_text("1 topic selected")).to_be_visible()
+    await page.get_by_label("Select public/default/carts", exact=True).check()
+    await page.get_by_role("button", name="Clone").click()
+    await expect(dialog.get_by_role("alert")).to_contain_text("carts-copy already exists")
+    await page.keyboard.press("Escape")
+    await page.get_by_label("Select public/default/carts", exact=True).uncheck()
+
+    await page.get_by_label(f"Select public/default/{long_name}").check()
     await page.get_by_label("Select public/default/carts-copy").check()
     await page.get_by_role("button", name="Delete").click()
     await dialog.get_by_label("to confirm").fill("2 topics")
+    await page.route(re.compile(r"/carts-copy\?force"), lambda route: route.abort())
+    await dialog.locator("[type=submit]").click()
+    await expect(dialog.get_by_role("alert")).to_contain_text("Not done for 1 topic.")
+    await expect(dialog.get_by_role("listitem")).to_contain_text(["Failed", "Done"])
+    await console.screenshot("bulk-errors")
+    await console.check_accessibility()
+
+    await page.unroute_all()
     await dialog.locator("[type=submit]").click()
     await expect(page.locator("tbody td:first-child a")).to_have_text(["carts", "orders", "orders-copy"])
 

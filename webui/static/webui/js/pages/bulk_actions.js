@@ -8,6 +8,7 @@ import {
   nameSome,
   summarizeDependents,
 } from "../admin/dependents.js";
+import { cloneChanges } from "../admin/documents.js";
 import { chosenValue, settingFields } from "../admin/settings.js";
 import { api, can, format, isAttached, mapLimited, parseName, parsePairs } from "../kit/index.js";
 import { bulkPeerWarning, readUnlessRefused } from "../replication/shared_progress.js";
@@ -86,33 +87,6 @@ async function warnOfTopicPeers(topics) {
       .map(({ name }) => ({ topic: fullName(topic), name }));
   });
   return bulkPeerWarning(replicated.flat());
-}
-
-/** @param {Api.TopicSummary} topic @param {any} data */
-const cloneOf = (topic, { suffix }) => ({ ...topic, name: topic.name + suffix });
-/** @returns {Api.Request} */
-const cloneRequest = (topic, values) => ({
-  method: "PUT",
-  path: topicPath(cloneOf(topic, values)),
-  body: topic.properties,
-});
-
-/** @param {Api.TopicSummary} topic @param {any} values */
-async function clone(topic, values) {
-  const copy = cloneOf(topic, values);
-  const { properties, autoScalePolicy } = await api.get(topicPath(topic));
-  await api.send(cloneRequest({ ...topic, properties }, values));
-  try {
-    const { settings } = await api.get(topicPath(topic, "settings"));
-    const changes = settings.flatMap(({ name, own }) => settingChanges([copy], name, own));
-    await api.send({ method: "POST", path: "configuration/changes", body: { changes } });
-    // A one-time window that has ended cannot be set anew.
-    const body = { ...autoScalePolicy, oneTimeSchedules: undefined };
-    if (autoScalePolicy) await api.send({ method: "POST", path: topicPath(copy, "autoScalePolicy"), body });
-  } catch (error) {
-    const reason = `Created ${copy.name}, but could not copy all settings. ${error.message}`;
-    throw new api.ApiError(error.status, { reason });
-  }
 }
 
 /** The server refuses a whole list if it cannot make one change. @param {Api.TopicSummary} topic */
@@ -203,16 +177,16 @@ export const topicActions = {
       changes: (topics, { declaration, ...values }) =>
         settingChanges(topics, declaration.name, chosenValue(declaration, values)),
     }),
-    {
+    changeAction({
       label: "Clone",
       icon: "copy",
       permission: "admin",
       description:
         "Creates empty topics with the same properties, settings and autoscaling policy. Subscriptions, schemas, grants and one-time scaling windows are not copied.",
       fields: [{ name: "suffix", label: "Name suffix", required: true, value: "-copy", parse: parseName }],
-      request: cloneRequest,
-      send: clone,
-    },
+      skipReason: findChangeObstacle,
+      changes: (topics, { suffix }) => cloneChanges(topics.map(fullName), suffix),
+    }),
     {
       label: "Clear backlogs",
       icon: "eraser",

@@ -1,5 +1,7 @@
 /** A namespace's settings, usage and grants. */
 
+import { openCompare } from "../admin/compare.js";
+import { openApplyFile, openExport } from "../admin/documents.js";
 import { showPermissions } from "../admin/grants.js";
 import { showLimits } from "../admin/limits.js";
 import { showSettings } from "../admin/settings.js";
@@ -11,6 +13,11 @@ const [tenant] = namespace.split("/");
 
 render(
   byId("actions"),
+  !config.attached && [
+    button("Export", { icon: "download", onclick: () => openExport(namespace) }),
+    button("Apply file", { icon: "upload", permission: "admin", onclick: () => openApplyFile(namespace) }),
+    button("Compare", { icon: "git-compare", permission: "admin", onclick: () => openCompare(namespace) }),
+  ],
   button("Autoscaling policy", {
     icon: "gauge",
     href: pageUrl("scaling", { namespace, field: "profile" }),
