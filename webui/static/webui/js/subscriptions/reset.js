@@ -61,7 +61,13 @@ const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 /** @param {Api.SubscriptionSummary} subscription */
 async function previewReset(subscription, values) {
   /** @type {Api.SeekPreview} */
-  const { segments, backlogBefore, backlogAfter, removedUntilMs, warnings = [] } = await api.send(resetRequest(subscription, values, true));
+  const {
+    segments,
+    backlogBefore,
+    backlogAfter,
+    removedUntilMs,
+    warnings = [],
+  } = await api.send(resetRequest(subscription, values, true));
   const changes = segments.map((segment) => segment.backlogAfter - segment.backlogBefore);
   const replayed = sum(changes.filter((change) => change > 0));
   const skipped = sum(changes.filter((change) => change < 0).map(Math.abs));

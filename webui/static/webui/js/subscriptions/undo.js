@@ -61,14 +61,22 @@ export const undoAction = {
   permission: "consume",
   description: "These subscriptions return to where they were before their last reset, clearing or skip.",
   fields: [
-    { name: "minutes", label: "Only if it was within this many minutes", type: "number", required: true, min: 1, value: 60 },
+    {
+      name: "minutes",
+      label: "Only if it was within this many minutes",
+      type: "number",
+      required: true,
+      min: 1,
+      value: 60,
+    },
   ],
   keepsSelection: true,
   skipReason: ({ name, type }) => describeInternal(name) || (type === "CHECKPOINT" && "checkpoint group"),
   request: (subscription) => undoRequest(subscription, {}),
   async send(subscription) {
     const movedAtMs = previewedMoves.get(subscription);
-    if (movedAtMs === undefined) throw new api.ApiError(409, { reason: "The server has refused the preview." });
+    if (movedAtMs === undefined)
+      throw new api.ApiError(409, { reason: "The server has refused the preview." });
     if (movedAtMs) await api.send(undoRequest(subscription, { movedAtMs }));
   },
   previewRow: previewUndo,

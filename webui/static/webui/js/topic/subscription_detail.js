@@ -131,7 +131,10 @@ function describeLosses({ missedMessages, skippedMessages }) {
 
 /** @param {string} name @param {Api.SubscriptionDetails} stats */
 function showStats(name, stats) {
-  render(byId("subscription-roles"), !config.attached && [subscriptionRoles({ name, roles: stats.roles }), lastMove(name, stats.lastMove)]);
+  render(
+    byId("subscription-roles"),
+    !config.attached && [subscriptionRoles({ name, roles: stats.roles }), lastMove(name, stats.lastMove)],
+  );
   render(byId("leader"), !config.attached && [describeLeader(stats), ...describeLosses(stats)].join(" · "));
   const owned = Map.groupBy(stats.keyRanges, (each) => each.owner);
   consumers.update(
