@@ -59,6 +59,18 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
         await expect(dialog).to_be_hidden()
         await expect(page.locator("#drain-state")).to_contain_text(state)
 
+    # The second message is finished before the clearing, so the undo repeats it.
+    console.call("POST", f"{ORDERS}/subscriptions/shop%2Fbilling/skip?segmentId=0&offset=1")
+    console.call("POST", f"{ORDERS}/subscriptions/shop%2Fbilling/skip-all")
+    await console.refresh()
+    await expect(page.locator("#subscription-roles")).to_contain_text("Backlog cleared")
+    await page.get_by_role("button", name="Undo…").click()
+    await expect(dialog).to_contain_text("This repeats 1 of the messages")
+    await dialog.get_by_label("to confirm").fill("shop/billing")
+    await page.keyboard.press("Enter")
+    await expect(dialog).to_be_hidden()
+    assert console.call("GET", f"{ORDERS}/subscriptions/shop%2Fbilling")["msgBacklog"] == 40
+
     await page.get_by_role("button", name="Resume…").click()
     await dialog.locator("[type=submit]").click()
     await expect(page.get_by_role("button", name="Pause…")).to_be_visible()

@@ -249,3 +249,9 @@ async def test_application_is_paused_reset_and_resumed_in_production_only(consol
     assert read_states() == [(3, False), (0, False), (3, False)]
     await page.get_by_role("button", name="2 of 2 done").click()
     await expect(dialog.get_by_role("listitem")).to_contain_text(["Done"] * 2)
+    await page.keyboard.press("Escape")
+
+    await page.get_by_role("button", name="Undo…").click()
+    await expect(dialog).to_contain_text("This undoes the last move of 2 subscriptions.")
+    await confirm()
+    assert read_states() == [(0, False)] * 3

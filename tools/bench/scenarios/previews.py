@@ -1,7 +1,7 @@
 """Previewing a message TTL through REST, for a million stored batches compared with ten thousand.
 
-Each message has its own batch, is stored directly in the database, and is older than the TTL. One subscription
-has acknowledged all but the last 137 messages, and another none. Every round checks the counts.
+Each message has its own batch, is stored directly in the database, and is older than the TTL. One
+subscription has acknowledged all but the last 137 messages, and another none. Every round checks the counts.
 A cost is the CPU time of the node and PostgreSQL.
 """
 

@@ -19,7 +19,7 @@ from scalable.metadata.replication.peers import get_installation, replace_identi
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.cluster import check_health
 from scalable.services.controller.sessions import heartbeat_node
-from scalable.services.quotas import reclaim_disk_space
+from scalable.services.quotas import expire_messages, reclaim_disk_space
 from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription
@@ -277,6 +277,26 @@ def test_divided_skip_reads_entries_and_its_backlog_survives_an_outage(settings:
     close_transfers(WAIT_SECONDS)
     settings.PULSAR_URL = ""
     assert not read_backlog(subscription, topic.layout).exact
+
+
+@pytest.mark.usefixtures("pulsar_storage")
+def test_preview_counts_payloads_in_pulsar_without_the_broker(settings: Any) -> None:
+    Rest().call("PUT", f"{NAMESPACE}/expiring")
+    key = SegmentKey(topics.read(TopicName("public", "default", "expiring")).incarnation, 0)
+    commit(upload(key, *range(3)))
+    execute("UPDATE segment_batch SET appended_at = appended_at - interval '2 h'")
+    close_transfers(WAIT_SECONDS)
+    settings.PULSAR_URL = ""
+
+    change = {"target": "public/default/expiring", "setting": "messageTtl", "new": "1 hour"}
+    body = {"changes": [change], "allowDisruption": True}
+    report = Rest().call("POST", "/admin/v2/configuration/changes?preview=true", body).json()
+    (effect,) = report["changes"][0]["effects"]
+    assert (effect["count"], effect["sizeBytes"]) == (3, storage.stats(key).bytes_stored)
+
+    Rest().call("POST", "/admin/v2/configuration/changes", body)
+    expire_messages(key.incarnation)
+    assert storage.stats(key).start_offset == 3
 
 
 def test_new_segment_stores_nothing_inline_during_a_known_outage(key: SegmentKey, settings: Any) -> None:
