@@ -12,6 +12,7 @@ from scalable.domain.effects import Effect, rank_effects
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.access import authorization
 from scalable.services.decoding import Scan
+from scalable.services.effects.access import list_lost_grants, list_lost_subscriptions
 from scalable.services.effects.dry_run import DryRun, Proposal, paginate, start_runs
 from scalable.services.effects.losses import list_effects
 from scalable.services.effects.proposals import FinalState
@@ -26,10 +27,15 @@ BUDGET_SECONDS = 5.0
 def find_effects(*, changes: Sequence[Change], subject: Subject) -> list[list[Effect]]:
     """Return the effects that each change has once all of them are applied. This only reads.
 
-    The changes must be validated and authorized.
+    The changes must be validated and authorized, and have their old values and incarnations.
     """
     state = FinalState(changes)
-    found = chain(state.list_overriding(), _run_sweeps(changes, state.list_proposals()))
+    found = chain(
+        list_lost_grants(changes),
+        list_lost_subscriptions(changes),
+        state.list_overriding(),
+        _run_sweeps(changes, state.list_proposals()),
+    )
 
     effects: list[list[Effect]] = [[] for _ in changes]
     for cause, effect in found:

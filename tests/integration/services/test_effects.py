@@ -12,10 +12,12 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.configuration.changes import Change
 from scalable.domain.configuration.settings import (
     BACKLOG_QUOTA,
+    GRANT,
     MESSAGE_TTL,
     NEW_SUBSCRIPTION,
     QUOTA_ACTION,
     RETENTION,
+    ROLES,
     STORAGE_QUOTA,
     SUBSCRIPTION_EXPIRY,
     TOTAL_STORAGE_QUOTA,
@@ -25,6 +27,7 @@ from scalable.domain.errors import QuotaExceeded
 from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVEN
+from scalable.metadata.dependents import Write, record_writes
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Subscription, Topic
 from scalable.services import retention
@@ -345,6 +348,26 @@ def test_expiry_names_the_subscriptions_without_consumers(topic: TopicRecord) ->
     names = set(count_missed())
     assert compare(Change(topic.name, SUBSCRIPTION_EXPIRY, HOUR), deletes=0) == [f"{sentence} at once"]
     assert names - set(count_missed()) == {"idle"}
+
+
+def test_permission_is_lost_only_if_it_is_used_and_the_list_does_not_replace_it(topic: TopicRecord) -> None:
+    def find_losers(*changes: Change) -> list[str]:
+        outcomes = change_service.preview(changes=changes, subject=ADMIN).outcomes
+        return [effect.detail.partition(",")[0] for outcome in outcomes for effect in outcome.effects]
+
+    subscribe(topic)
+    apply(
+        Change(NAMESPACE, GRANT, ["produce"], role="shop"),
+        Change(topic.name, ROLES, ["billing"], subscription="s"),
+    )
+    revocation = Change(NAMESPACE, GRANT, None, role="shop")
+    handover = Change(topic.name, ROLES, ["audit"], subscription="s")
+    assert find_losers(revocation, handover) == []
+
+    record_writes([Write(topic.incarnation, "shop", frozenset(), Permission.PRODUCE)])
+    Group(topic).join("consumer")
+    assert find_losers(revocation, handover) == ["shop", "billing"]
+    assert find_losers(revocation, Change(topic.name, GRANT, ["produce"], role="shop")) == []
 
 
 def test_long_log_is_sampled_without_missing_a_small_backlog(

@@ -39,11 +39,13 @@ const forceField = (label) => ({
 /** @param {{topic: string, name: string}} subscription */
 async function describeClearing(subscription) {
   /** @type {Api.SeekPreview} */
-  const { backlogBefore, backlogAfter } = await api.send({
+  const { backlogBefore, backlogAfter, expiringMessages } = await api.send({
     ...clearRequest(subscription),
     query: { preview: true },
   });
-  return `skips ${format.count(backlogBefore - backlogAfter, "message")}`;
+  const skips = `skips ${format.count(backlogBefore - backlogAfter, "message")}`;
+  if (expiringMessages === null) return `${skips} (retention may then delete some)`;
+  return expiringMessages ? `${skips} (retention then deletes ${format.number(expiringMessages)})` : skips;
 }
 
 /** @param {Api.TopicSummary} topic */
