@@ -887,7 +887,7 @@ def can_expire(subscription: SubscriptionRecord) -> bool:
     return not (is_redrive or is_reserved(subscription.name))
 
 
-def is_in_use(subscription: SubscriptionRecord, ids_with_consumers: Collection[int]) -> bool:
+def is_in_use(subscription: SubscriptionRecord, ids_with_consumers: Collection[int | None]) -> bool:
     # The consumers of a replicated subscription may be on a peer.
     has_consumers = subscription.replicated or subscription.subscription_id in ids_with_consumers
     return has_consumers or subscription.pause is not None
