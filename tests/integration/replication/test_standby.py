@@ -305,6 +305,6 @@ def test_commands_name_the_peers_before_they_skip(
     assert backlog(east) == 19
 
     cleared = command("-ojson", "subscriptions", "clear-backlog", "--yes")
-    assert f"{peer}, where its consumers run" in json.loads(cleared.err)["warning"]
+    assert f"{peer}, where its consumers run" in json.loads(cleared.err.splitlines()[-1])["warning"]
     run(link, steps=2)
     assert backlog(east) == 0
