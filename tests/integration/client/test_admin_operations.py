@@ -377,6 +377,7 @@ SPECIAL_BODIES = {
     "batches": b"",
     "backlog": b"0",
     "changes": b'{"changes": []}',
+    "moves": b'{"moves": []}',
     "settings": b'{"settings": []}',
     "importCheckpoint": b'{"checkpoint": {"incarnation": 1, "positions": {}}, "complete": true}',
     "alignCheckpoint": b'{"incarnation": 1, "positions": {}}',
