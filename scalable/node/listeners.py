@@ -23,6 +23,9 @@ def find_listener(topic: TopicName) -> BinaryUrls | None:
 
     Return None if any node will do. The client's next command then creates a missing topic, or reports it.
     """
+    if settings.SCALABLE_READ_ONLY:
+        return None
+
     # Even a single node takes the lease. Only then can it hand the topic's producers to a node that is added.
     try:
         leadership = acquire_leadership(name=topic, node_id=node.id)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 import pulsar
 import pytest
 from django.db import connection, transaction
+from pytest_django import Settings
 
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, AsyncTransactionClient
 from scalable.domain.errors import MoveRefused
@@ -52,6 +53,11 @@ def start_cluster(processes: ProcessFactory, settings: dict[str, str]) -> Cluste
     (old,) = nodes.values()
     make_leader(old.url)
     return Cluster(topic, old, new)
+
+
+@pytest.fixture(autouse=True)
+def accept_late_heartbeats(settings: Settings) -> None:
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = 3_600
 
 
 @pytest.fixture
@@ -153,6 +159,7 @@ def test_only_the_topics_sessions_close_and_receipts_come_first(cluster: Cluster
 
         client.expect(commands.SendReceipt)
         assert client.expect(commands.CloseProducer).producer_id == 1
+        assert not ClientConnection.objects.filter(name=opened.producer_name).exists()
         send(client, single_entry(b"other"), producer_id=2)
 
         with RawClient(new.binary_url) as moved:

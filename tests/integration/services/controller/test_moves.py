@@ -15,7 +15,7 @@ from scalable.metadata.clock import seconds_from_now
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls
 from scalable.metadata.metrics import read_counters
 from scalable.metadata.topics import TopicRecord
-from scalable.models import ControllerLease, Node, Process, TopicMove
+from scalable.models import ClientConnection, ControllerLease, Node, Process, TopicMove
 from scalable.services import cluster
 from scalable.services.controller import moves, sessions
 from scalable.services.controller.assignment import current_placement
@@ -121,6 +121,22 @@ def test_outdated_requests_move_nothing() -> None:
         name=pair.topic.name, target_url=pair.other, source_url="http://former", reason=MoveReason.SHED
     )
     assert find_url(pair.topic) == pair.home
+
+
+def test_v5_reader_prevents_a_move_but_classic_reader_does_not() -> None:
+    pair = Pair()
+    ClientConnection.objects.create(
+        id=uuid.uuid4(),
+        node_id=pair.home_id,
+        incarnation=pair.topic.incarnation,
+        connected_at_ms=0,
+        reader_group="readers",
+    )
+    assert move_to(pair.other)
+
+    ClientConnection.objects.update(segment_ids=[0])
+    with pytest.raises(MoveRefused, match="V5"):
+        move_to(pair.home)
 
 
 def test_history_is_bounded_and_moves_are_not_failovers(monkeypatch: pytest.MonkeyPatch) -> None:
