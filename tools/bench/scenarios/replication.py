@@ -189,7 +189,7 @@ class Pair:
         total = int(self._bench.round_seconds * MESSAGES_PER_SECOND)
         west = self._west.node
         values = []
-        lags_ms = []
+        lags_ms: list[float] = []
 
         with (
             self._busy_topic() as target,
