@@ -42,7 +42,10 @@ class _Dumper(yaml.SafeDumper):
 
 for _name, _pattern in _PLAIN_VALUES.items():
     yaml.add_implicit_resolver(_TAG + _name, re.compile(rf"({_pattern})\Z"), None, _Loader, _Dumper)
-_Loader.add_constructor(f"{_TAG}int", lambda loader, node: int(loader.construct_scalar(node)))
+
+
+def _construct_decimal(loader: _Loader, node: yaml.ScalarNode) -> int:
+    return int(loader.construct_scalar(node))
 
 
 def _represent_text(dumper: _Dumper, text: str) -> yaml.Node:
@@ -51,6 +54,7 @@ def _represent_text(dumper: _Dumper, text: str) -> yaml.Node:
     return dumper.represent_scalar(f"{_TAG}str", text, style='"' if needs_quotes else None)
 
 
+_Loader.add_constructor(f"{_TAG}int", _construct_decimal)
 _Dumper.add_representer(str, _represent_text)
 
 

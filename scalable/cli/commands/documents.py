@@ -71,7 +71,7 @@ def _plan_parameters(command: Callable[..., Any]) -> Callable[..., Any]:
 @config.command("plan")
 @_plan_parameters
 @with_admin
-def plan_file(invocation: Invocation, admin: Admin, file: IO[str], **options: Any) -> int:
+def plan_file(invocation: Invocation, admin: Admin, /, file: IO[str], **options: Any) -> int:
     """Show what a YAML or JSON file would change, delete or block.
 
     Exits with status 5 if there are differences, and with 0 if there are none. Pass - to read stdin.
@@ -87,7 +87,7 @@ def plan_file(invocation: Invocation, admin: Admin, file: IO[str], **options: An
 @yes_option
 @with_admin
 def apply_file(
-    invocation: Invocation, admin: Admin, file: IO[str], allow_disruption: bool, yes: bool, **options: Any
+    invocation: Invocation, admin: Admin, /, file: IO[str], allow_disruption: bool, yes: bool, **options: Any
 ) -> None:
     """Make a namespace match a file. The topics and subscriptions that it omits stay.
 

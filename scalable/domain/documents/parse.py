@@ -124,7 +124,7 @@ def _parse_subscription(body: object, path: Path) -> SubscriptionEntry:
     if "type" in fields and fields["type"] not in list(SubscriptionType):
         raise invalid_at((*path, "type"), f"choose from {', '.join(SubscriptionType)}")
 
-    fixed = {key: fields.pop(key) for key in ("type", "holdsPruning") if key in fields}
+    fixed: dict[str, Any] = {key: fields.pop(key) for key in ("type", "holdsPruning") if key in fields}
     values = _parse_settings(fields, path, "subscription")
     return SubscriptionEntry(
         {setting: value for setting, value in values.items() if value is not None}, fixed
