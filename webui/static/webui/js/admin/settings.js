@@ -39,7 +39,7 @@ export function showSettings(scope) {
 
       // The page stays hidden until this first result has been shown.
       const sought = soughtName && element.querySelector(`[data-key="${CSS.escape(soughtName)}"] button`);
-      if (sought) requestAnimationFrame(() => sought.focus());
+      if (sought instanceof HTMLElement) requestAnimationFrame(() => sought.focus());
       soughtName = null;
     },
   });

@@ -181,7 +181,7 @@ class BulkRun {
 
   /** Apply the action to the remaining rows, until `isCancelled` returns true. */
   async send(values, onProgress, isCancelled) {
-    const { request, send = (row) => api.send(request(row, values)) } = this.action;
+    const { request, send = (row) => api.send(request?.(row, values)) } = this.action;
     this.errors.clear();
     onProgress();
 
@@ -281,7 +281,7 @@ async function openOwnDialog(run, onFinish) {
   };
 
   try {
-    (await action.open(rows, options)).classList.add("bulk");
+    (await action.open?.(rows, options))?.classList.add("bulk");
   } catch (error) {
     if (!(error instanceof api.ApiError)) throw error;
     toast(error.message, "danger");
@@ -345,7 +345,7 @@ function openAction(run, onFinish) {
     fields: action.fields,
     preview: hasPreview && ((values) => run.preview(values, drawSoon)),
     confirmText: action.danger || doubt ? counted : () => (run.isHarmful ? counted : null),
-    request: (values) => action.request(rows[0], values),
+    request: (values) => action.request?.(rows[0], values),
     send: sendAll,
   });
 
