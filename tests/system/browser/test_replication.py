@@ -88,7 +88,6 @@ async def test_manage_replication(console: Console) -> None:
         await expect(topics).to_contain_text(state)
     await choose(rules, "Edit rule")
     await dialog.get_by_label("Backlog quota").fill("2 GiB")
-    await dialog.get_by_label("to confirm").fill("public/default/orders")
     await submit()
     await expect(rules).to_contain_text("2 GiB")
     await choose(rules, "Edit rule")
