@@ -7,7 +7,7 @@ export const outcomePill = ({ outcome }) => pill(outcome, outcome === "done" ? "
 
 /**
  * Users can often choose their name at the provider, so the role stays visible.
- * @param {Api.AuditEvent} event
+ * @param {Api.AuditEvent|Api.TopicChange} event
  */
 export const actorLabel = ({ actor, actorName }) => (actorName ? `${actorName} (${actor})` : actor);
 

@@ -1,17 +1,7 @@
 /** A topic's activity tab: its changes, operations and audit events. */
 
 import { actorLabel, openDetails, outcomePill } from "../admin/audit_event.js";
-import {
-  api,
-  button,
-  byId,
-  can,
-  emptyState,
-  h,
-  params,
-  remoteTable,
-  timestamp,
-} from "../kit/index.js";
+import { api, button, byId, can, emptyState, h, params, remoteTable, timestamp } from "../kit/index.js";
 import { mountOperations, openOperation } from "../scaling/operations.js";
 import { mountChanges } from "./changes.js";
 import { topic } from "./store.js";

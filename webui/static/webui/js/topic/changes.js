@@ -3,12 +3,24 @@
 import { actorLabel } from "../admin/audit_event.js";
 import { changeDialog } from "../admin/changes.js";
 import { describeChange } from "../diagnosis/changes.js";
-import { api, button, byId, can, emptyState, format, h, remoteTable, render, timestamp } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  can,
+  emptyState,
+  format,
+  h,
+  remoteTable,
+  render,
+  timestamp,
+} from "../kit/index.js";
 import { topic } from "./store.js";
 
 /** @param {Api.TopicChange} change */
 function changeCell(change) {
-  const note = change.resource !== topic.name && h("p", { class: "muted small" }, `Namespace ${change.resource}`);
+  const note =
+    change.resource !== topic.name && h("p", { class: "muted small" }, `Namespace ${change.resource}`);
   return h("div", {}, describeChange(change), note);
 }
 
@@ -43,7 +55,10 @@ async function load(query) {
 
 export function mountChanges({ pageSize }) {
   if (!can("admin")) {
-    render(byId("changes"), emptyState({ icon: "lock", title: "Only the topic's administrators see its changes" }));
+    render(
+      byId("changes"),
+      emptyState({ icon: "lock", title: "Only the topic's administrators see its changes" }),
+    );
     return;
   }
 
