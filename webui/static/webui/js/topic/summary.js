@@ -107,11 +107,11 @@ function largestBacklog({ subscriptions, blockedBy }, history) {
 /** @param {import("./watch.js").TopicState} data */
 function segmentCount({ active, detail }) {
   const policy = detail.policy?.policy;
-  const limit = policy?.enabled ? `Limit ${format.compact(policy.maxSegments)}` : "Autoscaling off";
+  const prefix = policy?.enabled ? `Limit ${format.compact(policy.maxSegments)} ·` : "Layout";
   const newest = active.reduce((a, b) => (b.createdAtEpoch > a.createdAtEpoch ? b : a));
   const change =
     newest.createdAtEpoch > 0 ? `changed ${format.relative(newest.createdAtMs)}` : "never changed";
-  return { value: format.number(active.length), note: policy ? `${limit} · ${change}` : change };
+  return { value: format.number(active.length), note: `${prefix} ${change}` };
 }
 
 function describeRetention(seconds) {
