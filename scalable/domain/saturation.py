@@ -22,7 +22,6 @@ HOW_TO_REDUCE: Mapping[str | None, str] = {
 """How to make the work cheaper, by the node's main `LoadSource`."""
 HOW_TO_DIVIDE: Mapping[str | None, str] = {
     "segments": "Autoscaling spreads a busy topic over the nodes that have room, if the load reporter runs.",
-    "groups": "For a slight overload, it is enough to raise the topic's minSegments to the number of nodes.",
     "queues": "Or raise the topic's minSegments, so that the SDK's queue consumers use several nodes.",
     "classic": (
         "One node serves all those of a topic even after a split. To use more nodes, divide the traffic among"

@@ -17,6 +17,8 @@ ROOM_RATIO = 0.6
 """A node has room while it uses less than this."""
 MIN_RELIEF_RATIO = 0.05
 """A smaller relief is not worth the reconnections."""
+MIN_MEASURED_RATIO = 0.15
+"""If its topics explain less, a node is busy with something else."""
 MIN_TOPIC_RATIO = 0.001
 DOMINANT_SHARE = 0.75
 """A topic with more of the measured work would take the overload along, so it is left to the split rule."""
@@ -142,18 +144,20 @@ def plan_moves(
         return Plan({}, obstacle)
 
     total_ratio = sum(topic.work.ratio for topic in topics)
+    if total_ratio < MIN_MEASURED_RATIO:
+        return Plan({}, Obstacle.NO_GAIN)
     if sum(topic.work.ratio for topic in topics if topic.is_settling(now_ms)) > UNSETTLED_SHARE * total_ratio:
         return Plan({}, Obstacle.SETTLING)
 
     movable = [topic for topic in topics if topic.work.ratio <= DOMINANT_SHARE * total_ratio]
     rested = [topic for topic in movable if not (topic.is_resting(now_ms) or topic.is_settling(now_ms))]
     allowed = [topic for topic in rested if topic.work.incarnation not in refused]
-    if moves := _Forecast(source, cluster).choose_moves(allowed):
+    if moves := _Forecast(source, cluster, total_ratio).choose_moves(allowed):
         return Plan(moves)
 
     if refused:
         return Plan({}, Obstacle.REFUSED)
-    if _Forecast(source, cluster).choose_moves(movable):
+    if _Forecast(source, cluster, total_ratio).choose_moves(movable):
         return Plan({}, Obstacle.RESTING)
 
     misplaced = [topic for topic in topics if not topic.count_hashes(cluster.nodes, topic.leader)[source]]
@@ -164,7 +168,7 @@ def plan_moves(
 class _Forecast:
     """The use of each node after the moves that have been chosen so far."""
 
-    def __init__(self, source: str, cluster: Cluster) -> None:
+    def __init__(self, source: str, cluster: Cluster, measured_ratio: float) -> None:
         self._source = source
         self._targets = cluster.list_with_room()
         self._use = {url: estimate_use(usage) for url, usage in cluster.nodes.items()}
@@ -172,6 +176,9 @@ class _Forecast:
             url: (usage.cpu_limit_cores if usage else 1) or 1 for url, usage in cluster.nodes.items()
         }
         self._moves: dict[int, str] = {}
+
+        # The estimates can be far too low. Unless the topics bear the rest too, all could seem to fit.
+        self._scale = self._use[source] / measured_ratio
 
     def choose_moves(self, topics: Sequence[MeasuredTopic]) -> Mapping[int, str]:
         use_before = self._use[self._source]
@@ -212,8 +219,10 @@ class _Forecast:
             for url in self._use:
                 changes[url] += topic.segment_ratio * (after[url] - before[url]) / before[self._source]
 
-        source_cores = self._cores[self._source]
-        return {url: use + changes[url] * source_cores / self._cores[url] for url, use in self._use.items()}
+        cores_per_ratio = self._scale * self._cores[self._source]
+        return {
+            url: use + changes[url] * cores_per_ratio / self._cores[url] for url, use in self._use.items()
+        }
 
 
 def _is_recent(at_ms: int | None, now_ms: int, duration_ms: int) -> bool:

@@ -198,14 +198,15 @@ class RecentTopics:
         self._windows.append(dict(nlargest(MAX_MEASURED_SOURCES, ratios.items(), key=itemgetter(1))))
 
     def list_busiest(self) -> list[TopicWork]:
-        """Return each topic's mean work, largest first."""
+        """Return the mean work of each topic that still causes some, largest first."""
         topics: defaultdict[int, dict[LoadSource, float]] = defaultdict(dict)
         for window in self._windows:
             for (incarnation, source), ratio in window.items():
                 sources = topics[incarnation]
                 sources[source] = sources.get(source, 0) + ratio / len(self._windows)
 
-        work = [TopicWork(incarnation, sources) for incarnation, sources in topics.items()]
+        current = {incarnation for incarnation, _ in self._windows[-1]}
+        work = [TopicWork(incarnation, topics[incarnation]) for incarnation in current]
         return sorted(work, key=lambda topic: (-topic.ratio, topic.incarnation))
 
 

@@ -53,6 +53,7 @@ def plan(topics: Sequence[MeasuredTopic], cluster: Cluster = PAIR) -> Plan:
     [
         ([0.2] * 5, [0, 1]),
         ([0.5, 0.49], [1]),
+        ([0.11, 0.1], [1]),
         ([0.7, 0.2, 0.1], [1, 2]),
         ([0.95, 0.02], []),
         ([0.4], []),  # The work of unknown cause is probably this topic's too.

@@ -11,6 +11,7 @@ from scalable.domain.usage import (
     DatabaseRates,
     LoadSource,
     NodeUsage,
+    RecentTopics,
     RecentWork,
     Saturation,
 )
@@ -31,6 +32,13 @@ def test_bursts_and_a_long_pause_do_not_saturate() -> None:
 def test_saturation_outlasts_a_dip_and_ends_after_a_quiet_minute(window: tuple[float, int]) -> None:
     states = observe([window] * 20 + [IDLE] * 8 + [window] * 24 + [IDLE] * 12)
     assert states == [False] * 19 + [True] * 44 + [False]
+
+
+def test_topic_whose_load_has_ended_is_not_busy() -> None:
+    topics = RecentTopics()
+    topics.add({(1, "groups"): 0.9})
+    topics.add({(2, "groups"): 0.5, (2, "classic"): 0.5})
+    assert [(topic.incarnation, topic.ratio) for topic in topics.list_busiest()] == [(2, 0.5)]
 
 
 def test_reset_counters_give_no_rates() -> None:

@@ -6,8 +6,8 @@ stores a fifth of the messages. The resulting rate is compared with that of five
 to two from the start. In the first of three rounds, the load continues for 15 minutes, with the autoscaler
 and the Spark load reporter running.
 
-No move helps if one topic with 50 subscriptions fills a node. Such a topic gets five messages a second,
-before and after each remedy that the node's problem names.
+No move helps if one topic with 50 subscriptions fills a node. Such a topic gets 20 messages a second,
+before and after the remedy that the node's problem names.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ RELIEF_LIMIT_SECONDS = 135
 HOLD_SECONDS = 900
 
 FAN_OUT_SUBSCRIPTIONS = [f"service-{number}" for number in range(50)]
-FAN_OUT_MESSAGES_PER_SECOND = 5
+FAN_OUT_MESSAGES_PER_SECOND = 20
 FAN_OUT_SECONDS = 10
 LINGER_SECONDS = 0.5
 
@@ -157,34 +157,26 @@ async def watch_fan_out(nodes: Sequence[LiveNode], target: Target, limits: Batch
     return FanOut(100 * used_seconds / FAN_OUT_SECONDS / NODE_CORES, median(latencies_ms))
 
 
-def compare_remedies(bench: Bench, nodes: Sequence[LiveNode]) -> Iterator[Comparison]:
-    def measure(target: Target, *, linger_seconds: float = 0) -> FanOut:
+def compare_remedy(bench: Bench, nodes: Sequence[LiveNode]) -> Comparison:
+    def measure(linger_seconds: float) -> FanOut:
         return asyncio.run(watch_fan_out(nodes, target, BatchLimits(linger_seconds=linger_seconds)))
 
-    with (
-        temporary_topic(nodes[0], subscriptions=FAN_OUT_SUBSCRIPTIONS) as whole,
-        temporary_topic(nodes[0], subscriptions=FAN_OUT_SUBSCRIPTIONS, segments=len(nodes)) as split,
-    ):
-        remedies = {
-            f"a linger of {LINGER_SECONDS} s": partial(measure, whole, linger_seconds=LINGER_SECONDS),
-            "a segment per node": partial(measure, split),
-        }
-        before, *afters = bench.interleave(
-            "50 subscriptions", partial(measure, whole), *remedies.values(), warm_up_rounds=0
+    with temporary_topic(nodes[0], subscriptions=FAN_OUT_SUBSCRIPTIONS) as target:
+        before, after = bench.interleave(
+            "50 subscriptions", partial(measure, 0), partial(measure, LINGER_SECONDS), warm_up_rounds=0
         )
 
-    for remedy, after in zip(remedies, afters, strict=True):
-        before_ms, after_ms = (median(result.latency_ms for result in side) for side in (before, after))
-        yield Comparison(
-            label=f"Busiest node's CPU with 50 subscriptions, after {remedy}",
-            unit="%",
-            sides=("Without the remedy", "With it"),
-            baseline=[result.cpu_percent for result in before],
-            product=[result.cpu_percent for result in after],
-            required="<= 0.85",
-            goal="<= 0.6",
-            note=f"The median latency went from {before_ms:,.0f} ms to {after_ms:,.0f} ms.",
-        )
+    before_ms, after_ms = (median(result.latency_ms for result in side) for side in (before, after))
+    return Comparison(
+        label="Node's use of its CPU limit with 50 subscriptions",
+        unit="%",
+        sides=("No linger", f"Linger of {LINGER_SECONDS} s"),
+        baseline=[result.cpu_percent for result in before],
+        product=[result.cpu_percent for result in after],
+        required="<= 0.85",
+        goal="<= 0.6",
+        note=f"The median latency went from {before_ms:,.0f} ms to {after_ms:,.0f} ms.",
+    )
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
@@ -211,7 +203,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
         )
         if not bench.quick:
             reliefs.run_round()
-        remedies = list(compare_remedies(bench, [busy, idle]))
+        remedy = compare_remedy(bench, [busy, idle])
 
     yield Comparison(
         label="Time until the node is relieved",
@@ -239,4 +231,4 @@ def run(bench: Bench) -> Iterator[Comparison]:
         correctness=True,
         goal="<= 0",
     )
-    yield from remedies
+    yield remedy
