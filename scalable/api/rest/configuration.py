@@ -11,7 +11,6 @@ from scalable.api.rest.effects import serialize_effect
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.configuration.changes import MAX_CHANGES, Address, Change, level_of, parse_scope
-from scalable.domain.configuration.history import PastChange
 from scalable.domain.configuration.settings import SETTINGS, Setting, find_setting, list_settings
 from scalable.domain.configuration.values import Choice, Quantity
 from scalable.domain.errors import (
@@ -32,6 +31,7 @@ from scalable.domain.errors import (
     UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.topic_history import PastChange
 from scalable.metadata.audit import AuditRecord
 from scalable.services.configuration import changes, history
 from scalable.services.configuration.changes import Outcome, Report
