@@ -1,5 +1,7 @@
 """Errors of configuration files."""
 
+from __future__ import annotations
+
 from scalable.domain.errors.base import InvalidRequest, PreconditionFailed
 
 
