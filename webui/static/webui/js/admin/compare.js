@@ -34,10 +34,19 @@ export async function openCompare(namespace) {
         errorCodes: ["namespace_not_found", "forbidden"],
       },
       { name: "copyAccess", label: "Include grants and subscription roles", type: "checkbox" },
+      {
+        name: "copyProperties",
+        label: "Include the topics' properties",
+        type: "checkbox",
+        help: "They often name the environment, as env=prod does.",
+      },
     ],
     request,
     async preview(values) {
-      const plan = await planConfig(namespace, await api.send(request(values)), values.copyAccess);
+      const exported = await api.send(request(values));
+      if (!values.copyProperties) for (const topic of Object.values(exported.topics)) delete topic.properties;
+
+      const plan = await planConfig(namespace, exported, values.copyAccess);
       const differences = plan.complete
         ? h("p", {}, "There is nothing to copy.")
         : differenceTable(plan, values.source, changeByCheckbox);
