@@ -256,7 +256,11 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     assert set(console.call("GET", f"{ORDERS}/permissions")[HOSTILE_NAME]) == {"lookup", "read"}
 
     async with AsyncStreamConsumer(console.node.url, "orders", "billing", console.node.admin_token):
+        protection = {"target": "public/default", "setting": "deletionProtection"}
+        console.call("POST", "configuration/changes", {"changes": [{**protection, "new": True}]})
         await click(page.locator("#delete"), "Delete topic")
+        await expect(page.get_by_role("dialog")).to_contain_text("is protected from deletion")
+        console.call("POST", "configuration/changes", {"changes": [{**protection, "new": False}]})
         await expect(page.get_by_role("dialog")).to_contain_text("1 consumer")
         await expect(page.get_by_role("list", name="Writers")).to_contain_text("admin")
         await submit(page, confirmation="orders")

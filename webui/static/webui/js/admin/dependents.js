@@ -70,6 +70,12 @@ export function summarizeDependents({ writers, hasMoreWriters, subscriptions }) 
   ].join(" · ");
 }
 
+/** @param {string} topic */
+export async function isProtected(topic) {
+  const { settings } = await api.get(api.path("scalable", topic, "settings"));
+  return settings.some(({ name, value }) => name === "deletionProtection" && value);
+}
+
 /** A failure to find the dependents must not prevent a deletion. @param {Error} error */
 export const describeUnknown = (error) => `Cannot tell who is affected. ${error.message}`;
 

@@ -4,6 +4,7 @@ import { changeAction } from "../admin/changes.js";
 import {
   describeUnknown,
   describeUse,
+  isProtected,
   loadDependents,
   nameSome,
   summarizeDependents,
@@ -89,6 +90,12 @@ async function warnOfTopicPeers(topics) {
       .map(({ name }) => ({ topic: fullName(topic), name }));
   });
   return bulkPeerWarning(replicated.flat());
+}
+
+/** @param {string} topic */
+async function describeDeletion(topic) {
+  if (await isProtected(topic)) return "stays, because it is protected from deletion";
+  return summarizeDependents(await loadDependents(topic));
 }
 
 /** The server refuses a whole list if it cannot make one change. @param {Api.TopicSummary} topic */
@@ -209,9 +216,7 @@ export const topicActions = {
       description:
         "This deletes the topics with all their messages, subscriptions and grants. You cannot undo this.",
       fields: [forceField("Disconnect their producers and consumers")],
-      previewRow: async (topic) => ({
-        note: await loadDependents(fullName(topic)).then(summarizeDependents, describeUnknown),
-      }),
+      previewRow: async (topic) => ({ note: await describeDeletion(fullName(topic)).catch(describeUnknown) }),
       request: (topic, query) => ({
         method: "DELETE",
         path: topicPath(topic),

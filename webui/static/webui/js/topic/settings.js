@@ -1,13 +1,14 @@
 /** A topic's settings, usage, properties and grants, and its deletion. */
 
 import { changeDialog } from "../admin/changes.js";
-import { listDependents, loadDependents, whenLoaded } from "../admin/dependents.js";
+import { isProtected, listDependents, loadDependents, whenLoaded } from "../admin/dependents.js";
 import { showPermissions } from "../admin/grants.js";
 import { scopeUrl } from "../admin/scopes.js";
 import { showSettings } from "../admin/settings.js";
 import {
   actionDialog,
   api,
+  banner,
   button,
   byId,
   can,
@@ -93,11 +94,20 @@ function parseObject(text) {
   return JSON.parse(text);
 }
 
-/** @param {import("../admin/dependents.js").Dependents} dependents */
-function describeContents(dependents) {
+async function describeDeletion() {
+  const [dependents, hasProtection] = await Promise.all([
+    loadDependents(topic.name),
+    isProtected(topic.name),
+  ]);
   const { storageSize, producerCount } = dependents.stats;
   const producers = format.count(producerCount, "connected producer");
   return [
+    hasProtection &&
+      banner({
+        tone: "warning",
+        title: "This topic is protected from deletion.",
+        text: "To delete it, first turn off Deletion protection in its settings.",
+      }),
     h("p", {}, `It stores ${format.bytes(storageSize)}, and has ${producers}.`),
     listDependents(dependents),
   ];
@@ -111,7 +121,7 @@ function openDelete() {
       "div",
       { class: "stack" },
       `This deletes ${topic.name} with all its messages, subscriptions and grants. You cannot undo this.`,
-      whenLoaded(loadDependents(topic.name).then(describeContents)),
+      whenLoaded(describeDeletion()),
     ),
     fields: [
       {
