@@ -26,6 +26,14 @@ async def read_snippets(console: Console, language: str) -> str:
     return "\n".join(examples)
 
 
+async def test_connect_names_the_role_of_a_producer_that_has_written(console: Console) -> None:
+    console.call("PUT", TOPIC)
+    async with AsyncProducer(console.node.url, "orders", console.node.admin_token) as producer:
+        await producer.send("key", "order")
+        await console.open_topic("orders", "connect")
+        await expect(console.page.locator("#producers")).to_contain_text("Role admin")
+
+
 async def test_connect_lists_producers_and_its_snippets_run(console: Console) -> None:
     page, url, token = console.page, console.node.url, console.node.admin_token
     console.call("PUT", TOPIC)

@@ -87,12 +87,34 @@ render(
     : h("p", {}, "Ask an administrator for a token."),
 );
 
+/** An SDK producer's role is known from its first write on, unless several roles use its name. */
+async function loadProducers() {
+  /** @type {Api.TopicStats} */
+  const { connectedProducers } = await api.get(topic.path("stats"));
+  if (connectedProducers.every(({ address }) => address)) return connectedProducers;
+
+  /** @type {Api.ProducerStatePage} */
+  const { producers } = await api.get(topic.path("producers"), { limit: 1000 });
+  const statesByName = Map.groupBy(producers, (state) => state.producerName);
+  return connectedProducers.map((producer) => {
+    const states = statesByName.get(producer.producerName) ?? [];
+    return { ...producer, role: !producer.address && states.length === 1 ? states[0].role : null };
+  });
+}
+
 const element = byId("producers");
 const table = localTable(element, {
   label: "Connected producers",
-  /** @type {import("../kit/table.js").Column<Api.ConnectedProducer>[]} */
+  /** @type {import("../kit/table.js").Column<Api.ConnectedProducer & {role?: ?string}>[]} */
   columns: [
-    { label: "Name", sort: "producerName", cell: (producer) => producer.producerName },
+    {
+      label: "Name",
+      sort: "producerName",
+      cell: ({ producerName, role }) => [
+        h("div", {}, producerName),
+        role && h("div", { class: "muted small" }, `Role ${role}`),
+      ],
+    },
     {
       label: "Client",
       cell: ({ clientVersion, address }) =>
@@ -117,8 +139,8 @@ const table = localTable(element, {
 });
 const { stop } = poll({
   element,
-  load: () => api.get(topic.path("stats")),
-  show: (stats) => table.update(stats.connectedProducers),
+  load: loadProducers,
+  show: (producers) => table.update(producers),
 });
 topic.gone.then(stop);
 
