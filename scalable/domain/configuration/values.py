@@ -113,6 +113,11 @@ class Switch(ValueType):
             raise ValueError("it must be true or false")
         return value
 
+    def parse(self, readable: object) -> bool:
+        if readable in ("on", "off"):
+            return readable == "on"
+        return self.validate(readable)
+
     def describe(self, value: bool) -> str:
         return "on" if value else "off"
 

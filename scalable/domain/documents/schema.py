@@ -53,7 +53,7 @@ def _describe_value(setting: Setting) -> Schema:
     if isinstance(setting.type, Names):
         bounds = {"minItems": 1, "maxItems": setting.type.max_count}
         return {"type": ["array", "null"], "items": {"type": "string"}, **bounds}
-    return {"type": ["boolean", "null"]}
+    return {"enum": [True, False, "on", "off", None]}
 
 
 def _describe_settings(level: SettingLevel) -> Schema:
