@@ -109,6 +109,24 @@ def find_lost_uses(*, role: str, grants: Mapping[Scope, Collection[Permission]])
     return [use for use in uses if _is_allowed(use, before) and not _is_allowed(use, after)]
 
 
+def find_lost_admin_scopes(
+    *, subject: Subject, grants_by_role: Mapping[str, Mapping[Scope, Collection[Permission]]]
+) -> list[Scope]:
+    """Return those of the grants' scopes that the subject could no longer administer with these grants."""
+    rules = authorization.rules.refresh()
+    for role, grants in grants_by_role.items():
+        rules = _replace_grants(rules, role, grants)
+
+    scopes = {scope for grants in grants_by_role.values() for scope in grants}
+    return [
+        scope
+        for scope in scopes
+        if not authorization.has_permission(
+            subject=subject, permission=Permission.ADMIN, scope=scope, known=rules
+        )
+    ]
+
+
 def _replace_grants(
     rules: AccessRules, role: str, grants: Mapping[Scope, Collection[Permission]]
 ) -> AccessRules:

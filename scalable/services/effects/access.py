@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import astuple
 
-from scalable.domain.access import EVERY_ROLE, Permission, Scope, implied
+from scalable.domain.access import EVERY_ROLE, Permission, Scope, Subject, implied
 from scalable.domain.configuration.changes import Change
 from scalable.domain.configuration.settings import GRANT, ROLES
 from scalable.domain.effects import Effect
@@ -12,7 +12,7 @@ from scalable.domain.expiry import format_time
 from scalable.domain.names import TopicName
 from scalable.metadata import stats, subscriptions
 from scalable.metadata.dependents import Use
-from scalable.services.dependents import find_lost_uses
+from scalable.services.dependents import find_lost_admin_scopes, find_lost_uses
 
 
 def list_lost_grants(changes: Sequence[Change]) -> Iterator[tuple[int, Effect]]:
@@ -37,6 +37,25 @@ def list_lost_grants(changes: Sequence[Change]) -> Iterator[tuple[int, Effect]]:
             enclosing = [reduced[scope] for scope in Scope(*astuple(use.topic)).enclosing if scope in reduced]
             cause = enclosing[-1] if enclosing else min(reduced.values())
             yield cause, Effect("revokes_permission", use.topic, use.subscription, detail=_describe_use(use))
+
+
+def list_lockouts(changes: Sequence[Change], subject: Subject) -> Iterator[tuple[int, Effect]]:
+    """The caller uses its admin permission for this very list, and could not grant it back."""
+    grants_by_role: dict[str, dict[Scope, frozenset[Permission]]] = defaultdict(dict)
+    causes: dict[Scope, int] = {}
+    for index, change in enumerate(changes):
+        if change.role and change.role in subject.roles:
+            scope = Scope(*astuple(change.scope))
+            grants_by_role[change.role][scope] = _to_permissions(change.new)
+            if Permission.ADMIN in _to_permissions(change.old):
+                causes[scope] = index
+    if not causes:
+        return
+
+    for scope in find_lost_admin_scopes(subject=subject, grants_by_role=grants_by_role):
+        if scope in causes:
+            detail = f"{subject.role}, which makes this change and could not undo it"
+            yield causes[scope], Effect("revokes_permission", detail=detail)
 
 
 def _to_permissions(actions: object) -> frozenset[Permission]:

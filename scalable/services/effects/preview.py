@@ -12,7 +12,7 @@ from scalable.domain.effects import Effect, rank_effects
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.access import authorization
 from scalable.services.decoding import Scan
-from scalable.services.effects.access import list_lost_grants, list_lost_subscriptions
+from scalable.services.effects.access import list_lockouts, list_lost_grants, list_lost_subscriptions
 from scalable.services.effects.dry_run import DryRun, Proposal, paginate, start_runs
 from scalable.services.effects.losses import list_effects
 from scalable.services.effects.proposals import FinalState
@@ -32,6 +32,7 @@ def find_effects(*, changes: Sequence[Change], subject: Subject) -> list[list[Ef
     state = FinalState(changes)
     found = chain(
         list_lost_grants(changes),
+        list_lockouts(changes, subject),
         list_lost_subscriptions(changes),
         state.list_overriding(),
         _run_sweeps(changes, state.list_proposals()),

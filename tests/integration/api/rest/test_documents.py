@@ -237,6 +237,15 @@ def test_other_type_is_reported_and_kept(rest: Rest) -> None:
     assert apply(rest, other) == {"other_type": ["orders/billing"]}
 
 
+def test_switch_can_be_written_as_a_plan_shows_it(rest: Rest) -> None:
+    body = document(settings={"deletionProtection": "on", "deduplication": "off"})
+    assert jsonschema_rs.is_valid(SCHEMA, body)
+
+    apply(rest, body)
+
+    assert export(rest)["settings"] == {"deletionProtection": True, "deduplication": False}
+
+
 # Refusals
 
 
@@ -255,6 +264,15 @@ def test_document_grants_nothing_beyond_the_role(rest: Rest) -> None:
 
     assert apply(team, document(grants={}), query="allowDisruption=true") == {"revokes_admin": ["team"]}
     assert export(rest)["grants"] == {}
+
+
+def test_file_that_would_lock_its_caller_out_is_harmful(rest: Rest) -> None:
+    apply(rest, document(grants={"ci": ["admin"]}, topics={"orders": {"grants": {"ci": ["admin"]}}}))
+    job = Rest("ci")
+
+    assert job.call("POST", CONFIG, document(grants={"app": ["produce"]})).json()["code"] == "change_harmful"
+    # The namespace's grant still covers the topic.
+    assert not plan(job, document(topics={"orders": {"grants": {}}}))["harmful"]
 
 
 def test_bad_document_names_the_field_and_changes_nothing(rest: Rest) -> None:
