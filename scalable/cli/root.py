@@ -205,8 +205,8 @@ def run(arguments: Sequence[str]) -> int:
         return INTERRUPTED
     except (ScalableError, ConnectionLost) as error:
         return report_error(error, as_json=as_json)
-    except TimeoutError:  # Must precede its base class, OSError.
-        return report_error(ConnectionLost(1006, "timed out"), as_json=as_json)
+    except TimeoutError as error:  # Must precede its base class, OSError.
+        return report_error(ConnectionLost(1006, str(error) or "timed out"), as_json=as_json)
     except OutputFailed as error:
         problem = click.ClickException(f"The output cannot be written: {error.strerror}")
         return report_click_error(problem, as_json=as_json)

@@ -792,14 +792,16 @@ class Backoff:
         self._limit_seconds = min(self._limit_seconds, limit_seconds)
 
     @asynccontextmanager
-    async def within(self, seconds: float | None, *others: Backoff) -> AsyncIterator[None]:
+    async def within(
+        self, seconds: float | None, address: ServiceAddress, *others: Backoff
+    ) -> AsyncIterator[None]:
         """Limit the time spent retrying.
 
         With None, the first failure after START_RETRY_SECONDS ends it, so that a client keeps its place in
         the queue of a busy node. A redirect is no failure.
 
         On timeout, raise ConnectionLost with the last error recorded by this backoff or by `others` (those
-        of nested retry loops). Raise TimeoutError if no attempt has failed yet.
+        of nested retry loops). If no attempt has failed yet, raise a TimeoutError that names the `address`.
         """
         try:
             async with time_limit(JOIN_TIMEOUT_SECONDS if seconds is None else seconds) as limit:
@@ -813,7 +815,7 @@ class Backoff:
             for backoff in (self, *others):
                 if backoff.last_error is not None:
                     raise ConnectionLost(1006, describe_failure(backoff.last_error)) from error
-            raise
+            raise TimeoutError(f"{address.url}: timed out") from error
 
     def next_seconds(self) -> float:
         """Return the next delay: 50% to 100% of an interval that doubles with each attempt."""

@@ -107,7 +107,7 @@ class Watch(Generic[State]):
         self._task.add_done_callback(_retrieve_exception)
 
         try:
-            async with self.backoff.within(timeout_seconds):
+            async with self.backoff.within(timeout_seconds, self._address):
                 return await self.wait_for(lambda _: True, None)
         except BaseException:
             await self.close()

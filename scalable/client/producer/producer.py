@@ -233,12 +233,12 @@ class AsyncProducer(Generic[SentT]):
         self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
 
         try:
-            async with self._backoff.within(timeout_seconds):
+            async with self._backoff.within(timeout_seconds, self._address):
                 await asyncio.wait([welcomed])  # After a timeout, `shield` would log the error too.
                 welcomed.result()
             if self._needs_version:  # Only now, because connecting can create the topic.
                 backoff = Backoff()
-                async with backoff.within(timeout_seconds):
+                async with backoff.within(timeout_seconds, self._address):
                     await run_with_retries(self._register_schema, backoff=backoff, label=self._label)
         except BaseException:
             was_closed = self._closing

@@ -155,7 +155,7 @@ class TransactionChannel:
 
         backoff = Backoff(limit_seconds=MAX_RETRY_SECONDS)
         try:
-            async with backoff.within(timeout_seconds):
+            async with backoff.within(timeout_seconds, self._address):
                 while not self._is_closed:
                     try:
                         return await self._request_once(make_frame)

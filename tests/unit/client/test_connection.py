@@ -7,6 +7,7 @@ import json
 import pickle
 from http import HTTPStatus
 from pathlib import Path
+from socket import create_server
 
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
@@ -18,6 +19,7 @@ from scalable.client import (
     Admin,
     AsyncCheckpointConsumer,
     AsyncProducer,
+    AsyncQueueConsumer,
     AsyncStreamConsumer,
     ConnectionLost,
     FrameOverLimit,
@@ -109,8 +111,20 @@ async def test_default_start_outlasts_a_queue_and_a_redirect_but_not_a_failure(
 
     backoff = Backoff()
     with pytest.raises(ConnectionLost, match="cut"):
-        async with backoff.within(None):
+        async with backoff.within(None, ServiceAddress("http://127.0.0.1", "token")):
             await run_with_retries(session, backoff=backoff, label="test")
+
+
+async def test_start_that_times_out_in_its_first_attempt_names_the_address() -> None:
+    with create_server(("127.0.0.1", 0)) as silent:
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}"
+
+        with pytest.raises(TimeoutError, match=url):
+            await AsyncProducer(url, TOPIC, "token").start(0.05)
+        with pytest.raises(TimeoutError, match=url):
+            await AsyncStreamConsumer(url, TOPIC, "s", "token").start(0.05)
+        with pytest.raises(TimeoutError, match=url):
+            await AsyncQueueConsumer(url, TOPIC, "s", "token").start(0.05)
 
 
 async def test_rate_limit_is_retried_but_permit_violation_is_fatal() -> None:

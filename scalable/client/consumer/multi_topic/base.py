@@ -350,7 +350,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
         try:
             self._poll_timer.reset()
-            async with self._watch.backoff.within(timeout_seconds):
+            async with self._watch.backoff.within(timeout_seconds, self._address):
                 await self._watch.start(timeout_seconds)
                 for supervisor in tuple(self._supervisors.values()):
                     await supervisor.attempted.wait()

@@ -193,12 +193,12 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         try:
             async with (
                 self._connector.socket_ready(),
-                self._backoff.within(timeout_seconds, self._watch.backoff),
+                self._backoff.within(timeout_seconds, self._address, self._watch.backoff),
             ):
                 # The watch may create the topic, so the queue socket's `hello` waits for it.
                 await self._watch.start(timeout_seconds)
                 self._run()
-                async with self._fetchers[0].backoff.within(timeout_seconds):
+                async with self._fetchers[0].backoff.within(timeout_seconds, self._address):
                     await self._wait_until_connected()
             self._tasks.append(asyncio.create_task(self._enforce_deadlines(), name=f"consumer {self.name}"))
         except BaseException:

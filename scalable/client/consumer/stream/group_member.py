@@ -226,7 +226,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
 
         try:
-            async with self._backoff.within(timeout_seconds):
+            async with self._backoff.within(timeout_seconds, self._address):
                 with self._poll_timer:
                     await self._wait_until_assigned()
         except BaseException:
