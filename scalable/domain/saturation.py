@@ -42,7 +42,10 @@ OBSTACLES: Mapping[str | None, str] = {
         f"the topics that would fit have moved in the last {REST_MS // 60_000} minutes."
         " Wait, or move one yourself"
     ),
-    Obstacle.REFUSED: "the topics that would fit cannot move. Move one yourself to see the reason",
+    Obstacle.REFUSED: (
+        "the topics that would fit cannot move, usually because they have stream or checkpoint consumers of"
+        " Pulsar's V5 client. Stop those consumers while you move a topic yourself"
+    ),
     Obstacle.BYPASSED: (
         "the clients do not use their topics' nodes. Upgrade their SDK, and make sure that they can reach"
         " every node at its SCALABLE_NODE_URL"
