@@ -69,12 +69,16 @@ class Candidate:
     since_crash_seconds: float | None
 
     @property
-    def is_on_probation(self) -> bool:
-        """Whether the node has crashed recently. Each crash doubles the time, to outlast a slow loop too."""
+    def probation_left_seconds(self) -> float:
+        """How much longer the last crash counts. Each crash doubles the time, to outlast a slow loop too."""
         if self.since_crash_seconds is None:
-            return False
+            return 0.0
         doublings = min(self.crashes - 1, MAX_PROBATION_DOUBLINGS)
-        return self.since_crash_seconds < SETTLE_SECONDS * (1 << doublings)
+        return max(0.0, SETTLE_SECONDS * (1 << doublings) - self.since_crash_seconds)
+
+    @property
+    def is_on_probation(self) -> bool:
+        return self.probation_left_seconds > 0
 
     @property
     def is_settled(self) -> bool:

@@ -140,6 +140,10 @@ def list_target_urls() -> set[str]:
     return {node.url for node in list_candidates() if node.can_lead and node.is_settled}
 
 
+def read_probation_left_seconds(node_id: uuid.UUID) -> float:
+    return next((node.probation_left_seconds for node in list_candidates() if node.node_id == node_id), 0.0)
+
+
 def hand_back(*, node_id: uuid.UUID, above: int = 0) -> int:
     """Move some of a node's topics to their homes. Return the `above` with which the next round continues."""
     nodes = list_candidates()

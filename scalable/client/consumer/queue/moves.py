@@ -79,7 +79,10 @@ class PreferredNode:
                 continue
 
             # The topic may have moved again, or a load balancer may have chosen another node.
-            if connection.welcome.node == self._url:
+            is_preferred = connection.welcome.node == self._url
+            if connection.welcome.on_probation:  # Another crash would cost each running job an attempt.
+                logger.info("%s has crashed recently, staying at %s", url, current_url)
+            elif is_preferred:
                 return connection
             await connection.close()
 
