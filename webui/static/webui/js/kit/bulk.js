@@ -144,6 +144,12 @@ class BulkRun {
       .sort((a, b) => bulk.name(a).localeCompare(bulk.name(b)));
   }
 
+  requestFor(row, values) {
+    const { label, request } = this.action;
+    if (!request) throw new TypeError(`The action "${label}" needs either request or open.`);
+    return request(row, values);
+  }
+
   get remaining() {
     return this.rows.filter((row) => !this.done.has(row));
   }
@@ -181,7 +187,7 @@ class BulkRun {
 
   /** Apply the action to the remaining rows, until `isCancelled` returns true. */
   async send(values, onProgress, isCancelled) {
-    const { request, send = (row) => api.send(request?.(row, values)) } = this.action;
+    const { send = (row) => api.send(this.requestFor(row, values)) } = this.action;
     this.errors.clear();
     onProgress();
 
@@ -345,7 +351,7 @@ function openAction(run, onFinish) {
     fields: action.fields,
     preview: hasPreview && ((values) => run.preview(values, drawSoon)),
     confirmText: action.danger || doubt ? counted : () => (run.isHarmful ? counted : null),
-    request: (values) => action.request?.(rows[0], values),
+    request: (values) => run.requestFor(rows[0], values),
     send: sendAll,
   });
 
