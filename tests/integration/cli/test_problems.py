@@ -28,4 +28,4 @@ def test_silence_a_problem_and_look_back_at_it(command: Command, monkeypatch: py
 
     runs.find()
     assert "lags" in command("history", "problems", TOPIC, "--window", "30d").out
-    assert "lagSeconds" in command("history", "changes", "public/default").out
+    assert "Lag set to 5 seconds" in command("history", "changes", "public/default").out
