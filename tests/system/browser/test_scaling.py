@@ -229,7 +229,7 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     await console.screenshot("changes")
 
     await change.get_by_role("button", name="Restore…").click()
-    await expect(page.get_by_role("dialog")).to_contain_text("Autoscaling policy")
+    await expect(page.get_by_role("dialog")).to_contain_text("Maximum segments: 4 → Maximum segments: 8")
     await console.screenshot("restore")
     await page.get_by_role("button", name="Restore", exact=True).click()
     await expect(page.locator("#changes")).to_contain_text("from 4 to 8")

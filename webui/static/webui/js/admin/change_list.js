@@ -4,7 +4,7 @@
  * @typedef {{topic?: ?string, kind?: string, harmful: boolean, description: string}} Effect
  *
  * @typedef {object} Outcome The part of the server's preview of one change that the list needs.
- * @property {{target: string, subscription?: ?string, role?: ?string}} change
+ * @property {Partial<Api.SettingChange> & {target: string}} change
  * @property {string} label
  * @property {string} oldText
  * @property {string} newText
@@ -13,6 +13,7 @@
  */
 
 import { actionDialog, api, format, h, pill } from "../kit/index.js";
+import { describePolicy } from "../scaling/policy_fields.js";
 
 const MAX_OPEN_EFFECTS = 10;
 const STATUSES = {
@@ -47,8 +48,20 @@ export function changeList(outcomes) {
   );
 }
 
+/**
+ * Return the old and the new value in words. The server has none for a policy's fields.
+ * @param {Outcome} outcome
+ */
+export function describeValues({ change, oldText, newText, status }) {
+  // In a conflict, `change.old` is no longer the present value.
+  if (change.setting !== "autoScalePolicy" || status === "conflict") return [oldText, newText];
+  return [describePolicy(change.old ?? {}) || oldText, describePolicy(change.new ?? {}) || newText];
+}
+
 /** @param {Outcome} outcome */
-function describeOutcome({ change, label, oldText, newText, status, effects }) {
+function describeOutcome(outcome) {
+  const { change, label, status, effects } = outcome;
+  const [oldText, newText] = describeValues(outcome);
   const owner = change.subscription ?? change.role;
   const [statusLabel, tone] = STATUSES[status] ?? [];
   return [

@@ -1,6 +1,7 @@
 /** Compare a namespace with another, and copy selected differences from it. */
 
 import { actionDialog, api, format, h, isAttached, parseNamespace } from "../kit/index.js";
+import { describeValues } from "./change_list.js";
 import { changeDialog } from "./changes.js";
 import { configPath, planConfig, planNotes } from "./documents.js";
 
@@ -119,7 +120,9 @@ function differenceTable(plan, source, changeByCheckbox) {
 }
 
 /** @param {Api.ChangeOutcome & {checkbox: Element}} row */
-function differenceRow({ change, label, oldText, newText, checkbox }) {
+function differenceRow(row) {
+  const { change, label, checkbox } = row;
+  const [oldText, newText] = describeValues(row);
   const place = [change.target.split("/")[2] ?? "Namespace", change.subscription ?? change.role].filter(
     Boolean,
   );

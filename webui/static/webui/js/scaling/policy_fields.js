@@ -188,6 +188,16 @@ export function formatValue(name, value) {
   return FIELDS.get(name).options?.[value] ?? (Number.isInteger(value) ? format.number(value) : value);
 }
 
+/** Put a policy's overrides into the form's words. */
+export const describePolicy = (overrides) =>
+  Object.entries(overrides)
+    .map(([name, value]) =>
+      FIELDS.has(name)
+        ? `${FIELDS.get(name).label}: ${formatValue(name, value)}`
+        : `${name}: ${JSON.stringify(value)}`,
+    )
+    .join(", ");
+
 export function labelWithUnit(name) {
   const { label, unit } = FIELDS.get(name);
   return unit ? `${label} (${unit})` : label;
