@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 from csp.constants import NONE, SELF
 from environs import EnvError, validate
 
+from scalable.db import session_settings
 from scalable.domain import limits
 from scalable.domain.autoscale.policy import (
     CHANGE_THRESHOLD_SETTING,
@@ -27,7 +28,6 @@ from scalable.domain.autoscale.policy import SETTING_PREFIX as POLICY_PREFIX
 from scalable.domain.errors import InvalidParameter, MalformedPolicy, PolicyInvalid
 from scalable.domain.jobs import UTC_OFFSET, history_zone
 from scalable.locations import STORAGE_SETTING, storage_location
-from scalable.utils import session_settings
 from scalable.utils.env import (
     SettingsEnv,
     listener_url,
@@ -98,7 +98,7 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
 
     return {
         **config,
-        "ENGINE": "scalable.metadata.engine",
+        "ENGINE": "scalable.db.backend",
         "NAME": effective.get("dbname") or effective.get("user", ""),
         "CONN_HEALTH_CHECKS": True,
         "DISABLE_SERVER_SIDE_CURSORS": _uses_pooler,  # Each transaction may run in another session.

@@ -14,8 +14,8 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from scalable.domain.capacity import Resource
-from scalable.domain.usage_history import ClusterStep, ExistingTopic, TopicDayUsage
+from scalable.domain.reports.capacity import Resource
+from scalable.domain.reports.usage_history import ClusterStep, ExistingTopic, TopicDayUsage
 from scalable.locations import delete_tree, list_names, read_bytes, write_bytes
 
 KEPT_DAYS = 90

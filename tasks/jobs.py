@@ -20,7 +20,6 @@ from scalable.services import (
     retention,
     storage,
     transactions,
-    usage_history,
 )
 from scalable.services.attached import poller
 from scalable.services.autoscale import evaluate as autoscaler
@@ -31,6 +30,7 @@ from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor
 from scalable.services.replication import rules, subscriptions
+from scalable.services.reports import usage_history
 from scalable.services.stats import collector
 from scalable.services.topics import namespaces, watch
 from scalable.services.webhooks import delivery

@@ -24,9 +24,9 @@ from celery.signals import (
 )
 from django.db import Error, connection
 
+from scalable.db.backend.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.metadata import features
 from scalable.metadata.cluster import ScheduleEntry
-from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.services import cluster, probes, quotas, storage
 from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from scalable.services.webhooks import delivery

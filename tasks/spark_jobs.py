@@ -28,8 +28,9 @@ from scalable.domain.errors import JobBusy, JobNotFound, LeaseLost
 from scalable.domain.jobs import Counts, JobKind, JobState
 from scalable.locations import STORAGE_SETTING, check_storage, list_names
 from scalable.metadata.jobs import JobRecord
-from scalable.services import advice, jobs, reports
+from scalable.services import jobs
 from scalable.services.jobs import JobAction
+from scalable.services.reports import advice, daily
 from spark.master import WITHHELD
 from tasks.monitoring import runner_name
 
@@ -108,9 +109,7 @@ class _Attempt:
         self._runner = runner
         self._deadline = time.monotonic() + TIME_LIMIT_SECONDS
         # Read this before Spark lists the files, because the reporter can catch up while the job runs.
-        self._recorded_until_ms = (
-            reports.read_recorded_until_ms() if job.kind is JobKind.DAILY_REPORT else None
-        )
+        self._recorded_until_ms = daily.read_recorded_until_ms() if job.kind is JobKind.DAILY_REPORT else None
 
     def drive(self) -> None:
         """Start the subprocess, monitor it and save the outcome."""

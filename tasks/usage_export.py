@@ -6,10 +6,10 @@ The database keeps a week, so an export also catches up on the nights that were 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
+from scalable.domain.reports.usage_history import DAY_MS
 from scalable.domain.stats import MIN_GAP_MS
-from scalable.domain.usage_history import DAY_MS
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services import usage_history
+from scalable.services.reports import usage_history
 from spark import usage
 
 T = TypeVar("T")

@@ -16,8 +16,8 @@ from typing import Any
 
 from msgspec import structs
 
-from scalable.domain.capacity import WEEK_DAYS, DayUsage, Resource, TopicUsage, Usage
-from scalable.domain.usage_history import (
+from scalable.domain.reports.capacity import WEEK_DAYS, DayUsage, Resource, TopicUsage, Usage
+from scalable.domain.reports.usage_history import (
     DAY_MS,
     USAGE_STEP_MS,
     ClusterStep,

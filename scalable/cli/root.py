@@ -17,7 +17,6 @@ from scalable.cli.commands import (
     cluster,
     configuration,
     consume,
-    diagnosis,
     documents,
     jobs,
     limits,
@@ -25,14 +24,12 @@ from scalable.cli.commands import (
     migration,
     namespaces,
     operations,
-    problem_history,
     produce,
     replication,
     reports,
     schemas,
     segments,
     settings,
-    silences,
     stats,
     subscriptions,
     topics,
@@ -40,6 +37,7 @@ from scalable.cli.commands import (
     webhooks,
     worker,
 )
+from scalable.cli.commands.diagnosis import history, problems, silences
 from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
 from scalable.cli.output import Output, report_click_error, report_error
@@ -159,9 +157,9 @@ command.add_command(messages.messages)
 command.add_command(namespaces.namespaces)
 command.add_command(cluster.nodes)
 command.add_command(stats.stats)
-command.add_command(diagnosis.problems)
-command.add_command(diagnosis.thresholds)
-command.add_command(problem_history.history)
+command.add_command(problems.problems)
+command.add_command(problems.thresholds)
+command.add_command(history.history)
 command.add_command(silences.silences)
 command.add_command(messages.producers)
 command.add_command(schemas.schemas)

@@ -14,7 +14,7 @@ from scalable.domain.errors import SchemaInvalid, SchemaNotFound, ValueUnencodab
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.wire.rest import SchemaHistory, SchemaInfo
-from scalable.wire.schemas import build_encoder, format_definition, parse_schema, read_schema
+from scalable.wire.schemas.values import build_encoder, format_definition, parse_schema, read_schema
 
 
 class ExportedVersion(NamedTuple):

@@ -15,7 +15,7 @@ from typing_extensions import TypeVar
 
 from scalable.client.errors import DeserializationError, SerializationError
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.wire.schemas import describe_protobuf
+from scalable.wire.schemas.values import describe_protobuf
 
 T = TypeVar("T")
 MessageT = TypeVar("MessageT")
@@ -121,10 +121,10 @@ class TypedSerializer(Serializer[ValueT]):
 
 
 def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
-    from scalable.wire.avro.classes import build_converter
-    from scalable.wire.avro.decoding import build_avro_decoder
-    from scalable.wire.avro.definitions import Definition, derive_definition
-    from scalable.wire.avro.encoding import AvroEncoder, Form
+    from scalable.wire.schemas.avro.classes import build_converter
+    from scalable.wire.schemas.avro.decoding import build_avro_decoder
+    from scalable.wire.schemas.avro.definitions import Definition, derive_definition
+    from scalable.wire.schemas.avro.encoding import AvroEncoder, Form
 
     is_pulsar_record = isinstance(schema, type) and hasattr(schema, "schema_info")
     if not isinstance(schema, str | Mapping | list):

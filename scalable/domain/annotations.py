@@ -9,8 +9,8 @@ from typing import Literal, NamedTuple, Protocol
 
 from scalable.domain.autoscale.decision import GuardCode
 from scalable.domain.autoscale.policy import AutoScalePolicy
+from scalable.domain.diagnosis.history import EndedProblem
 from scalable.domain.keyspace import HashRange
-from scalable.domain.problem_history import EndedProblem
 
 Kind = Literal[
     "SPLIT",

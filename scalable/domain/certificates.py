@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.diagnosis import Finding, Resource
+from scalable.domain.diagnosis.problems import Finding, Resource
 from scalable.domain.expiry import Validity, describe_expiry
 
 UNUSABLE_WAIT_MS = 30_000

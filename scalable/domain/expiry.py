@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from scalable.domain.diagnosis import Finding, Resource
+from scalable.domain.diagnosis.problems import Finding, Resource
 
 DAY_MS = 86_400_000
 MAX_WARNING_MS = 14 * DAY_MS

@@ -3,7 +3,7 @@
 from typing import Literal, NamedTuple, cast
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.diagnosis import Finding, Resource
+from scalable.domain.diagnosis.problems import Finding, Resource
 
 StorageBackend = Literal["postgres", "pulsar"]
 StorageSource = Literal["topic", "namespace", "server", "system"]

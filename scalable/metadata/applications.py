@@ -23,7 +23,7 @@ from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Concat
 
 from scalable.domain.attached import TENANT_PREFIX
-from scalable.domain.diagnosis import SUBSCRIPTION_SUBJECT
+from scalable.domain.diagnosis.problems import SUBSCRIPTION_SUBJECT
 from scalable.metadata import stats
 from scalable.metadata.dead_letters import name_dead_letter_topic
 from scalable.models import Problem, Subscription, Topic

@@ -9,6 +9,7 @@ from django.conf import settings
 from django.db import transaction
 from django.db.models import Count, F, Q
 
+from scalable.db import prepared
 from scalable.domain.attached import (
     STALE_AFTER_SECONDS,
     Attachment,
@@ -25,7 +26,6 @@ from scalable.metadata.leases import Lease
 from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLoad, Subscription
 from scalable.models.credentials import Credential
 from scalable.pulsar.client import PulsarConfig
-from scalable.utils import prepared
 from scalable.wire.rest import ClusterState
 
 # Clusters and poll leases

@@ -12,11 +12,11 @@ from django.db.models import Exists, Func, OuterRef, Q, QuerySet, TextField, Val
 from django.db.models.functions import Replace
 from psycopg.types.json import Jsonb
 
+from scalable.db import prepared
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.metadata.clock import milliseconds, to_datetime
 from scalable.models import AuditEvent, Namespace, Topic
 from scalable.models.audit import IS_CHANGE, TARGET_TOPIC
-from scalable.utils import prepared
 
 Json = Mapping[str, Any]
 IndexedColumn = Literal["action", "outcome"]

@@ -9,6 +9,7 @@ from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import Count, Min, OuterRef, QuerySet, Subquery
 
+from scalable.db import prepared
 from scalable.domain.autoscale.decision import BLOCKED_KEY_PATTERN, OUTAGE_KEY_PATTERN, DecisionKind
 from scalable.domain.autoscale.evaluate import Decision
 from scalable.domain.autoscale.sentences import add_summary
@@ -17,7 +18,6 @@ from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds, 
 from scalable.models import Decision as DecisionRow
 from scalable.models import Evaluation as EvaluationRow
 from scalable.models import Operation, Subscription, Topic
-from scalable.utils import prepared
 from scalable.wire import rest
 
 # Evaluation schedule

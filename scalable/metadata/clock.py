@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from django.db.models import BigIntegerField, DateTimeField, Func, Value
 from django.db.models.expressions import CombinedExpression
 
-from scalable.utils import prepared
+from scalable.db import prepared
 
 MAX_TIME_MS = 253_402_300_799_000
 """The end of the year 9999, after which Python has no dates."""

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
+from scalable.db import prepared
 from scalable.metadata.clock import ClockTimestamp, seconds_from_now
 from scalable.models import Clock
-from scalable.utils import prepared
 
 TOLERANCE_SECONDS = 2
 """A time counts as being in the future if it is further ahead than this."""

@@ -10,13 +10,13 @@ from django.db import InternalError, NotSupportedError, ProgrammingError, connec
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.models import F
 
+from scalable.db import prepared
 from scalable.domain.errors import ScheduleNotFound
 from scalable.domain.usage import DatabaseCounters
 from scalable.domain.versions import is_older
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.versions import BUILD
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
-from scalable.utils import prepared
 from scalable.wire.rest import ProcessKind
 
 logger = logging.getLogger(__name__)

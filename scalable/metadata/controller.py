@@ -22,6 +22,7 @@ from django.db.models import (
 from django.db.models.functions import Coalesce
 from psycopg.types.json import Jsonb
 
+from scalable.db import lookups, prepared
 from scalable.domain.errors import TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.usage import NodeUsage
@@ -29,7 +30,6 @@ from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milli
 from scalable.metadata.subscriptions import INCARNATION, NODE_IS_ALIVE
 from scalable.metadata.versions import BUILD
 from scalable.models import ControllerLease, Node
-from scalable.utils import lookups, prepared
 
 # Nodes
 

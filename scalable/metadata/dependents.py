@@ -9,13 +9,13 @@ from django.db import transaction
 from django.db.models import F, Func, QuerySet, TextField
 from django.db.models.functions import Now
 
+from scalable.db import prepared
 from scalable.domain.access import EVERY_ROLE, Permission
 from scalable.domain.identity import RoleMapping
 from scalable.domain.names import TopicName
 from scalable.metadata import stats
 from scalable.metadata.clock import milliseconds
 from scalable.models import Subscription, Topic, TopicWriter
-from scalable.utils import prepared
 
 WRITER_RETENTION = timedelta(days=30)
 

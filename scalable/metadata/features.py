@@ -1,6 +1,6 @@
 """Queries that tell whether an optional feature is in use. Each reads at most a few rows."""
 
-from scalable.utils.prepared import Query
+from scalable.db.prepared import Query
 
 
 def _any(*tables: str) -> Query[bool]:

@@ -7,8 +7,8 @@ from typing import Any
 from django.db import connection
 from psycopg.errors import ObjectInUse
 
+from scalable.db import prepared
 from scalable.models.audit import IdempotentRequest
-from scalable.utils import prepared
 
 # A key can be reused once it expires. If the request committed but stored no response, the key stays reserved
 # for another `retention_seconds`.

@@ -9,6 +9,7 @@ from typing import Any
 from django.conf import settings
 from django.db.models import Q
 
+from scalable.db import prepared
 from scalable.domain import limits
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.limits import MAX_VALUE, PER_TOPIC, Limit, Values
@@ -16,7 +17,6 @@ from scalable.domain.quotas import UNLIMITED
 from scalable.metadata.controller import heartbeat_cutoff
 from scalable.models import Namespace, Node, Subscription, Topic
 from scalable.models.access import Tenant
-from scalable.utils import prepared
 
 # Settings
 

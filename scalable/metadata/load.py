@@ -13,6 +13,7 @@ from django.db import connection
 from django.db.models import BigIntegerField, Q, Value
 from django.db.models.functions import Greatest
 
+from scalable.db import prepared
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.attached import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
@@ -40,7 +41,6 @@ from scalable.models import (
     SegmentLoad,
     Topic,
 )
-from scalable.utils import prepared
 from scalable.wire.load import MAX_TIME_MS, ROLLUP_PARTS, ReportedLoad, ReportedRollup, ReportedStatus
 
 # Sampled topics

@@ -9,6 +9,7 @@ import msgspec
 from django.db import transaction
 from django.db.models import F, Q, Sum
 
+from scalable.db import prepared
 from scalable.domain.access import Subject
 from scalable.domain.errors import MigrationNotFound, TopicMigrating
 from scalable.domain.migration import (
@@ -27,7 +28,6 @@ from scalable.metadata import leases
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.leases import Lease
 from scalable.models import MigrationPage, TopicMigration
-from scalable.utils import prepared
 
 MAX_FINISHED = 1_000
 

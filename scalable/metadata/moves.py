@@ -5,13 +5,13 @@ from collections.abc import Collection
 
 from django.db.models import QuerySet
 
+from scalable.db import lookups, prepared
 from scalable.domain.moves import Candidate, Move, MoveReason
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.subscriptions import NODE_IS_ALIVE
 from scalable.metadata.topics import read_names
 from scalable.models import Topic, TopicMove
-from scalable.utils import lookups, prepared
 
 MAX_MOVES_PER_TOPIC = 100
 

@@ -14,6 +14,7 @@ from django.db import connection
 from django.db.models import OuterRef, Q, QuerySet, Subquery
 from psycopg.types.json import Jsonb
 
+from scalable.db import prepared
 from scalable.domain.autoscale.decision import FAILURE_WINDOW_SECONDS, FailureBackoff
 from scalable.domain.errors import LeaseLost, OperationNotFound
 from scalable.domain.names import TopicName
@@ -29,7 +30,6 @@ from scalable.metadata.clock import (
 )
 from scalable.models import Operation as OperationRow
 from scalable.models import Topic
-from scalable.utils import prepared
 from scalable.wire import rest
 
 

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 from django.db.models.functions import Coalesce
 
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp, to_datetime
 from scalable.metadata.subscriptions import NODE_IS_ALIVE
 from scalable.models import Node, Subscription
-from scalable.utils import prepared
 
 _INCREMENT_VERSION = """
 INSERT INTO scalable_pauseversion AS stored (id, version) VALUES (1, 1)

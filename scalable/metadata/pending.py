@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from scalable.db import prepared
 from scalable.domain.keyspace import MAX_HASH
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import (
@@ -23,7 +24,6 @@ from scalable.domain.subscriptions.pending import (
 from scalable.domain.topics import Layout
 from scalable.metadata.subscriptions import NEW_EPOCH
 from scalable.models import ConsumerRegistration, SegmentSuspects
-from scalable.utils import prepared
 
 MAX_DUE_KEYS = 2_000
 OVERDUE_MS = 2_000

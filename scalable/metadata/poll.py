@@ -1,6 +1,6 @@
 """The versions of topics and namespaces, in the order of their ids. A missing one has None."""
 
-from scalable.utils import prepared
+from scalable.db import prepared
 
 _TOPICS = """
 SELECT EXISTS (SELECT FROM scalable_topic WHERE id = watched.id)

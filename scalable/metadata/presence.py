@@ -13,9 +13,9 @@ from django.conf import settings
 from django.db.models import Count, Q, QuerySet
 from psycopg.types.json import Json
 
+from scalable.db import prepared
 from scalable.metadata import controller, subscriptions
 from scalable.models import ClientConnection
-from scalable.utils import prepared
 
 MAX_LISTED = 1_000
 NO_SUBSCRIPTION = 0

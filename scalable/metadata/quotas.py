@@ -14,6 +14,7 @@ from django.conf import settings
 from django.db import connection
 from django.db.models import Exists, F, OuterRef, Q, QuerySet
 
+from scalable.db import prepared
 from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
@@ -23,7 +24,6 @@ from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.clock import optional_milliseconds
 from scalable.models import AttachedTopic, Namespace, RetiredCount, Subscription, Topic
-from scalable.utils import prepared
 
 COUNTERS = ("dropped_messages", "expired_messages", "trimmed_messages", "expired_subscriptions")
 MAX_CACHED_TOPICS = 50_000

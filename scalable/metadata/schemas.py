@@ -7,10 +7,10 @@ from uuid import UUID
 from django.db.models import Count, Q, QuerySet, Sum
 from django.db.models.functions import Least, Now
 
+from scalable.db import prepared
 from scalable.domain.schemas import PRUNED, Schema, SchemaType, SchemaVersion, Usage
 from scalable.metadata.clock import milliseconds
 from scalable.models import TopicSchema
-from scalable.utils import prepared
 
 
 def find_version(incarnation: int, schema: Schema, *, deleted_too: bool = False) -> int | None:

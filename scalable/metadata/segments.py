@@ -10,12 +10,12 @@ from typing import Any
 
 from django.db.models import QuerySet
 
+from scalable.db import prepared
 from scalable.domain.keyspace import HashRange
 from scalable.domain.segments import NOT_SEALED_MS, Segment, SegmentState
 from scalable.metadata.clock import Milliseconds, milliseconds, to_datetime
 from scalable.models import Assignment, PrunedSegment
 from scalable.models import Segment as SegmentRow
-from scalable.utils import prepared
 
 # Current segments
 

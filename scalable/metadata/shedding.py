@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from scalable.db import prepared
 from scalable.domain.moves import MoveReason
 from scalable.domain.shedding import PAUSE_MS, MeasuredTopic
 from scalable.domain.usage import TopicWork
@@ -9,7 +10,6 @@ from scalable.metadata.clock import optional_milliseconds, to_datetime
 from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments
 from scalable.metadata.subscriptions import NODE_IS_ALIVE
 from scalable.models import TopicMove
-from scalable.utils import prepared
 
 # Only a topic that has had classic Pulsar clients has stamps.
 _TOPICS = f"""

@@ -23,8 +23,9 @@ from django.db.models import (
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce
 
+from scalable.db.rows import update_rows
 from scalable.domain.attached import is_attached
-from scalable.domain.diagnosis import Thresholds
+from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.replication import SUBSCRIPTION_PREFIX
 from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, estimate_clear_seconds, update_sizing
 from scalable.domain.stats import (
@@ -56,7 +57,6 @@ from scalable.metadata import presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.name_search import match_subscription
 from scalable.metadata.replication import standby
-from scalable.metadata.rows import update_rows
 from scalable.metadata.stats_schedule import next_due_ms
 from scalable.models import (
     ConsumerRegistration,

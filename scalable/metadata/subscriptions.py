@@ -12,6 +12,7 @@ from django.db import connection
 from django.db.models import F
 from django.db.models.functions import Greatest, Now
 
+from scalable.db import lookups, prepared
 from scalable.domain.errors import SubscriptionNotFound, SubscriptionTypeMismatch, TopicNotFound
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
@@ -30,7 +31,6 @@ from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds, 
 from scalable.metadata.segments import LAYOUT_SEGMENTS, SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
-from scalable.utils import lookups, prepared
 
 _MARK_ACTIVE = "UPDATE scalable_subscription SET idle_since = NULL WHERE id = %s AND idle_since IS NOT NULL"
 _INCREMENT_GENERATIONS = """

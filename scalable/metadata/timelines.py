@@ -11,8 +11,8 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, Error, ProgrammingError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from scalable.db.backend.deadlines import DEFAULT_STATEMENT_SECONDS, limit_statements
 from scalable.domain.timelines import Counters
-from scalable.metadata.engine.deadlines import DEFAULT_STATEMENT_SECONDS, limit_statements
 
 _END = """
 SELECT t.has_ends, e.counters, CASE WHEN t.has_ends THEN scalable_topic_counters(e.topic_id) END

@@ -3,8 +3,8 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
+from scalable.db import prepared
 from scalable.domain.tokens import REFUSAL_GAP_MS
-from scalable.utils import prepared
 
 USE_RESOLUTION_SECONDS = 30
 """A more recent use is not replaced, so a busy token costs the same writes however many nodes see it."""

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 from django.db import IntegrityError, connection, transaction
 from django.db.models import CASCADE, Exists, F, ManyToOneRel, Model, OuterRef, Q, QuerySet
 
-from scalable.domain.diagnosis import Thresholds
+from scalable.db import lookups, prepared
+from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.errors import (
     EpochMismatch,
     NamespaceDeleting,
@@ -38,7 +39,6 @@ from scalable.metadata.segments import (
 from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
-from scalable.utils import lookups, prepared
 
 # Reading and locking
 

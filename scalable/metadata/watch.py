@@ -15,13 +15,13 @@ from typing import Any
 from django.db import connection, transaction
 from django.db.models.expressions import RawSQL
 
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.subscriptions import INCARNATION
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
-from scalable.utils import prepared
 
 BEFORE_ALL_EPOCHS = -1
 AFTER_ALL_EPOCHS = 2**63 - 1

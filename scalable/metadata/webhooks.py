@@ -8,10 +8,10 @@ from typing import Any, cast
 from django.db import connection
 from django.db.models import Count, Exists, F, OuterRef, Q, QuerySet
 
-from scalable.domain.diagnosis import KINDS, Problem, ProblemKind
+from scalable.domain.diagnosis.problems import KINDS, Problem, ProblemKind
 from scalable.domain.errors import WebhookNotFound
 from scalable.domain.webhooks import DeliveryState, EventType, Format
-from scalable.metadata import diagnosis, leases
+from scalable.metadata import leases
 from scalable.metadata.clock import (
     ClockTimestamp,
     database_now,
@@ -19,6 +19,7 @@ from scalable.metadata.clock import (
     optional_milliseconds,
     seconds_from_now,
 )
+from scalable.metadata.diagnosis import problems as diagnosis
 from scalable.metadata.leases import Lease
 from scalable.models.credentials import Credential
 from scalable.models.diagnosis import Problem as ProblemRow

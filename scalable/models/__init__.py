@@ -8,7 +8,6 @@ from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, 
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
-from scalable.models.capacity import CapacityOutlook, CapacityReport, CapacityUsage
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node, TopicMove
 from scalable.models.dependents import TopicWriter
@@ -37,7 +36,9 @@ from scalable.models.replication import (
     ReplicationSource,
     SubscriptionReplication,
 )
-from scalable.models.reports import DailyReport, LoadGap, TopicReport, TopicVerdict
+from scalable.models.reports.capacity import CapacityOutlook, CapacityReport, CapacityUsage
+from scalable.models.reports.daily import DailyReport, LoadGap, TopicReport, TopicVerdict
+from scalable.models.reports.usage_history import DeletedTopicStats, UsageStep
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import StatsGap, SubscriptionDelta, SubscriptionStats, TopicDelta, TopicStats
 from scalable.models.subscriptions import (
@@ -57,7 +58,6 @@ from scalable.models.topics import (
     Topic,
     TopicTombstone,
 )
-from scalable.models.usage_history import DeletedTopicStats, UsageStep
 from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
 
 __all__ = [

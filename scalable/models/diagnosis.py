@@ -3,7 +3,7 @@
 from django.db import models
 from django.db.models import F, Q
 
-from scalable.domain.silences import MAX_NOTE_CHARACTERS, MAX_SECONDS
+from scalable.domain.diagnosis.silences import MAX_NOTE_CHARACTERS, MAX_SECONDS
 
 
 class DescribedProblem(models.Model):

@@ -32,9 +32,9 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError
 from prometheus_client import Counter, Histogram
 
+from scalable.db.backend.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.domain.errors import DiskFull, PulsarUnavailable, Unavailable
 from scalable.domain.names import TopicName
-from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS
 from scalable.node import fairness, lanes, memory, pubsub
 from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call

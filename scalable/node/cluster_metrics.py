@@ -5,27 +5,28 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from scalable.domain.capacity import HORIZON_DAYS
-from scalable.domain.capacity_views import owner_path
-from scalable.domain.diagnosis import KINDS, Severity
+from scalable.domain.diagnosis.problems import KINDS, Severity
 from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS
 from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
+from scalable.domain.reports.capacity import HORIZON_DAYS
+from scalable.domain.reports.capacity_views import owner_path
 from scalable.domain.transactions import AbortReason
-from scalable.metadata import capacity as capacity_metadata
 from scalable.metadata.attached import ClusterRecord
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import links as link_metadata
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.progress import list_stalest
+from scalable.metadata.reports import capacity as capacity_metadata
 from scalable.node.limits import throttled
-from scalable.services import audit, capacity, certificates, cluster, limits, quotas, transactions
+from scalable.services import audit, certificates, cluster, limits, quotas, transactions
 from scalable.services.access import tokens
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.replication.failover import measure_source_lags
 from scalable.services.replication.remote import read_token_validity
+from scalable.services.reports import capacity
 from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics
 from scalable.services.webhooks.lifecycle import list_webhooks
 from scalable.storage.pulsar import cluster as pulsar_cluster

@@ -28,6 +28,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 
 from django.db import DataError
 
+from scalable.db.lookups import Returned, run_group
 from scalable.domain.errors import ScalableError
 from scalable.domain.subscriptions.assignment import Owned
 from scalable.metadata.subscriptions import AssignmentVersion, SubscriptionRecord
@@ -41,7 +42,6 @@ from scalable.services.controller.sessions import ConsumerSession, Leader
 from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.utils.futures import wait_for_result
-from scalable.utils.lookups import Returned, run_group
 
 P = ParamSpec("P")
 K = TypeVar("K", bound=Hashable)

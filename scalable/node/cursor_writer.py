@@ -19,12 +19,12 @@ from typing import Any, Literal, TypeVar
 from django.db import InterfaceError, OperationalError
 from prometheus_client import Histogram
 
+from scalable.db.prepared import AsyncExecute
 from scalable.domain.errors import Unavailable
 from scalable.node import fairness, lanes
 from scalable.node.database import Connector, LoopConnection
 from scalable.node.executor import Call
 from scalable.node.fairness import Caller, TenantAllocation
-from scalable.utils.prepared import AsyncExecute
 
 R = TypeVar("R")
 T = TypeVar("T")

@@ -20,15 +20,15 @@ from psycopg import pq
 from psycopg.adapt import Transformer
 from psycopg.pq.abc import PGresult
 
-from scalable.domain.errors import Unavailable
-from scalable.metadata.engine.deadlines import (
+from scalable.db.backend.deadlines import (
     SHORT_STATEMENT_SECONDS,
     Silence,
     WatchedConnection,
     limit_statements,
 )
+from scalable.db.prepared import Row
+from scalable.domain.errors import Unavailable
 from scalable.utils.futures import wait_for_result
-from scalable.utils.prepared import Row
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from psycopg.errors import ReadOnlySqlTransaction
 
-from scalable.metadata.engine.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
+from scalable.db.backend.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.node.fairness import FairPool, Reservation
 from scalable.utils.limited_process import cpu_time
 

@@ -37,7 +37,7 @@ from scalable.node.notifier import Watch, notifier, policy_key, topic_key
 from scalable.node.work import Reading, WorkLedger
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
-from scalable.services.reports import record_gap
+from scalable.services.reports.daily import record_gap
 from scalable.services.stats.collector import record_traffic
 from scalable.utils.cpu_limit import read_cpu_limit_cores
 from scalable.wire.frames import PARTS, Publish

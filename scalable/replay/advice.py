@@ -12,7 +12,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from scalable.domain.advice import (
+from scalable.domain.autoscale.policy import AutoScalePolicy, violations
+from scalable.domain.autoscale.schedules import MAX_SCHEDULES
+from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, MINUTE_MS
+from scalable.domain.reports.advice import (
     MIN_RECORDED_OVERLOAD_MINUTES,
     MIN_REPLAYED_OVERLOAD_MINUTES,
     Advice,
@@ -27,9 +30,6 @@ from scalable.domain.advice import (
     saves,
     size_for,
 )
-from scalable.domain.autoscale.policy import AutoScalePolicy, violations
-from scalable.domain.autoscale.schedules import MAX_SCHEDULES
-from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD, MINUTE_MS
 from scalable.replay import peaks
 from scalable.replay.profile import ProfileRules
 from scalable.replay.recorded import MAX_SEGMENTS, STEP_MS, limit_segments

@@ -9,7 +9,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.diagnosis import MAKE_ROOM
+from scalable.domain.diagnosis.problems import MAKE_ROOM
 from scalable.domain.load import MIN_STALE_SECONDS
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.quotas import DiskSpace
@@ -70,7 +70,7 @@ UNKNOWN_RESTART_CAUSE = "The process did not stop cleanly. Check its log, and wh
 
 def detect_cluster_start() -> None:
     """Call this before a process's first heartbeat. The cluster starts now if nothing else is running."""
-    nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
+    nodes = sessions.list_nodes(limit=sessions.MAX_NODES, offset=0)
     has_live_node = any(nodes.is_alive(node) for node in nodes.nodes)
     if not (has_live_node or _is_running("worker") or _is_running("beat")):
         cluster_metadata.write_cluster_start()
@@ -204,7 +204,6 @@ def record_run(*, name: str, duration_ms: int, error: str = "") -> None:
 AUTOSCALE_TASK = "autoscale-tick"
 DIAGNOSIS_TASK = "collect-stats"
 FAILING_AFTER_RUNS = 3
-MAX_NODES = 1_000
 REDIS_TIMEOUT_SECONDS = 1.0
 SPARK_TIMEOUT_MS = 24_000
 """Allows one missed report. An idle cluster reports every ten seconds."""
@@ -289,7 +288,7 @@ def check_health() -> Health:
     if fault := probes.probe_postgres():
         postgres = replace(postgres, status=fault.status, detail=fault.reason)
 
-    nodes = sessions.list_nodes(limit=MAX_NODES, offset=0)
+    nodes = sessions.list_nodes(limit=sessions.MAX_NODES, offset=0)
     components = [
         postgres,
         _check_valkey(now_ms),

@@ -32,8 +32,9 @@ from scalable.domain.jobs import Counts, JobKind, JobState, check_options
 from scalable.events import JobRequested
 from scalable.metadata import jobs as job_metadata
 from scalable.metadata.jobs import JobRecord
-from scalable.services import audit, capacity, reports, usage_history
+from scalable.services import audit
 from scalable.services.access import authorization
+from scalable.services.reports import capacity, daily, usage_history
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +63,7 @@ def start_job(
 
     Raises JobBusy if a job of this kind is unfinished, and the errors of `check_options`.
     """
-    checked_options = check_options(kind, options, today=reports.today())
+    checked_options = check_options(kind, options, today=daily.today())
     job = job_metadata.insert(kind, checked_options, actor=actor, subject=subject)
     if job is None:
         unfinished_job = job_metadata.unfinished(kind)
@@ -139,7 +140,7 @@ def import_report(*, job_id: str, runner: str, result: Mapping[str, Any]) -> Non
     with suppress(JobNotFound, LeaseLost), transaction.atomic():
         # This locks the job, so its lease cannot expire during a long import.
         job_metadata.heartbeat(job_id, runner=runner, counts=job_metadata.read(job_id).counts)
-        reports.store_report(result=result, topics=topics, verdicts=verdicts)
+        daily.store_report(result=result, topics=topics, verdicts=verdicts)
 
 
 def import_capacity_report(*, job_id: str, runner: str, location: str) -> None:

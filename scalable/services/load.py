@@ -39,7 +39,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.load import RollupRecord, TopicPolicies
 from scalable.metadata.topics import TopicRecord
 from scalable.services.policies import resolve_auto_scale_policy
-from scalable.services.reports import record_gap
+from scalable.services.reports.daily import record_gap
 from scalable.wire import rest
 from scalable.wire.load import MAX_TIME_MS, ReportedStatus, parse_loads, parse_rollups
 

@@ -17,6 +17,7 @@ from cachetools import TTLCache, cached
 from django.db import connection, transaction
 
 from scalable import events
+from scalable.db.backend.deadlines import limit_statements
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
@@ -30,7 +31,6 @@ from scalable.metadata import limits as limit_metadata
 from scalable.metadata import overrides, stats, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.quotas import MAX_CACHED_TOPICS, QuotaCache, QuotaRecord
 from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
 from scalable.metadata.topics import namespace_id

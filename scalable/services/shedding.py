@@ -12,7 +12,6 @@ from scalable.domain.shedding import Cluster, MeasuredTopic, Obstacle, Plan, fin
 from scalable.domain.usage import NodeUsage, TopicWork
 from scalable.metadata import shedding, topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.services.cluster import MAX_NODES
 from scalable.services.controller import moves, sessions
 
 MAX_TOPICS = 100
@@ -46,7 +45,7 @@ def shed_topics(*, url: str, usage: NodeUsage, busiest: Sequence[TopicWork]) -> 
 
 
 def _read_cluster(url: str, usage: NodeUsage, now_ms: int) -> Cluster:
-    page = sessions.list_nodes(limit=MAX_NODES, offset=0)
+    page = sessions.list_nodes(limit=sessions.MAX_NODES, offset=0)
     nodes = {node.url: node.usage for node in page.nodes if page.is_alive(node)}
     nodes[url] = usage
 

@@ -22,7 +22,10 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.advice import (
+from scalable.domain.attached import is_attached, restrict_policy
+from scalable.domain.autoscale.policy import AutoScalePolicy, resolve, violations
+from scalable.domain.load import MINUTE_MS
+from scalable.domain.reports.advice import (
     MIN_RECORDED_OVERLOAD_MINUTES,
     REPLAYED_DAYS,
     Advice,
@@ -31,9 +34,6 @@ from scalable.domain.advice import (
     Verdict,
     identify_policy,
 )
-from scalable.domain.attached import is_attached, restrict_policy
-from scalable.domain.autoscale.policy import AutoScalePolicy, resolve, violations
-from scalable.domain.load import MINUTE_MS
 from scalable.replay.advice import RecordedLoad, advise
 from scalable.replay.traces import Series, with_dominant_key
 from spark.batch.load import TOPIC, topic_minutes, with_load

@@ -1,7 +1,7 @@
 """Compute the capacity report's figures from the usage history. This is a part of the daily report.
 
 Spark adds up each topic's weeks and finds each resource's daily peaks. The worker that stores the result
-applies the rules in `scalable.domain.capacity` to them.
+applies the rules in `scalable.domain.reports.capacity` to them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
 
-from scalable.domain.capacity import (
+from scalable.domain.reports.capacity import (
     CLUSTER_KINDS,
     COMPLETE_SHARE,
     HISTORY_DAYS,
@@ -25,7 +25,7 @@ from scalable.domain.capacity import (
     Day,
     Period,
 )
-from scalable.domain.usage_history import DAY_MS, USAGE_STEP_MS
+from scalable.domain.reports.usage_history import DAY_MS, USAGE_STEP_MS
 from scalable.locations import resolve_location, write_bytes
 from spark import usage
 from spark.history import check_files, decodes, escape_glob

@@ -1,6 +1,6 @@
 """Summarize each topic's day: its load against its own capacity, its segments and its busiest keys.
 
-The output has one `scalable.domain.reports.TopicDay` per line, and the advice of `spark.batch.advice`.
+The output has one `scalable.domain.reports.daily.TopicDay` per line, and the advice of `spark.batch.advice`.
 A worker stores both for the console.
 """
 
@@ -19,10 +19,10 @@ import msgspec
 from pyspark.sql import DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
-from scalable.domain.advice import ADVICE_FILE, PolicyExport
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.load import MINUTE_MS
-from scalable.domain.reports import DECIMALS, TOPICS_FILE
+from scalable.domain.reports.advice import ADVICE_FILE, PolicyExport
+from scalable.domain.reports.daily import DECIMALS, TOPICS_FILE
 from scalable.locations import USAGE
 from spark.batch import advice, capacity
 from spark.batch.load import LIMITS, TOPIC, topic_minutes, with_load

@@ -6,9 +6,9 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sf
 
-from scalable.domain.advice import PolicyExport
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.load import MINUTE_MS
+from scalable.domain.reports.advice import PolicyExport
 from spark.history import MAX_MEASUREMENT, RATE_COLUMNS
 
 DEFAULT_THRESHOLDS = tuple(resolve().policy.split_thresholds.values())

@@ -5,7 +5,7 @@ from datetime import date, timedelta
 from time import time_ns
 from typing import Any
 
-from scalable.domain.capacity import (
+from scalable.domain.reports.capacity import (
     WEEK_DAYS,
     CapacityReport,
     Day,
@@ -15,12 +15,12 @@ from scalable.domain.capacity import (
     ResourceKind,
     TopicUsage,
 )
-from scalable.services import capacity, reports
+from scalable.services.reports import capacity, daily
 
 
 def list_days(count: int, *, age_days: int = 1) -> list[date]:
     """Return the days of a report that is `age_days` old, oldest first."""
-    last = reports.today() - timedelta(days=age_days)
+    last = daily.today() - timedelta(days=age_days)
     return [last - timedelta(days=back) for back in reversed(range(count))]
 
 
@@ -43,7 +43,7 @@ def store_capacity(
     days: Sequence[date], topics: Sequence[TopicUsage] = (), outlooks: Sequence[Outlook] = ()
 ) -> None:
     """Store a report in which every day before today is complete."""
-    today = reports.today()
+    today = daily.today()
     report = CapacityReport(
         day=days[-1],
         created_at_ms=time_ns() // 1_000_000,

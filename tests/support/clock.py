@@ -2,7 +2,7 @@
 
 from django.db import transaction
 
-from scalable.utils import prepared
+from scalable.db import prepared
 
 _TIME_COLUMNS = r"""
 SELECT table_name::text, string_agg(format(

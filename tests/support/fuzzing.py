@@ -5,10 +5,10 @@ from collections.abc import Callable
 
 from scalable.domain.errors import ValueUndecodable
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.services.schema_comparison import build_parser
-from scalable.wire.avro.decoding import build_avro_decoder
+from scalable.services.schemas.comparison import build_parser
 from scalable.wire.records.batch import Record
-from scalable.wire.schemas import build_decoder
+from scalable.wire.schemas.avro.decoding import build_avro_decoder
+from scalable.wire.schemas.values import build_decoder
 from tests.support.schemas import record
 
 

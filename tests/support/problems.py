@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.diagnosis import Finding, Resource
+from scalable.domain.diagnosis.problems import Finding, Resource
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.models import Topic
 from scalable.services.diagnosis import runs

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from scalable.db.prepared import execute
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.pulsar import payloads
@@ -18,7 +19,6 @@ from scalable.storage.types import (
     ReadRequest,
     SegmentKey,
 )
-from scalable.utils.prepared import execute
 from tests.support.storage import batch, sequences
 from tests.support.values import non_null
 from tests.support.waiting import wait_until

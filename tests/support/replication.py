@@ -14,10 +14,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from django.test import Client
 from django.urls import get_resolver
 
+from scalable.db.backend.base import DatabaseWrapper
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName, SettingScope
 from scalable.metadata import limits, topics
-from scalable.metadata.engine.base import DatabaseWrapper
 from scalable.metadata.replication import links
 from scalable.metadata.topics import TopicRecord
 from scalable.metadata.versions import BUILD

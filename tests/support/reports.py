@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
-from scalable.domain.advice import Advice, Reason, Replayed, Verdict, identify_policy
 from scalable.domain.autoscale.policy import resolve
 from scalable.domain.names import TopicName
-from scalable.domain.reports import TopicDay
+from scalable.domain.reports.advice import Advice, Reason, Replayed, Verdict, identify_policy
+from scalable.domain.reports.daily import TopicDay
 from scalable.metadata import topics
-from scalable.services import reports
 from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.reports import daily
 from tests.support.rest.client import ROOT, Rest
 
 AT_LIMIT: dict[str, Any] = {"most_segments": 2, "peak_load": 1.5, "overloaded_minutes": 20}
@@ -80,4 +80,4 @@ def verdict(path: str, advice: Advice | None = None, *, reason: Reason | None = 
 
 def store_report(day: date, *days: TopicDay, verdicts: Sequence[Verdict] = (), **fields: Any) -> None:
     encode = msgspec.json.Encoder().encode_lines
-    reports.store_report(result=job_result(day, **fields), topics=encode(days), verdicts=encode(verdicts))
+    daily.store_report(result=job_result(day, **fields), topics=encode(days), verdicts=encode(verdicts))

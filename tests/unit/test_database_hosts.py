@@ -6,8 +6,8 @@ import psycopg
 import pytest
 
 from launch.ports import HOST, free_port
-from scalable.metadata.engine.deadlines import Server, WatchedConnection
-from scalable.metadata.engine.hosts import list_candidates
+from scalable.db.backend.deadlines import Server, WatchedConnection
+from scalable.db.backend.hosts import list_candidates
 
 PARAMETERS = {"host": f"{HOST},{HOST}", "port": "1,2", "target_session_attrs": "read-write"}
 

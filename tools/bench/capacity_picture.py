@@ -32,9 +32,9 @@ def create_topics(node: LiveNode) -> dict[str, int]:
 
 def store_month(bench: Bench, incarnations: dict[str, int]) -> None:
     """Run the job directly, because a worker would replace the generated limits with the real ones."""
-    from scalable.services import capacity, reports, usage_history  # These need Django's setup.
+    from scalable.services.reports import capacity, daily, usage_history  # These need Django's setup.
 
-    day = reports.today() - timedelta(days=1)
+    day = daily.today() - timedelta(days=1)
     storage = bench.directory / "spark"
     write_month(str(storage), last_day=day, incarnations=incarnations)
     (storage / HISTORY / f"day={day}").mkdir(parents=True)  # No job starts without a load history.

@@ -7,13 +7,14 @@ from typing import Any, NamedTuple
 from uuid import uuid4
 
 from scalable.client import Admin
-from scalable.domain import diagnosis
-from scalable.domain.diagnosis import Finding, Resource
+from scalable.domain.diagnosis import problems
+from scalable.domain.diagnosis.history import EndedProblem
+from scalable.domain.diagnosis.problems import Finding, Resource
 from scalable.domain.names import TOPIC_SCHEME, TopicName
-from scalable.domain.problem_history import EndedProblem
 from scalable.domain.quotas import QuotaUsage
-from scalable.metadata import problem_history, topics
+from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.diagnosis import history
 from scalable.models import AuditEvent
 from tools.company import plan
 
@@ -41,7 +42,7 @@ def add_incidents(admin: Admin) -> None:
         problem = finding.to_problem(now_ms=milliseconds(start))
         ended_at_ms = milliseconds(start + timedelta(minutes=minutes))
         entries.append(EndedProblem(replace(problem, problem_id=-number), ended_at_ms, occurrences))
-    problem_history.write(entries)
+    history.write(entries)
 
     admin.create_silences(
         f"{plan.ORDERS}-{plan.MAILER.name}-DLQ",
@@ -57,7 +58,7 @@ def _limit_payments(day: datetime) -> Iterator[Incident]:
     _record_change("topic.policy", PAYMENTS, two_pm - timedelta(minutes=8), None, {"maxSegments": 1})
     _record_change("topic.policy", PAYMENTS, two_pm + timedelta(minutes=41), {"maxSegments": 1}, None)
 
-    overload = diagnosis.describe_overload(
+    overload = problems.describe_overload(
         _find_resource(PAYMENTS),
         "MAX_SEGMENTS",
         segment_id=0,
@@ -82,9 +83,9 @@ def _list_other_incidents(midnight: datetime) -> Iterator[Incident]:
     full = midnight - timedelta(days=5, hours=-16)
     _record_change("topic.quota", PRICES, full - timedelta(minutes=2), None, {"storageBytes": 10**9})
     _record_change("topic.quota", PRICES, full + timedelta(minutes=24), {"storageBytes": 10**9}, None)
-    yield Incident(diagnosis.describe_quota(_find_resource(PRICES), QuotaUsage("storage", 1, 1)), full, 25)
+    yield Incident(problems.describe_quota(_find_resource(PRICES), QuotaUsage("storage", 1, 1)), full, 25)
 
-    block = diagnosis.describe_block(
+    block = problems.describe_block(
         _find_resource(INVOICES), transaction_id=str(uuid4()), messages=4_210, waiting_ms=540_000
     )
     yield Incident(block, midnight - timedelta(days=2, hours=-2), 9)

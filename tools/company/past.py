@@ -8,7 +8,9 @@ from uuid import uuid4
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import COLD_RULE, Margin
 from scalable.domain.autoscale.sentences import describe_trigger
-from scalable.domain.capacity import (
+from scalable.domain.names import TopicName
+from scalable.domain.operations import OperationKind, Outcome, Phase
+from scalable.domain.reports.capacity import (
     CLUSTER_KINDS,
     HISTORY_DAYS,
     WEEK_DAYS,
@@ -18,14 +20,12 @@ from scalable.domain.capacity import (
     Usage,
     build_report,
 )
-from scalable.domain.names import TopicName
-from scalable.domain.operations import OperationKind, Outcome, Phase
 from scalable.domain.segments import LayoutChange, PlannedSegment
 from scalable.metadata.autoscale import AUTOSCALER
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.topics import TopicRecord
 from scalable.models import Namespace, Operation, Segment, Tenant, Topic
-from scalable.services import capacity, reports
+from scalable.services.reports import capacity, daily
 from scalable.wire.load import MAX_REPORTED_ROLLUPS, ROLLUP_PARTS
 from tools.company import plan
 from tools.old_topic import add_history
@@ -138,7 +138,7 @@ def report_load_history(system: Admin) -> None:
 
 def store_capacity_report() -> None:
     """Store a report of four weeks. The next nightly job replaces it with the real usage."""
-    yesterday = reports.today() - timedelta(days=1)
+    yesterday = daily.today() - timedelta(days=1)
     days = [yesterday - timedelta(days=back) for back in reversed(range(HISTORY_DAYS))]
     rows = Topic.objects.values_list("namespace__tenant", "namespace__name", "name", "pk")
     incarnations = {f"{tenant}/{namespace}/{name}": key for tenant, namespace, name, key in rows}

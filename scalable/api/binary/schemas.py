@@ -11,7 +11,7 @@ from scalable.domain.schemas import Schema, SchemaType, parse_type
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import SCHEMA_VERSION_BYTES
-from scalable.services import schemas
+from scalable.services.schemas import registry
 
 AUTO_CONSUME = 21
 
@@ -33,7 +33,7 @@ async def admit_consumer(connection: Connection, topic: TopicName, command: comm
         return
 
     await node.coalesced.call(
-        schemas.admit_consumer,
+        registry.admit_consumer,
         topic=topic,
         schema=schema,
         role=connection.subject.role,
@@ -47,7 +47,7 @@ async def register(connection: Connection, topic: TopicName, schema: commands.Sc
         return b""
 
     version = await node.call(
-        schemas.register_schema, topic=topic, schema=parsed, role=connection.subject.role
+        registry.register_schema, topic=topic, schema=parsed, role=connection.subject.role
     )
     return version.to_bytes(SCHEMA_VERSION_BYTES)
 
@@ -68,7 +68,7 @@ async def get_schema(connection: Connection, command: commands.GetSchema) -> Non
     requested_version = None
     if command.schema_version:
         requested_version = int.from_bytes(command.schema_version[:SCHEMA_VERSION_BYTES])
-    stored = await node.call(schemas.get_schema, topic=topic, version=requested_version)
+    stored = await node.call(registry.get_schema, topic=topic, version=requested_version)
 
     properties = [commands.KeyValue(key=key, value=value) for key, value in stored.schema.properties.items()]
     schema = commands.Schema(

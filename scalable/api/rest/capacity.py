@@ -10,15 +10,15 @@ from scalable.api.core.parsing import Query
 from scalable.api.rest.common import FilterText, Identifier, NamespaceText, find_next_offset
 from scalable.api.rest.openapi import BINARY_TYPE
 from scalable.api.rest.router import BinaryResponse, Router
-from scalable.domain import capacity_views
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.capacity import Activity, Outlook, Usage, weekly_change
-from scalable.domain.capacity_views import MAX_PAGE_SIZE, MEASURES, Grouping, Measure, Ranking
 from scalable.domain.errors import CapacityReportNotFound
 from scalable.domain.names import NamespaceName, TopicName, validate_part
-from scalable.metadata.capacity import ReportRecord, UsageGroup
-from scalable.services import capacity
-from scalable.services.capacity import UsageRequest
+from scalable.domain.reports import capacity_views
+from scalable.domain.reports.capacity import Activity, Outlook, Usage, weekly_change
+from scalable.domain.reports.capacity_views import MAX_PAGE_SIZE, MEASURES, Grouping, Measure, Ranking
+from scalable.metadata.reports.capacity import ReportRecord, UsageGroup
+from scalable.services.reports import capacity
+from scalable.services.reports.capacity import UsageRequest
 from scalable.wire import rest
 from scalable.wire.spreadsheets import encode_csv
 

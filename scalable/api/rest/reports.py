@@ -10,15 +10,15 @@ from scalable.api.core.parsing import Query
 from scalable.api.rest.common import NamespaceText, TopicSelectorQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.advice import Advice, Replayed
 from scalable.domain.autoscale.policy import AXES
 from scalable.domain.errors import InvalidParameter, ReportNotFound
 from scalable.domain.jobs import parse_day
-from scalable.domain.reports import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
+from scalable.domain.reports.advice import Advice, Replayed
+from scalable.domain.reports.daily import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
 from scalable.metadata.access import TopicSelector
-from scalable.metadata.reports import Totals
-from scalable.services import advice, reports
-from scalable.services.reports import Summary
+from scalable.metadata.reports.daily import Totals
+from scalable.services.reports import advice, daily
+from scalable.services.reports.daily import Summary
 from scalable.wire import rest
 
 api = Router("Load")
@@ -40,15 +40,15 @@ class ReportQuery(Query):
 @api.get(REPORTS, Permission.AUTHENTICATED)
 def list_daily_reports(query: ReportQuery, subject: Subject) -> rest.DailyReports:
     """List the stored daily reports, with the totals of the caller's topics."""
-    summaries = reports.list_reports(subject=subject, selector=query.to_selector())
-    return {"today": str(reports.today()), "reports": [_serialize_summary(summary) for summary in summaries]}
+    summaries = daily.list_reports(subject=subject, selector=query.to_selector())
+    return {"today": str(daily.today()), "reports": [_serialize_summary(summary) for summary in summaries]}
 
 
 @api.get(REPORT, Permission.AUTHENTICATED, errors=[ReportNotFound])
 def get_daily_report(day: str, query: ReportQuery, subject: Subject) -> rest.DailyReport:
     """Get a day's totals and recommendations for the caller's topics."""
     selector = query.to_selector()
-    summary = reports.get_report(subject=subject, selector=selector, day=_parse_day(day))
+    summary = daily.get_report(subject=subject, selector=selector, day=_parse_day(day))
     verdicts = advice.list_verdicts(subject=subject, selector=selector, report=summary.report)
 
     return {
@@ -70,7 +70,7 @@ class TopicReportsQuery(TopicSelectorQuery):
 @api.get(f"{REPORT}/topics", Permission.AUTHENTICATED, errors=[ReportNotFound])
 def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> rest.TopicReportPage:
     """List a day's load, capacity and busiest keys for each of the caller's topics."""
-    report, topic_days = reports.list_topics(
+    report, topic_days = daily.list_topics(
         subject=subject,
         selector=query.to_selector(),
         day=_parse_day(day),
@@ -80,7 +80,7 @@ def list_topic_reports(day: str, query: TopicReportsQuery, subject: Subject) -> 
         offset=query.offset,
     )
 
-    serialize = partial(_serialize_topic, is_complete=reports.is_complete(report))
+    serialize = partial(_serialize_topic, is_complete=daily.is_complete(report))
     return {"topics": query.page(topic_days, serialize), "nextOffset": query.next_offset(topic_days)}
 
 
@@ -96,7 +96,7 @@ def _serialize_summary(summary: Summary) -> rest.ReportSummary:
     return {
         "day": str(report.day),
         "createdAtMs": report.created_at_ms,
-        "complete": reports.is_complete(report),
+        "complete": daily.is_complete(report),
         "fromMs": report.from_ms,
         "toMs": report.to_ms,
         "stepMs": report.step_ms,

@@ -28,10 +28,10 @@ from scalable.domain.schemas import (
     SchemaVersion,
     Strategy,
 )
-from scalable.services import schema_pruning, schemas
-from scalable.services.protobuf_outline import outline_protobuf
+from scalable.services.schemas import pruning, registry
+from scalable.services.schemas.protobuf_outline import outline_protobuf
 from scalable.wire import rest
-from scalable.wire.schemas import format_definition, parse_schema
+from scalable.wire.schemas.values import format_definition, parse_schema
 
 api = Router("Schemas")
 
@@ -64,7 +64,7 @@ def serialize_schema(version: SchemaVersion) -> rest.SchemaInfo:
 @api.get(f"{_TOPIC}/schema", Permission.LOOKUP, errors=[TopicNotFound, SchemaNotFound])
 def get_latest_schema(topic: TopicName) -> rest.SchemaInfo:
     """Get a topic's latest schema."""
-    return serialize_schema(schemas.get_schema(topic=topic))
+    return serialize_schema(registry.get_schema(topic=topic))
 
 
 class VersionQuery(Query):
@@ -79,7 +79,7 @@ def get_schema_version(topic: TopicName, version: str, query: VersionQuery) -> r
     if not (version.isascii() and version.isdigit() and len(version) <= 19):
         raise InvalidParameter(parameter="version", value=version[:100], problem="it must be a number")
 
-    schema_version = schemas.get_schema(topic=topic, version=int(version))
+    schema_version = registry.get_schema(topic=topic, version=int(version))
     info = serialize_schema(schema_version)
     needs_outline = query.outline and schema_version.schema.type is SchemaType.PROTOBUF_NATIVE
     if needs_outline and (outline := outline_protobuf(schema_version.schema)):
@@ -90,7 +90,7 @@ def get_schema_version(topic: TopicName, version: str, query: VersionQuery) -> r
 @api.get(f"{_TOPIC}/schemas", Permission.LOOKUP, errors=[TopicNotFound])
 def list_schemas(topic: TopicName, query: PageQuery) -> rest.SchemaPage:
     """List the versions of a topic's schema, oldest first."""
-    versions = schemas.list_schemas(topic=topic, limit=query.fetch_limit, offset=query.offset)
+    versions = registry.list_schemas(topic=topic, limit=query.fetch_limit, offset=query.offset)
     return {
         "getSchemaResponses": query.page(versions, serialize_schema),
         "nextOffset": query.next_offset(versions),
@@ -100,7 +100,7 @@ def list_schemas(topic: TopicName, query: PageQuery) -> rest.SchemaPage:
 @api.get(f"{_TOPIC}/history", Permission.LOOKUP, errors=[TopicNotFound])
 def get_schema_history(topic: TopicName) -> rest.SchemaHistory:
     """List all versions of a topic's schema, including the deleted ones."""
-    versions = schemas.get_history(topic=topic)
+    versions = registry.get_history(topic=topic)
     return {
         "versions": [{**serialize_schema(version), "deleted": version.is_deleted} for version in versions]
     }
@@ -137,7 +137,7 @@ def import_schema_history(topic: TopicName, body: SchemaHistoryBody) -> None:
         schema = parse_schema(imported.type, imported.data, imported.properties)
         versions.append(SchemaVersion(imported.version, schema, created_at_ms=0, is_deleted=imported.deleted))
 
-    schemas.import_history(topic=topic, versions=versions)
+    registry.import_history(topic=topic, versions=versions)
 
 
 class RegisterQuery(Query):
@@ -156,7 +156,7 @@ def register_schema(
     topic: TopicName, query: RegisterQuery, body: SchemaBody, subject: Subject
 ) -> rest.RegisteredSchema:
     """Add a version to a topic's schema, unless it has an equal one."""
-    register = schemas.register_deleted_schema if query.deleted else schemas.register_schema
+    register = registry.register_deleted_schema if query.deleted else registry.register_schema
     version = register(topic=topic, schema=body.to_schema(), role=subject.role)
     return {"version": {"version": version}}
 
@@ -170,7 +170,7 @@ def register_schema(
 )
 def find_schema_version(topic: TopicName, body: SchemaBody) -> rest.SchemaNumber:
     """Find the version that equals a schema."""
-    return {"version": schemas.get_version(topic=topic, schema=body.to_schema())}
+    return {"version": registry.get_version(topic=topic, schema=body.to_schema())}
 
 
 @api.post(
@@ -182,8 +182,8 @@ def find_schema_version(topic: TopicName, body: SchemaBody) -> rest.SchemaNumber
 )
 def check_schema(topic: TopicName, body: SchemaBody) -> rest.SchemaCompatibility:
     """Check whether a producer may use a schema."""
-    problem = schemas.find_incompatibility(topic=topic, schema=body.to_schema())
-    strategy = schemas.get_strategy(scope=topic)
+    problem = registry.find_incompatibility(topic=topic, schema=body.to_schema())
+    strategy = registry.get_strategy(scope=topic)
     return {
         "compatibility": problem is None,
         "schemaCompatibilityStrategy": strategy.value,
@@ -200,7 +200,7 @@ class StrategyQuery(Query):
 @api.get(_STRATEGY, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_schema_strategy(scope: SettingScope, query: StrategyQuery) -> Strategy:
     """Get the schema compatibility strategy of a topic."""
-    return schemas.get_strategy(scope=scope, applied=query.applied)
+    return registry.get_strategy(scope=scope, applied=query.applied)
 
 
 @api.put(
@@ -208,7 +208,7 @@ def get_schema_strategy(scope: SettingScope, query: StrategyQuery) -> Strategy:
 )
 def set_schema_strategy(scope: SettingScope, body: Strategy) -> None:
     """Set the schema compatibility strategy of a topic (`UNDEFINED` inherits it)."""
-    schemas.set_strategy(scope=scope, strategy=body)
+    registry.set_strategy(scope=scope, strategy=body)
 
 
 class DeleteSchemasQuery(Query):
@@ -222,7 +222,7 @@ class DeleteSchemasQuery(Query):
 )
 def delete_schemas(topic: TopicName, query: DeleteSchemasQuery) -> rest.SchemaNumber:
     """Delete all versions of a topic's schema. Stored messages stay readable."""
-    return {"version": schemas.delete_schemas(topic=topic)}
+    return {"version": registry.delete_schemas(topic=topic)}
 
 
 class PruneSchemasQuery(Query):
@@ -245,12 +245,12 @@ class PruneSchemasBody(Body):
 def prune_schemas(topic: TopicName, query: PruneSchemasQuery, body: PruneSchemasBody) -> rest.SchemaPruning:
     """Free the room of the deleted versions that no stored message has. They keep their numbers."""
     if pruning_id := body.pruning_id:
-        start = schema_pruning.Position(body.segment_id, body.offset)
+        start = pruning.Position(body.segment_id, body.offset)
     else:
-        pruning_id = schema_pruning.start_pruning(topic=topic, force=query.force)
-        start = schema_pruning.Position(0, 0)
+        pruning_id = pruning.start_pruning(topic=topic, force=query.force)
+        start = pruning.Position(0, 0)
 
-    versions, next_position = schema_pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
+    versions, next_position = pruning.continue_pruning(topic=topic, pruning_id=pruning_id, start=start)
     segment_id, offset = next_position or (0, 0)
     return {
         "done": next_position is None,

@@ -11,7 +11,7 @@ from rest_framework.request import Request
 from scalable.api.core.parsing import Query
 from scalable.api.rest.autoscale import serialize_policy
 from scalable.api.rest.common import TOPIC, Identifier, NamespaceText, PageQuery, TimeRangeQuery
-from scalable.api.rest.diagnosis import serialize_status
+from scalable.api.rest.diagnosis.problems import serialize_status
 from scalable.api.rest.pauses import serialize_pause
 from scalable.api.rest.router import Router
 from scalable.api.rest.subscriptions import serialize_readers, serialize_subscription_stats, session_lookup

@@ -22,11 +22,11 @@ from scalable.api.rest.common import (
     PageSize,
     TimeMs,
 )
-from scalable.api.rest.diagnosis import serialize_status
+from scalable.api.rest.diagnosis.problems import serialize_status
 from scalable.api.rest.router import Reply, Router
 from scalable.api.rest.waiting import retry_while_claimed, retry_while_in_use
 from scalable.domain.access import Permission, Subject
-from scalable.domain.diagnosis import StatusFilter, Thresholds
+from scalable.domain.diagnosis.problems import StatusFilter, Thresholds
 from scalable.domain.errors import (
     EpochMismatch,
     InvalidFilter,

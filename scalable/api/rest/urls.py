@@ -17,7 +17,6 @@ from scalable.api.rest import (
     cluster,
     configuration,
     dependents,
-    diagnosis,
     documents,
     identity,
     jobs,
@@ -28,20 +27,19 @@ from scalable.api.rest import (
     namespaces,
     operations,
     pauses,
-    problem_history,
     replication,
     reports,
     scaling_windows,
     schemas,
     segments,
     settings,
-    silences,
     stats,
     subscriptions,
     topics,
     transactions,
     webhooks,
 )
+from scalable.api.rest.diagnosis import history, problems, silences
 from scalable.api.rest.view import build_pattern
 
 # No path matches two routes. Django tries them in this order, so the busiest subjects come first.
@@ -66,8 +64,8 @@ SUBJECTS = (
     settings,
     configuration,
     documents,
-    diagnosis,
-    problem_history,
+    problems,
+    history,
     silences,
     replication,
     migration,

@@ -10,7 +10,7 @@ from scalable.api.core.parsing import Body
 from scalable.api.rest.common import FilterText, PageQuery
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission
-from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.errors import (
     NamespaceNotFound,
     SecretKeyRequired,

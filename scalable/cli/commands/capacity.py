@@ -10,8 +10,8 @@ import click
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import limit_option
 from scalable.client import Admin
-from scalable.domain.capacity import WEEK_DAYS, Activity
-from scalable.domain.capacity_views import MAX_PAGE_SIZE, MEASURES, Grouping, Measure, Ranking
+from scalable.domain.reports.capacity import WEEK_DAYS, Activity
+from scalable.domain.reports.capacity_views import MAX_PAGE_SIZE, MEASURES, Grouping, Measure, Ranking
 from scalable.wire import rest
 
 optional_scope = click.argument("scope", required=False)

@@ -8,11 +8,11 @@ from typing import Literal, get_args
 import click
 
 from scalable.cli.commands import capacity
-from scalable.cli.commands.diagnosis import select_topics
+from scalable.cli.commands.diagnosis.problems import select_topics
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import DAY, TARGET, Target, limit_option
 from scalable.client import Admin
-from scalable.domain.reports import MAX_PAGE_SIZE, Order
+from scalable.domain.reports.daily import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
 
 MEASURES = get_args(Order)

@@ -11,7 +11,7 @@ import click
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import DURATION, TIMEOUT, yes_option
 from scalable.client import Admin
-from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.webhooks import Format
 from scalable.wire import rest
 

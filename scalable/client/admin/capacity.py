@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from scalable.client.admin.http import Json, RestClient, page_items
-from scalable.domain.capacity import Activity
-from scalable.domain.capacity_views import MAX_PAGE_SIZE, Grouping, Measure, Ranking
 from scalable.domain.names import TopicName
+from scalable.domain.reports.capacity import Activity
+from scalable.domain.reports.capacity_views import MAX_PAGE_SIZE, Grouping, Measure, Ranking
 from scalable.wire import rest
 
 CAPACITY_ROOT = "/admin/v2/scalable-capacity"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from scalable.client.admin.http import Json, RestClient, page_items, scope_path, time_range_params, topic_path
-from scalable.domain.diagnosis import ProblemKind, Severity
+from scalable.domain.diagnosis.problems import ProblemKind, Severity
 from scalable.domain.names import SettingScope, TopicName
 from scalable.wire import rest
 

@@ -6,7 +6,7 @@ from datetime import date
 
 from scalable.client.admin.http import Json, RestClient, join_path, page_items
 from scalable.domain.names import TopicName
-from scalable.domain.reports import MAX_PAGE_SIZE, Order
+from scalable.domain.reports.daily import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
 
 REPORT_ROOT = "/admin/v2/scalable-reports"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from scalable.client.admin.http import RestClient, join_path, page_items
-from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.webhooks import Format
 from scalable.wire import rest
 

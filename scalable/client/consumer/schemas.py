@@ -18,7 +18,7 @@ from scalable.client.serializers import TypedSerializer
 from scalable.domain.errors import ScalableError, SchemaInvalid, SchemaNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
-from scalable.wire.schemas import Decode
+from scalable.wire.schemas.values import Decode
 
 MessageT = TypeVar("MessageT")
 MAX_DECODERS = 10_000

@@ -17,7 +17,7 @@ from scalable.domain.access import (
 from scalable.domain.autoscale.policy import parse_override
 from scalable.domain.configuration.units import COUNT, DURATION, PERCENT, SIZE
 from scalable.domain.configuration.values import Choice, Fields, Names, Quantity, Switch, ValueType, convert
-from scalable.domain.diagnosis import Thresholds
+from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.errors import InvalidParameter, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE
 from scalable.domain.properties import SERVER_PROPERTIES, Properties

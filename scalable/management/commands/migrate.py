@@ -14,9 +14,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 from psycopg.pq import TransactionStatus
 
+from scalable.db.backend.deadlines import limit_statements
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION
 from scalable.metadata import versions as version_metadata
-from scalable.metadata.engine.deadlines import limit_statements
 from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
 from scalable.services import clock_steps, versions
 from scalable.storage.postgres import disk

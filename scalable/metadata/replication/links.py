@@ -9,6 +9,7 @@ from django.db import transaction
 from django.db.models import Case, Count, Exists, F, FloatField, Max, OuterRef, Q, QuerySet, Sum, Value, When
 from django.db.models.functions import Cast, Now
 
+from scalable.db import prepared
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
 from scalable.domain.replication import STATES_BY_URGENCY, GapCause, LinkState, subscription_name
@@ -19,7 +20,6 @@ from scalable.metadata.leases import Lease
 from scalable.metadata.replication import rules
 from scalable.metadata.replication.rules import EffectiveRule, RuleKey
 from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription, Topic
-from scalable.utils import prepared
 
 # Links
 

@@ -9,6 +9,7 @@ import msgspec
 from django.db import transaction
 from django.db.models import F, Max, Q
 
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.replication import (
@@ -22,7 +23,6 @@ from scalable.domain.replication import (
 )
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds
 from scalable.models import OriginProgress, Subscription, SubscriptionReplication
-from scalable.utils import prepared
 
 MAX_STREAMS = 10_000
 """The origin streams kept per subscription. Dropping the least recently changed can only cause repeats."""

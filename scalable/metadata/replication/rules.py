@@ -4,9 +4,9 @@ from typing import NamedTuple
 
 from django.db.models import F, QuerySet
 
+from scalable.db import prepared
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.models import ReplicationRule
-from scalable.utils import prepared
 
 _EFFECTIVE = """
 SELECT DISTINCT ON (topic.id, rule.peer_id)

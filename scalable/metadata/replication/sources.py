@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from scalable.db import prepared
 from scalable.domain.names import SettingScope, TopicName
 from scalable.models import ReplicationSource
-from scalable.utils import prepared
 from scalable.wire.replication import Shipment, SourceState
 
 # The lock on the topic comes first in the lock order. It excludes only the topic's deletion.

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.standby import Activity
 from scalable.models import ReplicationSource
-from scalable.utils import prepared
 
 # The times and lags in the peers' reports are left out, because they change while nothing happens.
 _STATES = """

@@ -15,11 +15,11 @@ from scalable.domain.access import (
     implied,
     validate_role,
 )
-from scalable.domain.diagnosis import StatusFilter
+from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import AccessQuotaExceeded, InvalidParameter, NamespaceDeleting, TenantProtected
 from scalable.domain.names import NamespaceName, validate_part
 from scalable.metadata import access, namespaces, topics
-from scalable.metadata.diagnosis import filter_by_status
+from scalable.metadata.diagnosis.problems import filter_by_status
 from scalable.metadata.topics import Page, TopicFilter
 from scalable.services import audit, limits
 from scalable.services.access import authorization

@@ -17,8 +17,7 @@ from scalable.metadata import attached, autoscale, controller, load, operations,
 from scalable.metadata.autoscale import ConsumerCounts
 from scalable.metadata.clock import to_datetime
 from scalable.metadata.topics import TopicRecord
-from scalable.services.cluster import MAX_NODES
-from scalable.services.controller.sessions import list_nodes
+from scalable.services.controller.sessions import MAX_NODES, list_nodes
 from scalable.services.load import load_known, recent_loads
 from scalable.services.policies import MALFORMED_POLICY_ERRORS, resolve_auto_scale_policy
 from scalable.services.retention import find_settled

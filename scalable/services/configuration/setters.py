@@ -10,9 +10,10 @@ from scalable.domain.names import TopicName
 from scalable.domain.schemas import Strategy
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import namespaces, subscriptions, topics
-from scalable.services import policies, quotas, schemas, storage
+from scalable.services import policies, quotas, storage
 from scalable.services.access import grants
 from scalable.services.diagnosis import thresholds
+from scalable.services.schemas import registry
 from scalable.services.subscriptions import key_ranges
 from scalable.services.subscriptions import lifecycle as subscription_lifecycle
 from scalable.services.topics import lifecycle as topic_lifecycle
@@ -98,7 +99,7 @@ _SETTERS: Mapping[str, Callable[[Change, Subject], None]] = {
     "quota": lambda change, subject: quotas.set_quota(
         scope=change.scope, changes={change.setting.key: change.new}, subject=subject
     ),
-    "schema_strategy": lambda change, _: schemas.set_strategy(
+    "schema_strategy": lambda change, _: registry.set_strategy(
         scope=change.scope, strategy=Strategy(change.new or Strategy.UNDEFINED)
     ),
     "storage_backend": lambda change, _: storage.set_policy(scope=change.scope, backend=change.new),

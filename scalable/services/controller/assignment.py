@@ -20,6 +20,7 @@ from functools import cached_property
 from django.conf import settings
 from django.db import transaction
 
+from scalable.db.lookups import replayable
 from scalable.domain.errors import (
     GenerationSuperseded,
     PositionInvalid,
@@ -52,7 +53,6 @@ from scalable.services.controller.sessions import Leader, require_leader
 from scalable.services.subscriptions.cursors import validate_position
 from scalable.services.subscriptions.reconcile import change_assignment
 from scalable.storage.types import SegmentKey
-from scalable.utils.lookups import replayable
 
 # Assignments
 

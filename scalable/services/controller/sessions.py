@@ -23,6 +23,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.db.lookups import replayable
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     ConsumerBusy,
@@ -42,14 +43,15 @@ from scalable.domain.usage import NodeUsage
 from scalable.metadata import autoscale, controller, moves, subscriptions
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
+from scalable.metadata.reports.daily import add_gap
 from scalable.metadata.subscriptions import Registration, SubscriptionRecord
-from scalable.services import limits, reports
+from scalable.services import limits
 from scalable.services.subscriptions import key_ranges, pending, roles
 from scalable.services.subscriptions.cursors import Start
 from scalable.services.subscriptions.lifecycle import create_subscription, find_subscription
 from scalable.services.subscriptions.reconcile import reconcile_locked
-from scalable.utils.lookups import replayable
 
+MAX_NODES = 1_000
 DEAD_NODE_HEARTBEATS = 10
 """The number of timeout periods for which a dead node stays listed."""
 DEAD_NODES_LIMIT = 100
@@ -124,7 +126,7 @@ def _remove_crashed_nodes(heartbeats: Mapping[uuid.UUID, datetime]) -> None:
     """
     for node_id, heartbeat_at in heartbeats.items():
         at_ms = milliseconds(heartbeat_at)
-        reports.record_gap(from_ms=at_ms - CRASH_GAP_MS, to_ms=at_ms + CRASH_GAP_MS)
+        add_gap(from_ms=at_ms - CRASH_GAP_MS, to_ms=at_ms + CRASH_GAP_MS)
         controller.delete_node(node_id)
 
 

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 
-from scalable.domain.capacity import CLUSTER_KINDS, WARNING_DAYS
-from scalable.domain.capacity_views import describe_outlook
-from scalable.domain.diagnosis import OFF, Finding, Resource
-from scalable.metadata import capacity as capacity_metadata
-from scalable.metadata import diagnosis as facts
+from scalable.domain.diagnosis.problems import OFF, Finding, Resource
+from scalable.domain.reports.capacity import CLUSTER_KINDS, WARNING_DAYS
+from scalable.domain.reports.capacity_views import describe_outlook
 from scalable.metadata import limits as limit_metadata
-from scalable.services import capacity
+from scalable.metadata.diagnosis import problems as facts
+from scalable.metadata.reports import capacity as capacity_metadata
 from scalable.services.limits import list_storage_limits
+from scalable.services.reports import capacity
 
 MAX_PROBLEMS = 1_000
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from scalable.domain.certificates import describe_expiring, describe_unusable
-from scalable.domain.diagnosis import Finding
+from scalable.domain.diagnosis.problems import Finding
 from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS, describe_expiry
 from scalable.domain.replication import LinkState
 from scalable.metadata.replication import links, peers

@@ -10,12 +10,12 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain import diagnosis
 from scalable.domain.autoscale.decision import GuardCode, Proposal
 from scalable.domain.autoscale.nodes import propose_node_splits
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
 from scalable.domain.autoscale.snapshot import EvaluationContext, ratio
-from scalable.domain.diagnosis import OFF, Finding, Resource, Thresholds, reaches
+from scalable.domain.diagnosis import problems
+from scalable.domain.diagnosis.problems import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
 from scalable.domain.load import METRICS
 from scalable.domain.names import TopicName
@@ -26,11 +26,11 @@ from scalable.domain.segments import place_segments
 from scalable.domain.subscriptions.dead_letters import select_handlers
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import autoscale, load, losses, subscriptions
-from scalable.metadata import diagnosis as facts
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import topics as topic_metadata
 from scalable.metadata.dead_letters import find_sources
-from scalable.metadata.diagnosis import HotSegment
+from scalable.metadata.diagnosis import problems as facts
+from scalable.metadata.diagnosis.problems import HotSegment
 from scalable.services import quotas, retention
 from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.cluster import Component, Health
@@ -164,7 +164,7 @@ def _find_scaling_problems(now_ms: int, overloaded: Collection[int | None]) -> I
         split_thresholds |= dict.fromkeys(watched, tuple(policy.split_thresholds.values()))
 
     for incarnation, topic in facts.read_topics(violations_by_topic).items():
-        yield diagnosis.describe_invalid_policy(topic.resource, violations_by_topic[incarnation])
+        yield problems.describe_invalid_policy(topic.resource, violations_by_topic[incarnation])
 
     # A topic has one overload problem, and the later finding wins.
     yield from _find_node_overloads(policies, now_ms)
@@ -205,7 +205,7 @@ def _find_node_overloads(policies: Mapping[int, AutoScalePolicy], now_ms: int) -
             continue  # It may be idle, so do not advise adding another.
 
         if obstacle and snapshot.nodes[node_url].is_saturated:
-            yield diagnosis.describe_node_overload(
+            yield problems.describe_node_overload(
                 resource,
                 obstacle,
                 segment_id=segment_id,
@@ -220,7 +220,7 @@ def _find_node_obstacle(
 ) -> str | None:
     if proposal.action is None:
         code = proposal.guards[0].code.value
-        return code if code in diagnosis.NODE_OBSTACLES else None
+        return code if code in problems.NODE_OBSTACLES else None
     return _find_recent_obstacle(explanation) if policy.enabled else GuardCode.DISABLED.value
 
 
@@ -245,7 +245,7 @@ def _find_overloads(
         topic_limits = limits[incarnation]
         ratios = [ratio((rate,), (limit,)) for rate, limit in zip(rates, topic_limits, strict=True)]
         worst_index = ratios.index(max(ratios))
-        yield diagnosis.describe_overload(
+        yield problems.describe_overload(
             resource,
             obstacle,
             segment_id=hot.segment_id,
@@ -290,14 +290,14 @@ def _find_losses() -> Iterator[Finding]:
     ranges = losses.read_unacknowledged()
     peers = facts.read_peers(ranges)
     for incarnation, topic in facts.read_topics(ranges).items():
-        yield diagnosis.describe_loss(topic.resource, ranges[incarnation], peers=peers[incarnation])
+        yield problems.describe_loss(topic.resource, ranges[incarnation], peers=peers[incarnation])
 
 
 def _find_blocks() -> Iterator[Finding]:
     blocks = get_storage().find_blocks()
     for incarnation, (resource, thresholds) in facts.read_topics(blocks).items():
         if reaches(blocks[incarnation].waiting_ms / 1000, thresholds.blocked_seconds):
-            yield diagnosis.describe_block(resource, **blocks[incarnation]._asdict())
+            yield problems.describe_block(resource, **blocks[incarnation]._asdict())
 
 
 def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
@@ -328,7 +328,7 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
                 messages = min(messages, sum(count_offsets(backlog.offsets) for backlog in common))
 
         if reaches(messages, thresholds.dead_letters):
-            yield diagnosis.describe_dead_letters(
+            yield problems.describe_dead_letters(
                 resource,
                 messages,
                 source=sources.get(path),
@@ -361,12 +361,12 @@ def _find_full_topics() -> Iterator[Finding]:
         keeper = _find_largest_backlog(usage, replicated[incarnation])
 
         if thresholds.quota_percent != OFF and _is_dropping(quota, has_dropped, usage.largest_backlog_bytes):
-            yield diagnosis.describe_dropping(resource, keeper)
+            yield problems.describe_dropping(resource, keeper)
         elif thresholds.is_full(fullest.used_bytes, fullest.limit_bytes):
             if fullest.quota == "storage":
                 is_forever = incarnation in kept_forever and quota.action == "reject"
                 keeper = _find_history(usage, is_forever=is_forever) or keeper
-            yield diagnosis.describe_quota(resource, fullest, quota.action, keeper)
+            yield problems.describe_quota(resource, fullest, quota.action, keeper)
 
 
 def _find_largest_backlog(usage: TopicUsage, replicated: Collection[str]) -> QuotaKeeper:
@@ -418,10 +418,10 @@ def _find_full_scopes() -> Iterator[Finding]:
         thresholds, limit_bytes = limits[scope]
         if thresholds.is_full(sizes[scope], limit_bytes):
             quota_limit: QuotaLimit = "total_storage" if scope.namespace else "tenant_storage"
-            yield diagnosis.describe_quota(scope, QuotaUsage(quota_limit, sizes[scope], limit_bytes))
+            yield problems.describe_quota(scope, QuotaUsage(quota_limit, sizes[scope], limit_bytes))
 
     for tenant in quotas.find_tenants_off_disk():
-        yield diagnosis.describe_quota(Resource(tenant), QuotaUsage("disk", 1, 1))
+        yield problems.describe_quota(Resource(tenant), QuotaUsage("disk", 1, 1))
 
 
 def _measure_tenants(tenants: Collection[str]) -> Counter[Resource]:
@@ -452,10 +452,10 @@ def _find_split_limits() -> Iterator[Finding]:
     for resource, count in sealed_counts.items():
         with suppress(TopicNotFound):
             keeper = retention.find_keeper(resource.incarnation or 0, sealed_segments=count)
-            yield diagnosis.describe_sealed_segments(resource, count, keeper)
+            yield problems.describe_sealed_segments(resource, count, keeper)
 
     for scope, use in full_limits:
-        yield diagnosis.describe_split_limit(scope, use.name, int(100 * use.ratio))
+        yield problems.describe_split_limit(scope, use.name, int(100 * use.ratio))
 
 
 def _find_link_problems() -> Iterator[Finding]:
@@ -470,7 +470,7 @@ def _find_link_problems() -> Iterator[Finding]:
 
     for (resource, thresholds), link in links:
         is_blocked = resource.incarnation in blocked
-        if finding := diagnosis.describe_link(resource, link, thresholds, is_blocked=is_blocked):
+        if finding := problems.describe_link(resource, link, thresholds, is_blocked=is_blocked):
             yield finding
 
 
@@ -478,4 +478,4 @@ def _find_differing_settings() -> Iterator[Finding]:
     for status, differences in failover.find_differences():
         name = status.topic
         resource = Resource(name.tenant, name.namespace, name.name, status.incarnation)
-        yield diagnosis.describe_differences(resource, status.source, differences)
+        yield problems.describe_differences(resource, status.source, differences)

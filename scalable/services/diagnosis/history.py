@@ -7,16 +7,18 @@ from scalable.domain import changes
 from scalable.domain.access import Permission, Subject
 from scalable.domain.annotations import describe_layout_change
 from scalable.domain.changes import Change
-from scalable.domain.diagnosis import Problem, ProblemKind
+from scalable.domain.diagnosis.history import RECURRENCE_MS, RETENTION_MS, EndedProblem, join_recurrences
+from scalable.domain.diagnosis.problems import Problem, ProblemKind
 from scalable.domain.names import TopicName
-from scalable.domain.problem_history import RECURRENCE_MS, RETENTION_MS, EndedProblem, join_recurrences
 from scalable.domain.stats import TimeRange
-from scalable.metadata import access, audit, diagnosis, moves, operations, problem_history
+from scalable.metadata import access, audit, moves, operations
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.diagnosis import Audience
+from scalable.metadata.diagnosis import history
+from scalable.metadata.diagnosis import problems as diagnosis
+from scalable.metadata.diagnosis.history import HistoryFilter
+from scalable.metadata.diagnosis.problems import Audience
 from scalable.metadata.operations import OperationRecord
-from scalable.metadata.problem_history import HistoryFilter
 from scalable.services.access import authorization
 from scalable.services.diagnosis.reports import find_audience
 
@@ -29,12 +31,12 @@ def record_ends(problems: Collection[Problem], *, now_ms: int) -> None:
         return
 
     ended = [EndedProblem.at(problem, now_ms=now_ms) for problem in problems]
-    recent = problem_history.read_ended_between(now_ms - RECURRENCE_MS, now_ms)
-    problem_history.write(join_recurrences(ended, recent))
+    recent = history.read_ended_between(now_ms - RECURRENCE_MS, now_ms)
+    history.write(join_recurrences(ended, recent))
 
 
 def delete_expired() -> None:
-    problem_history.delete_old(before_ms=milliseconds(database_now()) - RETENTION_MS, keep=MAX_ENTRIES)
+    history.delete_old(before_ms=milliseconds(database_now()) - RETENTION_MS, keep=MAX_ENTRIES)
 
 
 def list_ended_problems(
@@ -49,7 +51,7 @@ def list_ended_problems(
 ) -> list[EndedProblem]:
     """Return the ended problems of the selected topics that the subject can see, and those of services."""
     from_ms, to_ms = window.resolve(milliseconds(database_now()))
-    return problem_history.list_ended(
+    return history.list_ended(
         find_audience(subject, selector),
         HistoryFilter(from_ms, to_ms, kind, subscription),
         with_services=authorization.has_permission(subject=subject, permission=Permission.METRICS),
@@ -67,7 +69,7 @@ def list_topic_periods(
     """
     audience = Audience(TopicSelector(name, None, "").select(None), scopes=(), with_cluster=False)
     current = diagnosis.list_problems(audience, kind=None, limit=limit, offset=0)
-    ended = problem_history.list_ended(
+    ended = history.list_ended(
         audience, HistoryFilter(from_ms, to_ms), with_services=False, limit=limit - len(current), offset=0
     )
     return [*(EndedProblem.at(problem, now_ms=now_ms) for problem in current), *ended]

@@ -7,7 +7,7 @@ from time import monotonic
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from scalable.domain.diagnosis import Finding, Problem, describe_lag
+from scalable.domain.diagnosis.problems import Finding, Problem, describe_lag
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import bucket_hash
@@ -25,9 +25,9 @@ from scalable.domain.subscriptions.lag import (
 )
 from scalable.domain.subscriptions.pending import MAX_HELD_MESSAGES, MAX_LOOK_AHEAD, PendingKey
 from scalable.domain.topics import Layout
-from scalable.metadata import diagnosis as facts
 from scalable.metadata import pending, presence, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.diagnosis import problems as facts
 from scalable.metadata.stats import SubscriptionSummary
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import blocked_keys

@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator
 
-from scalable.domain.diagnosis import (
+from scalable.domain.diagnosis.problems import (
     FORGOTTEN_PAUSE_MS,
     OFF,
     Finding,
     describe_expiring_pause,
     describe_forgotten_pause,
 )
-from scalable.metadata import diagnosis as facts
+from scalable.metadata.diagnosis import problems as facts
 
 TTL_WARNING_RATIO = 0.8
 """A TTL keeps the lag below itself, and an operator needs time to act."""

@@ -3,14 +3,14 @@
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-from scalable.domain import diagnosis
-from scalable.domain.diagnosis import Finding
+from scalable.domain.diagnosis import problems
+from scalable.domain.diagnosis.problems import Finding
 from scalable.domain.errors import InvalidName
 from scalable.domain.names import TopicName
 from scalable.domain.stats import LAGGING_MS
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX, default_topic
 from scalable.domain.subscriptions.standby import Sharing
-from scalable.metadata.diagnosis import ReplicatedSubscription
+from scalable.metadata.diagnosis.problems import ReplicatedSubscription
 
 
 def find_subscription_problems(subscriptions: Iterable[ReplicatedSubscription]) -> Iterator[Finding]:
@@ -20,11 +20,11 @@ def find_subscription_problems(subscriptions: Iterable[ReplicatedSubscription]) 
         is_stranded = excess_ms >= LAGGING_MS and thresholds.is_lagging(excess_ms)
 
         if sharing.conflict:
-            yield diagnosis.describe_conflict(resource, name, sharing)
+            yield problems.describe_conflict(resource, name, sharing)
         elif sharing.has_consumers and sharing.consuming_peers:
-            yield diagnosis.describe_double_consumption(resource, name, sharing)
+            yield problems.describe_double_consumption(resource, name, sharing)
         elif is_stranded and not name.startswith(REDRIVE_PREFIX):
-            yield diagnosis.describe_stranded(resource, name, sharing)
+            yield problems.describe_stranded(resource, name, sharing)
 
 
 def find_standby_dead_letters(subscriptions: Iterable[ReplicatedSubscription]) -> dict[str, Sharing]:

@@ -8,11 +8,11 @@ from typing import Literal, NamedTuple
 from django.conf import settings
 
 from scalable.domain.access import Permission, Subject
-from scalable.domain.diagnosis import Problem, ProblemKind, Severity
+from scalable.domain.diagnosis.problems import Problem, ProblemKind, Severity
 from scalable.domain.subscriptions.lag import PREDICTABLE_CAUSES
-from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata.access import TopicSelector
-from scalable.metadata.diagnosis import Audience
+from scalable.metadata.diagnosis import problems as problem_metadata
+from scalable.metadata.diagnosis.problems import Audience
 from scalable.services import cluster
 from scalable.services.access import authorization
 from scalable.services.cluster import Health

@@ -5,11 +5,11 @@ from dataclasses import replace
 
 from django.db import transaction
 
-from scalable.domain.diagnosis import KINDS, Finding, Problem, ProblemKind
-from scalable.domain.problem_history import has_changed
-from scalable.metadata import diagnosis as problem_metadata
+from scalable.domain.diagnosis.history import has_changed
+from scalable.domain.diagnosis.problems import KINDS, Finding, Problem, ProblemKind
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.diagnosis import Stored
+from scalable.metadata.diagnosis import problems as problem_metadata
+from scalable.metadata.diagnosis.problems import Stored
 from scalable.services import cluster, versions
 from scalable.services.diagnosis import history, silences, upgrade
 from scalable.services.diagnosis.capacity import find_capacity_problems

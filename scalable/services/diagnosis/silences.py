@@ -10,13 +10,13 @@ from typing import Any
 from django.db import transaction
 
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.diagnosis import CLUSTER_ONLY_KINDS, Problem, ProblemKind
+from scalable.domain.diagnosis.problems import CLUSTER_ONLY_KINDS, Problem, ProblemKind
+from scalable.domain.diagnosis.silences import MAX_PER_RESOURCE, Matcher, Silence, Silences, format_resource
 from scalable.domain.errors import InvalidParameter, SilenceNotFound, TooManySilences
 from scalable.domain.names import TOPIC_SCHEME, validate_part
-from scalable.domain.silences import MAX_PER_RESOURCE, Matcher, Silence, Silences, format_resource
-from scalable.metadata import diagnosis as problem_metadata
-from scalable.metadata import silences as silence_metadata
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.diagnosis import problems as problem_metadata
+from scalable.metadata.diagnosis import silences as silence_metadata
 from scalable.services import audit
 from scalable.services.access import authorization
 

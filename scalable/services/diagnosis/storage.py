@@ -4,14 +4,14 @@ from collections.abc import Iterator
 
 from django.conf import settings
 
-from scalable.domain.diagnosis import Finding
+from scalable.domain.diagnosis.problems import Finding
 from scalable.domain.storage import (
     describe_inline_batches,
     describe_lost_payloads,
     is_mostly_inline,
 )
-from scalable.metadata import diagnosis as facts
 from scalable.metadata import quotas
+from scalable.metadata.diagnosis import problems as facts
 from scalable.storage.pulsar import catalog, losses
 
 SAMPLED_BATCHES = 100_000

@@ -6,7 +6,7 @@ from django.db import transaction
 
 from scalable.domain.configuration.settings import SETTINGS
 from scalable.domain.configuration.values import Quantity
-from scalable.domain.diagnosis import Thresholds
+from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import SettingScope
 from scalable.metadata import overrides

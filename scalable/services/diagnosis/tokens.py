@@ -1,6 +1,6 @@
 """Find the service tokens whose expiry stops an application, or soon will."""
 
-from scalable.domain.diagnosis import Finding
+from scalable.domain.diagnosis.problems import Finding
 from scalable.domain.tokens import IN_USE_MS, judge_expiry
 from scalable.metadata import access
 from scalable.metadata.clock import to_datetime

@@ -5,10 +5,10 @@ Delete this module when 0.5 is no longer compatible. See docs/design/upgrades.md
 
 from dataclasses import replace
 
-from scalable.domain.diagnosis import OUTLOOK_SUBJECT, Finding, Problem, ProblemKind
+from scalable.domain.diagnosis.problems import OUTLOOK_SUBJECT, Finding, Problem, ProblemKind
 from scalable.domain.storage import INLINE_SUBJECT
-from scalable.metadata import diagnosis as problem_metadata
-from scalable.metadata.diagnosis import Stored
+from scalable.metadata.diagnosis import problems as problem_metadata
+from scalable.metadata.diagnosis.problems import Stored
 from scalable.services import versions
 
 NEW_KINDS: tuple[ProblemKind, ...] = ("capacity", "storage")

@@ -14,8 +14,8 @@ import google.protobuf.descriptor_pb2  # noqa: F401
 from cachetools import LRUCache, cached
 from msgspec.structs import replace
 
-import scalable.wire.avro.decoding
-import scalable.wire.protobuf  # noqa: F401
+import scalable.wire.schemas.avro.decoding
+import scalable.wire.schemas.protobuf  # noqa: F401
 from scalable.domain.errors import ValueUndecodable, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion
@@ -23,7 +23,7 @@ from scalable.domain.subscriptions import dead_letters
 from scalable.utils.limited_process import LimitExceeded, run_within
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES, BatchAttributes
-from scalable.wire.schemas import build_edit_check, build_encoder, build_formatter
+from scalable.wire.schemas.values import build_edit_check, build_encoder, build_formatter
 
 MAX_CHECKED_BYTES = 64 * 1024
 """A check of a larger Avro value would use up its time. Only the limits of the process contain it."""

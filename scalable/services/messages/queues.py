@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from scalable import events
+from scalable.db.prepared import AsyncExecute
 from scalable.domain.errors import (
     ScalableError,
     SegmentNotFound,
@@ -28,7 +29,6 @@ from scalable.storage.types import (
     Ranges,
     SegmentKey,
 )
-from scalable.utils.prepared import AsyncExecute
 
 NO_SEGMENT = -1
 MAX_SEGMENTS = 128

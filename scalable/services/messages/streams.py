@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from scalable.db.lookups import replayable
 from scalable.domain.errors import (
     GenerationSuperseded,
     ScalableError,
@@ -40,7 +41,6 @@ from scalable.storage.types import (
     StoredBatch,
     TransactionRef,
 )
-from scalable.utils.lookups import replayable
 from scalable.wire import rest
 from scalable.wire.frames import Ack
 from scalable.wire.records.header import NO_SEQUENCE

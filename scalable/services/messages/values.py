@@ -22,7 +22,6 @@ from scalable.domain.schemas import PRUNED, Schema, SchemaVersion
 from scalable.domain.subscriptions import dead_letters
 from scalable.metadata.schemas import find_version_at
 from scalable.metadata.subscriptions import get_incarnation
-from scalable.services import schemas
 from scalable.services.access import authorization
 from scalable.services.messages.decoder import (
     GZIP_MAGIC,
@@ -38,6 +37,7 @@ from scalable.services.messages.decoder import (
     schema_key,
 )
 from scalable.services.messages.publish import NewMessage
+from scalable.services.schemas import registry
 from scalable.storage.pulsar import payloads
 from scalable.storage.pulsar.catalog import release_connection
 from scalable.storage.registry import get_storage
@@ -63,7 +63,7 @@ class WriterSchemas:
         self._subject = subject
         self._origin = origin
         self.read = lru_cache(MAX_CACHED_SCHEMAS)(self._read)
-        self._get_schema = lru_cache(MAX_CACHED_SCHEMAS)(schemas.get_schema)
+        self._get_schema = lru_cache(MAX_CACHED_SCHEMAS)(registry.get_schema)
         self._read_batch = lru_cache(1)(_read_checksums)
         self._find_origin = lru_cache(MAX_CACHED_SCHEMAS)(self._authorize)
         self._numbers: dict[tuple[TopicName, int, TopicName], int | None] = {}
@@ -90,7 +90,7 @@ class WriterSchemas:
                 schema = self._get_schema(topic=topic, version=version).schema
                 if topic != target or schema == PRUNED:  # The target refuses a number that it has pruned.
                     role = self._subject.role if self._subject else SYSTEM_ROLE
-                    self._numbers[cache_key] = schemas.register_deleted_schema(
+                    self._numbers[cache_key] = registry.register_deleted_schema(
                         topic=target, schema=schema, role=role
                     )
         return self._numbers[cache_key]
@@ -190,7 +190,7 @@ class Encoder(ExitStack):
     def _find(self, version: int | None) -> SchemaVersion | None:
         """Return the latest version if there is one, or the given one. Raises SchemaNotFound."""
         try:
-            return schemas.get_schema(topic=self._name, version=version)
+            return registry.get_schema(topic=self._name, version=version)
         except SchemaNotFound:
             if version is None:
                 return None

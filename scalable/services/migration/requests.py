@@ -42,8 +42,9 @@ from scalable.metadata.namespaces import NamespaceRecord
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig
 from scalable.pulsar.source import SUBSCRIPTION_PREFIX, Partition, SourceTopic
-from scalable.services import audit, limits, schemas
+from scalable.services import audit, limits
 from scalable.services.migration import warnings
+from scalable.services.schemas import registry
 from scalable.services.topics.lifecycle import check_dead_letter_names
 
 # Requests
@@ -266,7 +267,7 @@ def check_schemas(name: TopicName, details: MigrationDetails, source: SourceTopi
     """Raise SourceNotMigratable unless the new topic can store all schemas. Warn of invalid ones."""
     try:
         versions = source.read_schemas(min_versions=details.schema_versions)
-        schemas.check_import(topic=name, versions=[version.schema for version in versions])
+        registry.check_import(topic=name, versions=[version.schema for version in versions])
     except (SchemaInvalid, SchemaLimitExceeded) as error:
         problem = f"its schemas cannot be stored. {error}".rstrip(".")
         remedy = "Copy this topic with a consumer and a producer."

@@ -39,7 +39,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.migration import MigrationRecord
 from scalable.pulsar.source import EARLIEST, Partition, SourceCursor, SourceTopic
 from scalable.pulsar.source_reader import PAGE_BYTES, Page, PartitionReader
-from scalable.services import audit, quotas, schemas
+from scalable.services import audit, quotas
 from scalable.services.access import authorization
 from scalable.services.messages import appends
 from scalable.services.migration import warnings
@@ -50,6 +50,7 @@ from scalable.services.migration.requests import (
     require_no_clients,
     review,
 )
+from scalable.services.schemas import registry
 from scalable.services.storage import resolve_policy
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import delete_stores, insert_topic
@@ -370,9 +371,9 @@ def complete(
             actor=details.actor,
         )
 
-        schemas.import_schemas(incarnation=migration.incarnation, versions=versions)
-        if details.schema_strategy is not schemas.get_strategy(scope=migration.topic):
-            schemas.set_strategy(scope=migration.topic, strategy=details.schema_strategy)
+        registry.import_schemas(incarnation=migration.incarnation, versions=versions)
+        if details.schema_strategy is not registry.get_strategy(scope=migration.topic):
+            registry.set_strategy(scope=migration.topic, strategy=details.schema_strategy)
 
         for name, mode in details.subscriptions.items():
             kind = SubscriptionType.QUEUE if mode == "QUEUE" else SubscriptionType.STREAM

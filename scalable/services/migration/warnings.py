@@ -14,7 +14,7 @@ from scalable.metadata.migration import MigrationDetails
 from scalable.pulsar.source import Partition, Policies
 from scalable.pulsar.source_reader import Page
 from scalable.services.policies import get_setting
-from scalable.services.schemas import find_problem
+from scalable.services.schemas.registry import find_problem
 
 
 def list_warnings(details: MigrationDetails) -> list[MigrationWarning]:

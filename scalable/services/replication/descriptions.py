@@ -19,7 +19,8 @@ from scalable.metadata import overrides, topics
 from scalable.metadata.replication import failover as facts
 from scalable.metadata.replication import links, sources
 from scalable.metadata.replication.links import LinkLease
-from scalable.services import policies, quotas, schemas
+from scalable.services import policies, quotas
+from scalable.services.schemas import registry
 from scalable.storage.registry import get_storage
 
 
@@ -80,5 +81,5 @@ def adopt_settings(name: TopicName, original: TopicSettings, *, role: str) -> No
 
     strategy = overrides.read(name, "schema_strategy")
     is_strategy_unset = not (strategy.topic or strategy.namespace)
-    if is_strategy_unset and original.schema_strategy != schemas.get_strategy(scope=name):
-        schemas.set_strategy(scope=name, strategy=original.schema_strategy)
+    if is_strategy_unset and original.schema_strategy != registry.get_strategy(scope=name):
+        registry.set_strategy(scope=name, strategy=original.schema_strategy)

@@ -44,7 +44,7 @@ from scalable.services.decoding import Scan, is_encrypted_batch
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.replication.descriptions import adopt_settings
-from scalable.services.schemas import register_replicated_schema
+from scalable.services.schemas.registry import register_replicated_schema
 from scalable.services.topics.lifecycle import create_topic
 from scalable.services.versions import find_oldest_version
 from scalable.storage.types import AppendRequest, NewBatch

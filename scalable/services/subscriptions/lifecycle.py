@@ -22,6 +22,7 @@ from sys import maxsize
 from django.db import transaction
 
 from scalable import events
+from scalable.db.lookups import replayable
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     GenerationSuperseded,
@@ -60,7 +61,6 @@ from scalable.services.subscriptions.cursors import (
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
-from scalable.utils.lookups import replayable
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Subscriptions

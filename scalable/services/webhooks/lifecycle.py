@@ -10,7 +10,7 @@ import httpx
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.diagnosis import CLUSTER_ONLY_KINDS, ProblemKind
+from scalable.domain.diagnosis.problems import CLUSTER_ONLY_KINDS, ProblemKind
 from scalable.domain.errors import InvalidName, InvalidParameter, WebhookConflict
 from scalable.domain.names import TOPIC_SCHEME, validate_part
 from scalable.domain.webhooks import NAME_PATTERN, SECRET_PREFIX

@@ -17,6 +17,7 @@ import msgspec
 from django.db import Error, connection
 from msgspec.structs import replace
 
+from scalable.db import prepared
 from scalable.domain.errors import (
     BatchInvalid,
     BatchPartlyDuplicate,
@@ -45,7 +46,6 @@ from scalable.storage.types import (
     SequenceUse,
     TransactionRef,
 )
-from scalable.utils import prepared
 from scalable.wire.records.deduplication import SequenceRange, flatten
 from scalable.wire.records.header import NO_SEQUENCE, BatchHeader
 from scalable.wire.records.validation import validate_batch

@@ -9,11 +9,11 @@ from collections.abc import Collection
 
 import msgspec
 
+from scalable.db import prepared
+from scalable.db.prepared import Row
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, SubscriptionNotFound
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes
 from scalable.storage.types import MAX_ACKNOWLEDGED_RANGES, CursorState, Ranges, SegmentKey, Spare
-from scalable.utils import prepared
-from scalable.utils.prepared import Row
 
 CURSORS = """
 SELECT * FROM segment_cursors(

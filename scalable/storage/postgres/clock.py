@@ -5,7 +5,7 @@ A *pending range* is unacknowledged messages of a cursor, with the time at which
 
 from datetime import timedelta
 
-from scalable.utils import prepared
+from scalable.db import prepared
 
 # This takes no lock, so a queue that only has delayed messages is not held up.
 _LIST_CURSORS = """

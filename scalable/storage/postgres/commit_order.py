@@ -11,11 +11,11 @@ A `segment_id` of None means all segments of the topic, which must have commit t
 
 from collections.abc import Collection, Mapping, Sequence
 
+from scalable.db import prepared
 from scalable.domain.commit_order import CommitOrderLog, LogWindow
 from scalable.domain.entries import EntryId
 from scalable.storage.postgres.base import PostgresBase, to_json
 from scalable.storage.types import CommitOrderBatch, CommitOrderPage, EntryLocation, StoredBatch
-from scalable.utils import prepared
 
 MAX_TIMESTAMP_US = 2**53 - 2
 """A time in the year 2255. PostgreSQL multiplies an interval by a float, which is exact up to here."""

@@ -15,6 +15,7 @@ why. See docs/design/ordered-delivery.md and docs/design/storage.md.
 from collections.abc import Iterable, Mapping, Sequence
 from sys import maxsize
 
+from scalable.db import prepared
 from scalable.domain.errors import (
     CursorReset,
     GenerationSuperseded,
@@ -39,7 +40,6 @@ from scalable.storage.types import (
     Ranges,
     SegmentKey,
 )
-from scalable.utils import prepared
 
 MAX_GROUPED_RANGES = 8_192
 """The most unacknowledged ranges that a group of acknowledgements may have to add or remove."""

@@ -11,6 +11,7 @@ See docs/design/storage.md.
 from collections.abc import Mapping, Sequence
 from sys import maxsize
 
+from scalable.db import prepared
 from scalable.storage.postgres import disk
 from scalable.storage.postgres.base import multirange, raise_for_error, range_parameters, spare_parameters
 from scalable.storage.postgres.stats import StorageStats
@@ -23,7 +24,6 @@ from scalable.storage.types import (
     Spare,
     Trimmed,
 )
-from scalable.utils import prepared
 
 CREATE = """
 SELECT segment_create(

@@ -14,6 +14,8 @@ See docs/design/storage.md.
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
+from scalable.db import prepared
+from scalable.db.prepared import Row
 from scalable.domain.errors import PulsarUnavailable, SegmentStoreMissing, StoredBatchLost
 from scalable.storage.postgres.base import (
     PostgresBase,
@@ -34,8 +36,6 @@ from scalable.storage.types import (
     SegmentKey,
     StoredBatch,
 )
-from scalable.utils import prepared
-from scalable.utils.prepared import Row
 
 READ = """
 SELECT payload, at_offset, end_offset, terminated, start_offset, stable_offset, origin, location, stamp,

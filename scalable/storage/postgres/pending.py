@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from sys import maxsize
 
+from scalable.db import prepared
 from scalable.domain.errors import PositionInvalid
 from scalable.domain.ranges import merge_ranges
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
@@ -30,7 +31,6 @@ from scalable.storage.types import (
     ReservationRequest,
     SegmentKey,
 )
-from scalable.utils import prepared
 
 _SET_ASIDE = "SELECT * FROM segment_set_aside(%s::bigint, %s::text, %s::jsonb, %s::integer)"
 _LIST = "SELECT * FROM segment_list_set_aside(%s::bigint, %s::text, %s::jsonb)"

@@ -1,7 +1,7 @@
 """The versions of logs, queues and subscriptions, in the order of their ids. A missing one has None."""
 
+from scalable.db import prepared
 from scalable.storage.types import LogBounds
-from scalable.utils import prepared
 
 _LOGS = "SELECT * FROM segment_poll_logs(%s::bigint[], %s::bigint[])"
 _QUEUES = "SELECT * FROM segment_poll_queues(%s::bigint[], %s::bigint[])"

@@ -11,6 +11,8 @@ See docs/design/queues.md.
 
 from collections.abc import Mapping, Sequence
 
+from scalable.db import prepared
+from scalable.db.prepared import AsyncExecute, Row
 from scalable.storage.postgres.base import PostgresBase, key_parameters, multirange, range_parameters, to_json
 from scalable.storage.types import (
     MAX_BATCHES_AHEAD,
@@ -26,8 +28,6 @@ from scalable.storage.types import (
     Ranges,
     SegmentKey,
 )
-from scalable.utils import prepared
-from scalable.utils.prepared import AsyncExecute, Row
 
 CLAIM = """
 SELECT r.ordinality - 1, claimed.* FROM ROWS FROM (jsonb_to_recordset(%(requests)s::jsonb) AS (

@@ -11,6 +11,7 @@ See docs/design/replication.md and docs/design/replicated-subscriptions.md.
 
 from collections.abc import Collection, Mapping, Sequence
 
+from scalable.db import prepared
 from scalable.storage.postgres.base import PostgresBase, multirange, range_parameters
 from scalable.storage.types import (
     MAX_UNACKNOWLEDGED_RANGES,
@@ -21,7 +22,6 @@ from scalable.storage.types import (
     Ranges,
     Span,
 )
-from scalable.utils import prepared
 
 _LIST_OLDEST = """
 SELECT segment, until_offset FROM segment_list_oldest(

@@ -12,6 +12,8 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TypeVar
 
+from scalable.db import lookups, prepared
+from scalable.db.prepared import Query
 from scalable.domain.errors import SegmentStoreMissing
 from scalable.storage.postgres.base import PostgresBase, run_on_logs, to_json
 from scalable.storage.types import (
@@ -26,8 +28,6 @@ from scalable.storage.types import (
     SegmentLag,
     SegmentStats,
 )
-from scalable.utils import lookups, prepared
-from scalable.utils.prepared import Query
 
 _Row = TypeVar("_Row")
 

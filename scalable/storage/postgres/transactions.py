@@ -14,6 +14,8 @@ from uuid import UUID
 
 import msgspec
 
+from scalable.db import lookups, prepared
+from scalable.db.prepared import Row
 from scalable.domain.access import Scope, Subject
 from scalable.domain.errors import ScalableError, TransactionUnknown
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -35,8 +37,6 @@ from scalable.storage.types import (
     TransactionRecord,
     TransactionStats,
 )
-from scalable.utils import lookups, prepared
-from scalable.utils.prepared import Row
 
 # Name the columns, because a later version can add some while this one runs.
 _COLUMNS = ", ".join(TransactionRecord._fields)

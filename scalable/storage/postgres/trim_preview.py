@@ -4,10 +4,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from scalable.db import prepared
 from scalable.domain.ranges import Range, Ranges, merge_ranges
 from scalable.storage.postgres.base import key_parameters, spare_parameters, to_json
 from scalable.storage.types import SegmentKey, Spare
-from scalable.utils import prepared
 
 EXAMINED_BATCHES = 5_000
 SAMPLES = 200

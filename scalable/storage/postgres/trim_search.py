@@ -12,11 +12,11 @@ from typing import Literal
 
 import msgspec
 
+from scalable.db import prepared
+from scalable.db.prepared import Row
 from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges
 from scalable.storage.postgres.base import range_parameters, spare_parameters, to_json
 from scalable.storage.types import MAX_TRIM_BYTES, Spare
-from scalable.utils import prepared
-from scalable.utils.prepared import Row
 
 MAX_SKIPPED_BATCHES = 10_000
 REVISITED_BATCHES = 2_000

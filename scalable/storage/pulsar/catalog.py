@@ -6,10 +6,10 @@ from typing import Any, NamedTuple
 
 from django.db import connection
 
+from scalable.db import prepared
 from scalable.domain.storage import WriteRates
 from scalable.storage.pulsar.ledgers import Position
 from scalable.storage.types import MAX_TRIM_BYTES, EntryLocation, SegmentKey
-from scalable.utils import prepared
 
 FLOORS_PER_WINDOW = 24
 """How often a topic's floor may rise within one backup window."""

@@ -7,8 +7,8 @@ neither an append nor a trim that happens in between looks like a loss.
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from scalable.db import prepared
 from scalable.storage.pulsar.ledgers import Gap, Position
-from scalable.utils import prepared
 
 _REFERENCED_END = """
 SELECT b.ledger_id, b.entry_id + 1

@@ -2,7 +2,7 @@
 
 from typing import TypedDict
 
-from scalable.domain.capacity import Activity, ResourceKind, Verdict
+from scalable.domain.reports.capacity import Activity, ResourceKind, Verdict
 from scalable.wire.rest.common import Page
 
 

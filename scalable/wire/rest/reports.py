@@ -2,7 +2,7 @@
 
 from typing import Any, TypedDict
 
-from scalable.domain.advice import Cause, Reason
+from scalable.domain.reports.advice import Cause, Reason
 from scalable.wire.rest.common import Page
 
 

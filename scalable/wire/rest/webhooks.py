@@ -2,7 +2,7 @@
 
 from typing import TypedDict
 
-from scalable.domain.diagnosis import ProblemKind
+from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.webhooks import DeliveryState, EventType, Format
 from scalable.wire.rest.common import Page
 from scalable.wire.rest.diagnosis import Problem

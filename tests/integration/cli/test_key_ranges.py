@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from scalable.client import Admin, AsyncStreamConsumer, Message, QueueConsumer, Reject, StreamConsumer, Worker
+from scalable.db import prepared
 from scalable.models import TopicStats
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats
-from scalable.utils import prepared
 from tests.support.cli import Command
 from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until

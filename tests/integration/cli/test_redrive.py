@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import pytest
 
 from scalable.client import Admin, QueueConsumer
+from scalable.db.prepared import execute
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema, SchemaType
@@ -24,10 +25,9 @@ from scalable.services.messages import failure_reasons
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.messages.redrive import redrive
-from scalable.services.schemas import register_schema
+from scalable.services.schemas.registry import register_schema
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.topics.lifecycle import create_topic
-from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import BatchAttributes
 from tests.support.cli import Command

@@ -7,8 +7,8 @@ from uuid import uuid4
 import pytest
 from django.db import transaction
 
-from scalable.domain.capacity import Usage
 from scalable.domain.jobs import JobKind, JobState
+from scalable.domain.reports.capacity import Usage
 from scalable.models import Node
 from scalable.services import jobs
 from scalable.services.controller import sessions

@@ -11,13 +11,13 @@ import pulsar
 import pytest
 
 from scalable.client import Admin, AsyncQueueConsumer
+from scalable.db import prepared
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.names import SegmentName, TopicName
 from scalable.pulsar.protocol import commands
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from scalable.wire.frames import MAX_ATTACHED
 from tests.support import classic
 from tests.support.growth import (

@@ -15,9 +15,10 @@ from scalable.client.reading.topics import ExtentsPoller, ReadOptions, SourceTop
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.checkpoint import SegmentExtent
 from scalable.domain.topics import Layout
-from scalable.services import retention, schemas, transactions
+from scalable.services import retention, transactions
 from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.schemas import registry
 from scalable.services.topics import watch
 from scalable.wire.records.batch import Record
 from tests.support.growth import IN_ANY_PROCESS, assert_flat, make_old_topic, make_young_and_old
@@ -129,7 +130,7 @@ def test_v5_lookup_and_schema_check_of_a_segment_do_not_load_the_history() -> No
     def look_up(old: OldTopic) -> None:
         placement = watch.place_active_segments(incarnation=old.topic.incarnation)
         assert placement == {each.segment_id: settings.SCALABLE_NODE_URL for each in old.topic.layout.active}
-        schemas.admit_consumer(
+        registry.admit_consumer(
             topic=old.name, schema=Schema(SchemaType.STRING), role="app", may_register=True
         )
 

@@ -16,8 +16,9 @@ from scalable.domain.topics import Layout
 from scalable.metadata import stats_schedule, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Topic, TopicStats
-from scalable.services import quotas, retention, usage_history
+from scalable.services import quotas, retention
 from scalable.services.messages.publish import NewMessage, publish
+from scalable.services.reports import usage_history
 from scalable.services.stats import collector, metrics
 from scalable.services.stats.subscriptions import read_progress, subscription_stats
 from scalable.services.subscriptions.lifecycle import create_subscription

@@ -5,8 +5,8 @@ import os
 import pytest
 from django.db import connection
 
+from scalable.db.prepared import execute
 from scalable.storage.registry import SegmentStorage
-from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.storage import append_batches, batch, new_store, sequences
 from tests.support.topology import make_topic

@@ -13,7 +13,7 @@ import pytest
 from scalable.client import Admin
 from scalable.domain.migration import parse_source
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.services import schemas
+from scalable.services.schemas import registry
 from tests.support.classic import connect, create_keys, numbers, receive
 from tests.support.migration import TARGET, Source, migrate
 from tests.support.processes import LiveNode
@@ -82,10 +82,12 @@ def test_schemas_keep_their_numbers_and_strategy(source: Source) -> None:
         source.admin.request("POST", path, json={"type": "AVRO", "schema": define(field), "properties": {}})
     before = {each["version"]: each["data"] for each in source.admin.get(f"{path}s")["getSchemaResponses"]}
     migrate(source)
-    after = {each.version: each.schema.data.decode() for each in schemas.list_schemas(topic=TARGET, limit=10)}
+    after = {
+        each.version: each.schema.data.decode() for each in registry.list_schemas(topic=TARGET, limit=10)
+    }
     assert after == before
     added = Schema(SchemaType.AVRO, define("euros").encode())
-    assert schemas.register_schema(topic=TARGET, schema=added, role="a") == max(before) + 1
+    assert registry.register_schema(topic=TARGET, schema=added, role="a") == max(before) + 1
 
 
 @pytest.mark.usefixtures("live_node")
@@ -95,7 +97,7 @@ def test_invalid_schema_is_migrated_but_withheld(source: Source) -> None:
     source.admin.request("POST", f"schemas/{parse_source(source.name).path}/schema", json=body)
     source.send(range(1))
     migrate(source, "unsupported")
-    assert "not JSON" in str(schemas.get_schema(topic=TARGET, version=0).schema.problem)
+    assert "not JSON" in str(registry.get_schema(topic=TARGET, version=0).schema.problem)
 
 
 def test_seek_by_time_finds_the_same_messages(source: Source, client: Any, live_node: LiveNode) -> None:

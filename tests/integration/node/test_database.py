@@ -8,8 +8,8 @@ import psycopg
 import pytest
 from django.db import IntegrityError, OperationalError, connection, connections
 
+from scalable.db.backend.deadlines import WatchedConnection
 from scalable.domain.errors import Unavailable
-from scalable.metadata.engine.deadlines import WatchedConnection
 from scalable.metadata.timelines import current_timeline
 from scalable.node.database import LoopConnection
 from tests.support.client.proxy import TcpProxy

@@ -10,6 +10,7 @@ import pytest
 from django.db import DataError, connection
 from django.test.utils import CaptureQueriesContext
 
+from scalable.db.lookups import Returned, run_group
 from scalable.domain.access import Subject
 from scalable.domain.errors import SessionSuperseded, SubscriptionForbidden, TopicNotFound
 from scalable.node.coalescing import GroupedCalls
@@ -18,7 +19,6 @@ from scalable.services.controller import assignment, sessions
 from scalable.services.controller.sessions import ConsumerSession, Leadership
 from scalable.services.messages import streams
 from scalable.services.subscriptions import lifecycle
-from scalable.utils.lookups import Returned, run_group
 from tests.support.services.consumer_group import URL, Group, new_node
 from tests.support.topology import make_topic, topic_name
 

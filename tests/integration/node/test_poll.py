@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from pytest_django.fixtures import Settings
 
+from scalable.db import prepared
 from scalable.domain.errors import SubscriptionNotFound, TopicDeleted
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.node import notifier as keys
@@ -24,7 +25,6 @@ from scalable.services.subscriptions.seek import seek
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from scalable.wire.frames import Delivery, Detached, EndOfSegment, SegmentDone, SegmentReopened, Welcome
 from scalable.wire.records.batch import Record
 from tests.support.consumer_kinds import KINDS, LAST, consume

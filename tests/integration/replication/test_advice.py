@@ -14,7 +14,7 @@ import pytest
 from django.db import connection
 
 from scalable import replicator
-from scalable.domain import diagnosis
+from scalable.domain.diagnosis import problems as diagnosis
 from scalable.domain.subscriptions import blocked_keys
 from scalable.domain.timelines import LostRange
 from scalable.metadata import losses, operations

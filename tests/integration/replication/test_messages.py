@@ -24,7 +24,7 @@ from scalable.services.access.authorization import mint_token
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.services.replication import inbound, outbound, rules
 from scalable.services.replication.inbound import BatchRouter
-from scalable.services.schemas import get_schema, register_schema
+from scalable.services.schemas.registry import get_schema, register_schema
 from scalable.services.segments import skip_corrupt_batch
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from django.db.models import F
 
+from scalable.db import prepared
 from scalable.domain.access import Subject
 from scalable.domain.errors import Unauthenticated
 from scalable.domain.operations import OperationKind
@@ -27,7 +28,6 @@ from scalable.services.diagnosis.reports import get_cluster_diagnosis
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from tests.support.clock import set_clock_back
 from tests.support.services.aged_topics import subscribe
 from tests.support.services.autoscale import mark_due

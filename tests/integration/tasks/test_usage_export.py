@@ -24,8 +24,8 @@ from scalable.models import (
     Topic,
     UsageStep,
 )
-from scalable.services import usage_history
 from scalable.services.controller.sessions import heartbeat_node
+from scalable.services.reports import usage_history
 from scalable.services.stats.collector import measure, record_traffic
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.postgres import disk

@@ -26,7 +26,7 @@ from scalable.domain.subscriptions.dead_letters import ORIGIN_PROPERTIES
 from scalable.outbox.models import Message, Topic
 from scalable.services.messages.browse import Filters, browse
 from scalable.services.messages.publish import NewMessage, publish
-from scalable.services.schemas import get_schema, register_schema
+from scalable.services.schemas.registry import get_schema, register_schema
 from scalable.spark import ScalableTopicSource
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import BatchAttributes

@@ -11,7 +11,7 @@ from google.protobuf.type_pb2 import Field
 
 from scalable.client import Admin, Producer
 from scalable.domain.errors import Forbidden, ValueUnencodable
-from scalable.wire.schemas import describe_protobuf
+from scalable.wire.schemas.values import describe_protobuf
 from tests.support.cli import Command
 from tests.support.processes import token
 from tests.support.rest.client import NAMESPACE, Rest

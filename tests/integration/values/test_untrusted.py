@@ -21,9 +21,9 @@ from scalable.domain.names import TopicName
 from scalable.domain.schemas import MAX_VERSIONS, Schema, SchemaType
 from scalable.metadata.schemas import insert
 from scalable.metadata.subscriptions import get_incarnation
-from scalable.services import schema_pruning
 from scalable.services.messages.browse import Filters, browse
-from scalable.services.schemas import find_problem, register_replicated_schema
+from scalable.services.schemas import pruning
+from scalable.services.schemas.registry import find_problem, register_replicated_schema
 from scalable.utils import limited_process
 from scalable.utils.budget import Budget
 from tests.support.cli import Command
@@ -131,7 +131,7 @@ def test_pruning_keeps_the_versions_in_use(admin: Admin, rest: Rest, monkeypatch
         admin.register_schema(ORDERS, "AVRO", each, deleted=each != current)
     send(schema_version=2)
     split(ORDERS, 0)
-    monkeypatch.setattr(schema_pruning, "Budget", partial(Budget, batches=1))
+    monkeypatch.setattr(pruning, "Budget", partial(Budget, batches=1))
     path = "/admin/v2/schemas/public/default/orders/prune?force=true"
 
     with (
@@ -156,7 +156,7 @@ def test_version_that_is_written_behind_the_scan_is_kept(
     for each in BILLS[:2]:
         admin.register_schema(ORDERS, "AVRO", each, deleted=True)
     split(ORDERS, 0)
-    monkeypatch.setattr(schema_pruning, "Budget", partial(Budget, batches=1))
+    monkeypatch.setattr(pruning, "Budget", partial(Budget, batches=1))
     path = "/admin/v2/schemas/public/default/orders/prune?force=true"
     with Producer(topic=ORDERS) as producer:
         keys = {producer.send(key, b"").segment_id: key for key in "abcdefgh"}

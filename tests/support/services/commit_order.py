@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, field
 
+from scalable.db import prepared
 from scalable.domain.commit_order import LogWindow
 from scalable.domain.entries import EntryId
 from scalable.services.messages import commit_order
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.utils import prepared
 from scalable.wire.records.batch import decode_batch
 from tests.support.values import non_null
 

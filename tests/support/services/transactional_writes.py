@@ -2,12 +2,12 @@
 
 from uuid import UUID
 
+from scalable.db import prepared
 from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.types import AppendRequest, AppendResult
-from scalable.utils import prepared
 from tests.support.services.transactions import OWNER, begin
 from tests.support.storage import batch
 from tests.support.topology import read_layout

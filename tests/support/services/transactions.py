@@ -2,6 +2,7 @@
 
 from uuid import UUID
 
+from scalable.db import prepared
 from scalable.domain.access import Scope, Subject
 from scalable.metadata.access import has_grant
 from scalable.services import transactions as transaction_service
@@ -9,7 +10,6 @@ from scalable.services.access import grants
 from scalable.services.messages import streams
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.types import TransactionRef
-from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
 
 OWNER = Subject("pipeline")

@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 from playwright.async_api import Locator, Page, expect
 
-from scalable.domain.capacity import Outlook, Usage
+from scalable.domain.reports.capacity import Outlook, Usage
 from scalable.services.diagnosis import runs
 from tests.support.capacity import list_days, resource, running_out, store_capacity
 from tests.support.console import Console

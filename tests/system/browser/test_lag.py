@@ -11,6 +11,7 @@ import pytest_asyncio
 from playwright.async_api import Locator, Route, expect
 
 from scalable.client import AsyncStreamConsumer, Message, Reject, Worker
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
 from scalable.models import TopicStats
@@ -18,7 +19,6 @@ from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.console import Console
 from tests.support.storage import append_batches

@@ -9,7 +9,7 @@ from msgspec import structs
 from playwright.async_api import expect
 
 from scalable.domain.jobs import Counts, JobState
-from scalable.domain.reports import KeyShare, Point
+from scalable.domain.reports.daily import KeyShare, Point
 from scalable.services import jobs
 from tests.support.console import Console
 from tests.support.reports import (

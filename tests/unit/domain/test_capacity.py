@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from scalable.domain.capacity import Outlook, Peak, Resource, ResourceKind, assess
+from scalable.domain.reports.capacity import Outlook, Peak, Resource, ResourceKind, assess
 
 FRIDAY = date(2027, 1, 8)
 

@@ -7,9 +7,7 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.stats import HOUR_MS, RETENTION_BY_STEP_MS, Rates, step_start
-from scalable.domain.usage import DatabaseRates, NodeUsage
-from scalable.domain.usage_history import (
+from scalable.domain.reports.usage_history import (
     DAY_MS,
     ClusterStep,
     Step,
@@ -20,6 +18,8 @@ from scalable.domain.usage_history import (
     summarize_day,
     sustainable_cores,
 )
+from scalable.domain.stats import HOUR_MS, RETENTION_BY_STEP_MS, Rates, step_start
+from scalable.domain.usage import DatabaseRates, NodeUsage
 
 START_MS = 100 * DAY_MS
 MINUTE_MS = 60_000

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from scalable.domain.advice import Advice, Replayed, change_policy, relieves, saves
 from scalable.domain.autoscale.policy import resolve, validate
 from scalable.domain.keyspace import HashRange
+from scalable.domain.reports.advice import Advice, Replayed, change_policy, relieves, saves
 from scalable.replay import peaks
 from scalable.replay.advice import RecordedLoad, advise, to_steps
 from scalable.replay.traces import dominant, from_histograms, with_dominant_key

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from scalable.client import Serializer
-from scalable.wire.avro import decoding
+from scalable.wire.schemas.avro import decoding
 from tests.support.schemas import decimal, logical, record
 
 NOON = datetime(1970, 1, 1, 12, tzinfo=UTC)

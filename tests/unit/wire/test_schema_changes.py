@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from scalable.client import Serializer
 from scalable.domain.schemas import Schema, SchemaType, SchemaVersion, Strategy
-from scalable.services.schema_comparison import SchemaComparer
+from scalable.services.schemas.comparison import SchemaComparer
 from tests.support.schemas import decimal, logical, record
 
 STRATEGIES = st.sampled_from([Strategy.BACKWARD, Strategy.FORWARD, Strategy.FULL])

@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from scalable.client import Serializer
 from scalable.domain.errors import ValueUndecodable, ValueUnencodable
 from scalable.domain.schemas import Schema, SchemaType
-from scalable.wire.avro.decoding import build_avro_decoder
 from scalable.wire.records.batch import Record
-from scalable.wire.schemas import (
+from scalable.wire.schemas.avro.decoding import build_avro_decoder
+from scalable.wire.schemas.values import (
     build_decoder,
     build_edit_check,
     build_encoder,

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from scalable.domain.advice import Advice
 from scalable.domain.autoscale.policy import resolve
+from scalable.domain.reports.advice import Advice
 from scalable.replay.advice import STEPS_PER_MINUTE, advise
 from scalable.replay.traces import ReplayConfig, Series
 from scalable.replay.windows import part

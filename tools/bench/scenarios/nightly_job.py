@@ -50,7 +50,7 @@ SIDES = (f"0.4.1 ({COMMIT})", "Now")
 
 def run(bench: Bench) -> Iterator[Comparison]:
     # Version 0.4.1 also imports this module, and lacks these.
-    from scalable.services import capacity
+    from scalable.services.reports import capacity
     from tools.usage_history import write_month
 
     os.environ.update(java_environment())

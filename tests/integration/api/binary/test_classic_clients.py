@@ -12,6 +12,7 @@ import pulsar
 import pytest
 
 from scalable.client import Admin, StreamConsumer
+from scalable.db import prepared
 from scalable.domain.errors import ConsumerBusy, ConsumersIncompatible
 from scalable.domain.operations import OperationKind
 from scalable.services.messages import streams
@@ -21,7 +22,6 @@ from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.classic import (
     EARLIEST,

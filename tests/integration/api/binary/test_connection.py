@@ -13,8 +13,8 @@ from scalable.client import Admin
 from scalable.domain.errors import FrameInvalid
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.pulsar.protocol import commands, frames
-from scalable.services import schemas
 from scalable.services.access.authorization import mint_token
+from scalable.services.schemas import registry
 from tests.support.binary import RawClient, connect_command
 from tests.support.certificates import LOCAL, Authority
 from tests.support.processes import LiveNode, ProcessFactory, paused, token
@@ -76,7 +76,7 @@ def test_bad_frame_closes_only_its_connection(live_node: LiveNode, data: bytes) 
 @pytest.mark.slow
 def test_client_that_does_not_read_is_disconnected(live_node: LiveNode) -> None:
     schema = Schema(SchemaType.STRING, bytes(250_000))
-    schemas.register_schema(topic=make_topic("orders").name, schema=schema, role="admin")
+    registry.register_schema(topic=make_topic("orders").name, schema=schema, role="admin")
     with RawClient(live_node.binary_url) as client:
         request = frames.encode_head(commands.GetSchema(request_id=1, topic="orders"))
         client.socket.sendall(request * 200)

@@ -11,6 +11,7 @@ from scalable.api.binary.deduplication import apply_mark
 from scalable.api.binary.errors import ServerError
 from scalable.api.binary.records import Route, to_batches
 from scalable.client import Admin
+from scalable.db import prepared
 from scalable.domain.access import Subject
 from scalable.domain.entries import EntryId
 from scalable.domain.operations import OperationKind
@@ -22,7 +23,6 @@ from scalable.services import transactions
 from scalable.services.messages import appends
 from scalable.services.subscriptions.lifecycle import list_subscriptions
 from scalable.storage.types import AppendRequest
-from scalable.utils import prepared
 from tests.support import plain_http
 from tests.support.binary import RawClient
 from tests.support.binary_producer import (

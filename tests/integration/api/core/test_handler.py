@@ -11,9 +11,10 @@ from django.core.handlers.asgi import ASGIHandler
 from pytest_django import Settings
 
 from scalable.api.core.handler import HttpHandler
+from scalable.db import prepared
 from scalable.node import executor
 from scalable.services.access.authorization import mint_token
-from scalable.utils import log_context, prepared
+from scalable.utils import log_context
 from tests.support.rest.client import NAMESPACE
 from tests.support.ws.peers import run_sync
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from scalable.domain.capacity import Usage
+from scalable.domain.reports.capacity import Usage
 from scalable.metadata.clock import milliseconds
 from scalable.models import CapacityReport, Namespace, Topic
 from scalable.node.cluster_metrics import capacity_metrics

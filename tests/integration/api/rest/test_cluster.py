@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from django.test import override_settings
 
-from scalable.domain.diagnosis import Problem
+from scalable.domain.diagnosis.problems import Problem
 from scalable.domain.quotas import DiskSpace
 from scalable.domain.stats import Rates
 from scalable.domain.usage import DatabaseRates, NodeUsage

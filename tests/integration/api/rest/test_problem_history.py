@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from django.db.models import F
 
-from scalable.domain.problem_history import RETENTION_MS
+from scalable.domain.diagnosis.history import RETENTION_MS
 from scalable.models import EndedProblem, Namespace, Tenant
 from scalable.services.diagnosis import history
 from tests.support.problems import PROBLEMS, Runs, finding

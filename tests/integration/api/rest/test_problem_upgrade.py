@@ -5,7 +5,7 @@ from importlib import import_module
 import pytest
 from django.db import connection
 
-from scalable.domain.diagnosis import Finding
+from scalable.domain.diagnosis.problems import Finding
 from scalable.domain.storage import WriteRates, describe_inline_batches
 from scalable.models import EndedProblem, Heartbeat, Problem, Silence, Webhook, WebhookDelivery
 from scalable.services import cluster

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
+from scalable.db.prepared import execute
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils.prepared import execute
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import acknowledge, split, subscribe
 from tests.support.topology import make_topic

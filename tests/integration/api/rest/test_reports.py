@@ -8,9 +8,10 @@ from unittest.mock import Mock
 import pytest
 
 from scalable.domain.jobs import JobKind
-from scalable.domain.reports import KeyShare
+from scalable.domain.reports.daily import KeyShare
 from scalable.models import TopicVerdict
-from scalable.services import advice, jobs, load, reports
+from scalable.services import jobs, load
+from scalable.services.reports import advice, daily
 from scalable.wire.load import ReportedStatus
 from tasks import spark_jobs
 from tests.support.reports import (
@@ -118,7 +119,7 @@ def test_topics_without_advice_are_named_only_to_roles_that_may_look_them_up(res
 
 
 def test_oldest_reports_are_deleted(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reports, "KEPT_REPORTS", 1)
+    monkeypatch.setattr(daily, "KEPT_REPORTS", 1)
     store_report(DAY + timedelta(days=1), createdAtMs=2**42)
     assert [each["day"] for each in rest.json(REPORTS)["reports"]] == ["2025-03-06"]
     assert not TopicVerdict.objects.exists()

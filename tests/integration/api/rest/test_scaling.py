@@ -7,11 +7,11 @@ from unittest.mock import Mock
 import pytest
 from django.db import transaction
 
+from scalable.db import prepared
 from scalable.metadata.clock import to_datetime
 from scalable.models import LoadRollup, Topic
 from scalable.services.autoscale import simulation
 from scalable.services.operations import executor
-from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
 from tests.support.scaling import evaluate_at_rate, evaluate_topic, record_history

@@ -10,7 +10,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto,
 
 from scalable.domain import schemas
 from scalable.domain.names import TopicName
-from scalable.services.schemas import admit_consumer, register_replicated_schema
+from scalable.services.schemas.registry import admit_consumer, register_replicated_schema
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.schemas import ORDER, PRICED_ORDER, encode_avro, logical, record
 

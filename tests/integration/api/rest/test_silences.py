@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.silences import MAX_SECONDS
+from scalable.domain.diagnosis.silences import MAX_SECONDS
 from scalable.models import AuditEvent, Silence
 from scalable.node.cluster_metrics import health_metrics
 from scalable.services.diagnosis import silences

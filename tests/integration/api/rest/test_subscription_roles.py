@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from scalable.db import prepared
 from scalable.domain.access import Scope
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -11,7 +12,6 @@ from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.services.access import grants, users
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.roles import adopt
-from scalable.utils import prepared
 from tests.support.rest.client import NAMESPACE, Rest, snapshot_rows
 from tests.support.rest.endpoints import ENDPOINTS
 

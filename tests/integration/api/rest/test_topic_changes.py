@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from scalable.utils import prepared
+from scalable.db import prepared
 from tests.support.growth import assert_not_grown, count_work, find_lowest
 from tests.support.rest.changes import apply, change, preview, statuses
 from tests.support.rest.client import NAMESPACE, Rest

@@ -5,6 +5,7 @@ from uuid import UUID
 
 import pytest
 
+from scalable.db.prepared import execute
 from scalable.domain.keyspace import bucket_hash, key_hash
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
@@ -14,7 +15,6 @@ from scalable.services import quotas
 from scalable.services.messages import trace as trace_service
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils.prepared import execute
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.services.subscriptions import CHECKPOINT, QUARTERS, QUEUE, create
 from tests.support.services.transactional_writes import abort, commit

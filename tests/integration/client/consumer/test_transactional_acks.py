@@ -11,12 +11,12 @@ import pytest
 
 from scalable import client
 from scalable.client import Admin, AsyncProducer, AsyncTransactionClient, TransactionConflict
+from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES
 from scalable.domain.transactions import parse_transaction_id
 from scalable.services import transactions as transaction_service
 from scalable.services.operations.requests import request_split
-from scalable.utils import prepared
 from scalable.wire.frames import Accepted, ErrorFrame, Hold, Redeliver, ReservedMessages, Welcome
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import DividedConsumer

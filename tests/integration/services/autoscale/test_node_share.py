@@ -8,7 +8,7 @@ from django.test import override_settings
 
 from scalable.domain.stats import Rates
 from scalable.domain.usage import NodeUsage
-from scalable.metadata import diagnosis as problems
+from scalable.metadata.diagnosis import problems
 from scalable.services import policies
 from scalable.services.autoscale.evaluate import NODE_POLL_MS
 from scalable.services.controller.assignment import current_placement

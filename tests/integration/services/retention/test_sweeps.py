@@ -9,6 +9,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from pytest_django import Settings
 
+from scalable.db import prepared
 from scalable.metadata import retention
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.models import Topic
@@ -16,7 +17,6 @@ from scalable.services import retention as pruning
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.registry import SegmentStorage, get_storage, override_storage
 from scalable.storage.types import CursorBacklog, SegmentKey
-from scalable.utils import prepared
 from tests.support.services.aged_topics import acknowledge, set_retention, split, subscribe
 from tests.support.topology import append, append_everywhere, make_topic
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections
 
+from scalable.db import prepared
 from scalable.domain.errors import ConsumersIncompatible, PositionInvalid
 from scalable.domain.keyspace import key_hash, segment_hash
 from scalable.domain.subscriptions.pending import (
@@ -22,7 +23,6 @@ from scalable.services.controller import blocked_keys, sessions
 from scalable.services.subscriptions import key_ranges, pending, seek
 from scalable.services.subscriptions.reconcile import reconcile_subscription
 from scalable.storage.registry import get_storage
-from scalable.utils import prepared
 from scalable.wire.records import batch
 from tests.support.services.aged_topics import split
 from tests.support.services.pending import block_keys

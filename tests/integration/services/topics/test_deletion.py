@@ -42,7 +42,7 @@ from scalable.services.messages import streams
 from scalable.services.messages.commit_order import start_commit_timestamps
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.schemas import register_schema
+from scalable.services.schemas.registry import register_schema
 from scalable.services.stats.collector import measure
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions

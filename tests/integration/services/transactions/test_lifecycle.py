@@ -6,6 +6,7 @@ from uuid import UUID, uuid4
 import pytest
 from django.db import IntegrityError
 
+from scalable.db import prepared
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     TransactionAborted,
@@ -22,7 +23,6 @@ from scalable.services.operations.requests import request_merge
 from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorState, SegmentKey
-from scalable.utils import prepared
 from tests.support.locks import race
 from tests.support.services.aged_topics import set_retention, split, subscribe
 from tests.support.services.transactions import OWNER, authorized, begin, expire, hold_first_message, write

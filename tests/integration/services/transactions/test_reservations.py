@@ -9,6 +9,7 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
+from scalable.db import prepared
 from scalable.domain.access import Subject
 from scalable.domain.errors import ScalableError, TransactionConflict, TransactionExpired, TransactionUnknown
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -17,7 +18,6 @@ from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.subscriptions import seek
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
-from scalable.utils import prepared
 from scalable.wire.frames import Hold, ReservedMessages
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.consumer_group import Group

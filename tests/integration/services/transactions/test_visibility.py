@@ -7,6 +7,7 @@ from uuid import UUID
 import pytest
 
 from scalable.api.sessions.stream.reader import SegmentReader
+from scalable.db import prepared
 from scalable.domain.errors import (
     PositionInvalid,
     QuotaExceeded,
@@ -27,7 +28,6 @@ from scalable.services.transactions import build_reference
 from scalable.storage.postgres.appends import validate_batches
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_BATCHES_AHEAD, AppendRequest, SegmentKey
-from scalable.utils import prepared
 from scalable.wire.frames import Attach
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.services.aged_topics import set_retention, split, subscribe

@@ -6,6 +6,7 @@ import pytest
 from django.db import transaction
 from msgspec.structs import replace
 
+from scalable.db import prepared
 from scalable.domain.errors import (
     TransactionAborted,
     TransactionCommitted,
@@ -26,7 +27,6 @@ from scalable.storage.types import (
     SegmentKey,
     TransactionRef,
 )
-from scalable.utils import prepared
 from tests.support.services.aged_topics import set_retention, split
 from tests.support.services.transactional_writes import abort, build_request, commit, send, send_open
 from tests.support.services.transactions import begin, expire

@@ -25,7 +25,8 @@ from scalable.client import (
     StreamConsumer,
     TransactionClient,
 )
-from scalable.domain.diagnosis import ProblemKind
+from scalable.db.prepared import execute
+from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata import topics
@@ -34,7 +35,6 @@ from scalable.services.controller.sessions import list_nodes
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.storage import sweep_storage
 from scalable.storage.pulsar import catalog
-from scalable.utils.prepared import execute
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster

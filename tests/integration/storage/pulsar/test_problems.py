@@ -4,10 +4,11 @@ from typing import Any
 
 import pytest
 
+from scalable.db.prepared import execute
 from scalable.domain.errors import PulsarUnavailable
 from scalable.domain.names import TopicName
-from scalable.metadata import diagnosis as problem_metadata
 from scalable.metadata import topics
+from scalable.metadata.diagnosis import problems as problem_metadata
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services import lost_batches
 from scalable.services.diagnosis.runs import diagnose
@@ -16,7 +17,6 @@ from scalable.storage.pulsar import losses, payloads
 from scalable.storage.pulsar.ledgers import Ledgers
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.types import SegmentKey
-from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar_storage import (
     UploadingStorage,

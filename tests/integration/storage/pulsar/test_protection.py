@@ -10,13 +10,13 @@ from unittest.mock import patch
 import httpx
 import pytest
 
+from scalable.db.prepared import execute
 from scalable.domain.errors import PulsarRefused
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.storage import sweep_storage
 from scalable.storage.pulsar import catalog, losses, sweep, uploader
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.types import SegmentKey
-from scalable.utils.prepared import execute
 from tests.support.pulsar_storage import (
     commit,
     held_entries,

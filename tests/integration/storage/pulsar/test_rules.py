@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 from django.db import IntegrityError, transaction
 
+from scalable.db.prepared import execute
 from scalable.domain.errors import PulsarNotConfigured, PulsarUnavailable, SegmentTerminated, StoredBatchLost
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import DiskSpace
@@ -29,7 +30,6 @@ from scalable.storage.pulsar import catalog, cluster, payloads
 from scalable.storage.pulsar.namespace import StorageNamespace
 from scalable.storage.pulsar.payloads import close_transfers
 from scalable.storage.types import SegmentKey
-from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, encode_batch
 from tests.support.pulsar_storage import (
     WAIT_SECONDS,

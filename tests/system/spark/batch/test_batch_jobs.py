@@ -12,8 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
-from scalable.domain.advice import ExportedTopic, PolicyExport, PolicyGroup, Verdict
-from scalable.domain.reports import KeyShare, Point, TopicDay
+from scalable.domain.reports.advice import ExportedTopic, PolicyExport, PolicyGroup, Verdict
+from scalable.domain.reports.daily import KeyShare, Point, TopicDay
 from scalable.locations import read_bytes
 from scalable.replay.studies import replay
 from scalable.replay.traces import ReplayConfig, uniform

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from scalable.domain.capacity import CapacityReport, Usage, weekly_change
-from scalable.services.usage_history import read_capacity_report
+from scalable.domain.reports.capacity import CapacityReport, Usage, weekly_change
+from scalable.services.reports.usage_history import read_capacity_report
 from spark.batch import daily_report
 from tools.usage_history import (
     CREATED_AT_MS,

@@ -2,7 +2,7 @@
 
 from scalable.api.sessions.queue.reader import PAGE_BYTES
 from scalable.api.sessions.queue.recent import MAX_BATCHES, RecentBatches
-from scalable.utils.prepared import execute
+from scalable.db.prepared import execute
 from scalable.wire.frames import QueueDeliveries, QueueFlow, Renew, Renewed
 from scalable.wire.records.slices import DecodedBatch
 from tests.support.ws.peers import any_keys, batch, run_sync

@@ -6,11 +6,11 @@ import time
 import psutil
 import pytest
 
+from scalable.db.prepared import execute
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
-from scalable.utils.prepared import execute
 from scalable.wire.frames import (
     Close,
     Detached,

@@ -7,8 +7,8 @@ import pytest
 from django.db import connection, transaction
 
 from scalable.api.sessions.lifetime import MAX_CONCURRENT_CALLS
+from scalable.db import prepared
 from scalable.node.executor import WAITING_PER_THREAD
-from scalable.utils import prepared
 from scalable.wire.frames import (
     Detached,
     ErrorFrame,

@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from django.db import connection
 
+from scalable.db import prepared
 from scalable.domain.commit_order import LOOKAHEAD_LOGS, LogWindow
 from scalable.domain.entries import EARLIEST, LATEST, EntryId
 from scalable.domain.errors import CursorReset, EntryIdOverflow, SessionSuperseded
@@ -21,7 +22,6 @@ from scalable.services.topics.lifecycle import TopicRecord, delete_topic
 from scalable.storage.postgres.appends import APPEND, group_parameters
 from scalable.storage.registry import get_storage
 from scalable.storage.types import LogLocked, SegmentKey
-from scalable.utils import prepared
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.services.aged_topics import split, subscribe
 from tests.support.services.commit_order import CommitOrderLog, set_clock_back

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from scalable import events
+from scalable.db.prepared import execute
 from scalable.domain.errors import (
     CursorReset,
     PositionInvalid,
@@ -29,7 +30,6 @@ from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import get_storage
 from scalable.storage.types import ClaimAck, Claimant, ClaimedBatch, ClaimRequest, ClaimResult, SegmentKey
-from scalable.utils.prepared import execute
 from scalable.wire.records.batch import Record, decode_batch, encode_batch
 from tests.support.services.aged_topics import split
 from tests.support.storage import append_batches, get_backlog, get_cursor_incarnation

@@ -1,0 +1,1 @@
+"""The endpoints for problems, their history and their silences."""

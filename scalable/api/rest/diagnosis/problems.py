@@ -1,0 +1,111 @@
+"""The problems of the cluster and its topics, and the thresholds at which they start."""
+
+from dataclasses import asdict
+from typing import Annotated, cast
+
+from msgspec import UNSET, Meta, UnsetType, structs
+
+from scalable.api.core.parsing import Body
+from scalable.api.rest.common import TOPIC, TopicSelectorQuery
+from scalable.api.rest.router import Options, Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.configuration.settings import MAX_THRESHOLD
+from scalable.domain.diagnosis.problems import KINDS, OFF, Problem, ProblemKind
+from scalable.domain.errors import TopicNotFound
+from scalable.domain.names import SettingScope, TopicName
+from scalable.services import losses
+from scalable.services.diagnosis import reports, thresholds
+from scalable.services.diagnosis.reports import Status
+from scalable.services.quotas import to_json
+from scalable.wire import rest
+
+api = Router("Problems")
+
+PROBLEMS = "admin/v2/scalable-problems"
+THRESHOLDS = f"{TOPIC}/thresholds"
+_CHANGE: Options = {"errors": [TopicNotFound], "audit": "topic.thresholds", "namespace_too": True}
+
+Threshold = Annotated[int, Meta(ge=OFF, le=MAX_THRESHOLD)]
+
+
+class ProblemsQuery(TopicSelectorQuery):
+    """`topic`, `namespace` and `search` select topics. Failed services are listed for every selection."""
+
+    kind: ProblemKind | None = None
+
+
+@api.get(PROBLEMS, Permission.AUTHENTICATED, needs_topics=False)
+def get_diagnosis(query: ProblemsQuery, subject: Subject) -> rest.Diagnosis:
+    """List failed services and the problems of the caller's topics, each with its fix."""
+    diagnosis = reports.get_diagnosis(
+        subject=subject,
+        selector=query.to_selector(),
+        kind=query.kind,
+        limit=query.fetch_limit,
+        offset=query.offset,
+    )
+
+    counts = dict.fromkeys(KINDS, 0)
+    for (kind, _severity), count in diagnosis.counts.items():
+        counts[kind] += count
+
+    return {
+        "status": diagnosis.status,
+        "stale": diagnosis.is_stale,
+        "checkedAtMs": diagnosis.checked_at_ms,
+        "counts": cast("dict[str, int]", counts),
+        "problems": query.page(diagnosis.problems, serialize_problem),
+        "nextOffset": query.next_offset(diagnosis.problems),
+        "total": counts[query.kind] if query.kind else sum(counts.values()),
+    }
+
+
+def serialize_problem(problem: Problem) -> rest.Problem:
+    return cast("rest.Problem", problem.to_json())
+
+
+def serialize_status(status: Status) -> rest.Diagnosed:
+    return {"status": status.name, "problem": serialize_problem(status.problem) if status.problem else None}
+
+
+@api.post(
+    f"{TOPIC}/acknowledgeLoss", Permission.ADMIN, errors=[TopicNotFound], audit="topic.acknowledge_loss"
+)
+def acknowledge_loss(topic: TopicName) -> None:
+    """End the problem about the messages that a database failover or restore has lost."""
+    losses.acknowledge(name=topic)
+
+
+@api.get(THRESHOLDS, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
+def get_thresholds(scope: SettingScope) -> rest.ThresholdSettings:
+    """Get the problem thresholds of a topic."""
+    overrides, inherited, effective = thresholds.get_thresholds(scope=scope)
+    return {
+        "thresholds": cast("rest.Thresholds", to_json(overrides)),
+        "inherited": cast("rest.Thresholds", to_json(inherited)),
+        "effective": cast("rest.Thresholds", to_json(asdict(effective))),
+    }
+
+
+class ThresholdsBody(Body):
+    """The values at which problems start. An omitted field is unchanged, null inherits, and -1 means off."""
+
+    lag_seconds: Threshold | UnsetType | None = UNSET
+    blocked_seconds: Threshold | UnsetType | None = UNSET
+    overload_seconds: Threshold | UnsetType | None = UNSET
+    dead_letters: Threshold | UnsetType | None = UNSET
+    quota_percent: Annotated[int, Meta(ge=OFF, le=100)] | UnsetType | None = UNSET
+    replication_lag_seconds: Threshold | UnsetType | None = UNSET
+
+
+@api.post(THRESHOLDS, Permission.ADMIN, **_CHANGE)
+def set_thresholds(scope: SettingScope, body: ThresholdsBody) -> None:
+    """Set problem thresholds of a topic."""
+    changes = {name: value for name, value in structs.asdict(body).items() if value is not UNSET}
+    thresholds.set_thresholds(scope=scope, changes=changes)
+
+
+@api.delete(THRESHOLDS, Permission.ADMIN, **_CHANGE)
+def remove_thresholds(scope: SettingScope) -> None:
+    """Remove all problem thresholds of a topic."""
+    thresholds.set_thresholds(scope=scope, changes=None)

@@ -1,0 +1,1 @@
+"""The commands for problems, their history and their silences."""

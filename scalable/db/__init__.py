@@ -1,0 +1,1 @@
+"""The database backend, and the helpers that run SQL through it. See ARCHITECTURE.md."""

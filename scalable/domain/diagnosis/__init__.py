@@ -1,0 +1,1 @@
+"""Problems, their history and their silences. See docs/design/diagnosis.md."""

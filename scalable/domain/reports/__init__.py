@@ -1,0 +1,1 @@
+"""The nightly reports: daily load, advice on policies, and capacity."""

@@ -1,0 +1,1 @@
+"""Queries for problems, their history and their silences."""

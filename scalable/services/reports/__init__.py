@@ -1,0 +1,1 @@
+"""Give Spark the input of the nightly reports, store its results, and show them."""

@@ -1,0 +1,1 @@
+"""The formats of message values that have a schema."""
