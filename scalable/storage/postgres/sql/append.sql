@@ -65,6 +65,30 @@ $$;
 CREATE FUNCTION segment_microseconds(moment timestamptz) RETURNS bigint
 LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint $$;
 
+-- The next two functions only give names to positions. PostgreSQL inlines them, as long as they are neither STRICT nor have a SET clause.
+CREATE FUNCTION segment_batch_row(
+    log_id bigint, base_offset bigint, count integer, hash_min integer, hash_max integer,
+    producer_id bigint, first_sequence bigint, last_sequence bigint, end_bytes bigint, payload bytea,
+    appended_at timestamptz, deliver_at_ms bigint, transaction_id uuid, origin text,
+    ledger_id bigint, entry_id bigint, checksum bigint, end_entry_bytes bigint, entry_bytes integer,
+    origin_start bigint, payload_id bigint, payload_bytes integer, payload_table smallint
+) RETURNS segment_batch LANGUAGE sql IMMUTABLE AS $$
+    SELECT ROW(
+        log_id, base_offset, count, hash_min, hash_max,
+        producer_id, first_sequence, last_sequence, end_bytes, payload,
+        appended_at, deliver_at_ms, transaction_id, origin,
+        ledger_id, entry_id, checksum, end_entry_bytes, entry_bytes,
+        origin_start, payload_id, payload_bytes, payload_table)::segment_batch
+$$;
+
+CREATE FUNCTION segment_append_report(
+    log_id bigint, hash_start integer, hash_end integer, end_bytes bigint, end_entry_bytes bigint,
+    appended_at_us bigint, producer_id bigint, sequence bigint, checks_leases boolean
+) RETURNS jsonb LANGUAGE sql STABLE AS $$
+    SELECT to_jsonb(ARRAY[
+        log_id, hash_start, hash_end, end_bytes, end_entry_bytes, appended_at_us, producer_id, sequence, checks_leases::integer])
+$$;
+
 -- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
 -- its last batch.
 --
@@ -272,21 +296,28 @@ BEGIN
 
             row_count := row_count + 1;
             payload_starts[row_count] := batch.start;
-            new_rows[row_count] := ROW(
-                batch.log_id, base_offsets[batch.ordinality], batch.count, batch.hash_low, batch.hash_high,
-                state.producer_id, batch.first_sequence, batch.last_sequence,
-                batch.end_bytes + added_bytes[batch.log_index],
-                CASE WHEN batch.location IS NULL AND NOT is_in_table THEN substr(payloads, batch.start, batch.size) END,
-                stored_at, nullif(batch.deliver_at_ms, 0),
-                transaction_ids[batch.transaction_index], batch.origin,
-                batch.location[1]::bigint, batch.location[2]::bigint, batch.location[4]::bigint,
-                nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0), batch.location[3]::integer,
-                batch.origin_start, CASE WHEN is_in_table THEN nextval('segment_payload_id') END,
-                CASE WHEN is_in_table THEN batch.size END, CASE WHEN is_in_table THEN payload_table END)::segment_batch;
-            reports[batch.ordinality] := to_jsonb(ARRAY[
-                batch.log_id, batch.hash_start, batch.hash_end, new_rows[row_count].end_bytes,
-                new_rows[row_count].end_entry_bytes, segment_microseconds(stored_at), state.producer_id,
-                greatest(batch.last_sequence, state.ancestor_sequence), batch.checks_leases::integer]);
+            new_rows[row_count] := segment_batch_row(
+                log_id => batch.log_id, base_offset => base_offsets[batch.ordinality], count => batch.count,
+                hash_min => batch.hash_low, hash_max => batch.hash_high,
+                producer_id => state.producer_id, first_sequence => batch.first_sequence, last_sequence => batch.last_sequence,
+                appended_at => stored_at, deliver_at_ms => nullif(batch.deliver_at_ms, 0),
+                transaction_id => transaction_ids[batch.transaction_index],
+                origin => batch.origin, origin_start => batch.origin_start,
+                end_bytes => batch.end_bytes + added_bytes[batch.log_index],
+                end_entry_bytes => nullif(batch.end_entry_bytes + added_in_pulsar[batch.log_index], 0),
+                -- The payload is in the row, in a payload table or in Pulsar.
+                payload => CASE WHEN batch.location IS NULL AND NOT is_in_table THEN substr(payloads, batch.start, batch.size) END,
+                payload_table => CASE WHEN is_in_table THEN payload_table END,
+                payload_id => CASE WHEN is_in_table THEN nextval('segment_payload_id') END,
+                payload_bytes => CASE WHEN is_in_table THEN batch.size END,
+                ledger_id => segment_location_ledger_id(batch.location), entry_id => segment_location_entry_id(batch.location),
+                entry_bytes => segment_location_bytes(batch.location), checksum => segment_location_checksum(batch.location));
+
+            reports[batch.ordinality] := segment_append_report(
+                log_id => batch.log_id, hash_start => batch.hash_start, hash_end => batch.hash_end,
+                end_bytes => new_rows[row_count].end_bytes, end_entry_bytes => new_rows[row_count].end_entry_bytes,
+                appended_at_us => segment_microseconds(stored_at), producer_id => state.producer_id,
+                sequence => greatest(batch.last_sequence, state.ancestor_sequence), checks_leases => batch.checks_leases);
         ELSIF verdict = 'duplicate' THEN
             duplicates[batch.ordinality] := true;
             SELECT b.base_offset, b.appended_at INTO original FROM segment_batch b

@@ -2,6 +2,18 @@
 --
 -- A location is a JSON array with the fields of EntryLocation in scalable/storage/types.py.
 
+CREATE FUNCTION segment_location_ledger_id(location jsonb) RETURNS bigint
+LANGUAGE sql IMMUTABLE AS $$ SELECT location[1]::bigint $$;
+
+CREATE FUNCTION segment_location_entry_id(location jsonb) RETURNS bigint
+LANGUAGE sql IMMUTABLE AS $$ SELECT location[2]::bigint $$;
+
+CREATE FUNCTION segment_location_bytes(location jsonb) RETURNS integer
+LANGUAGE sql IMMUTABLE AS $$ SELECT location[3]::integer $$;
+
+CREATE FUNCTION segment_location_checksum(location jsonb) RETURNS bigint
+LANGUAGE sql IMMUTABLE AS $$ SELECT location[4]::bigint $$;
+
 -- Return a batch's location. The function is STRICT, so PostgreSQL does not call it for an inline batch.
 CREATE FUNCTION segment_location(p_log_id bigint, ledger_id bigint, entry_id bigint, entry_bytes integer, checksum bigint)
 RETURNS jsonb LANGUAGE plpgsql STABLE STRICT
@@ -22,7 +34,8 @@ BEGIN
     SELECT * INTO topic FROM segment_pulsar_topic t WHERE t.log_id = p_log_id;
     RETURN CASE
         WHEN topic.name IS DISTINCT FROM location ->> 0 THEN 'wrong_topic'
-        WHEN (location[1]::bigint, location[2]::bigint) < (topic.floor_ledger_id, topic.floor_entry_id) THEN 'below_floor'
+        WHEN (segment_location_ledger_id(location), segment_location_entry_id(location))
+            < (topic.floor_ledger_id, topic.floor_entry_id) THEN 'below_floor'
     END;
 END
 $$;

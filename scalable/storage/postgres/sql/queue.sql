@@ -102,6 +102,17 @@ BEGIN
 END
 $$;
 
+-- Like segment_batch_row, this only gives names to positions. The defaults describe a range that was never claimed.
+CREATE FUNCTION segment_pending_row(
+    cursor_id bigint, first_offset bigint, end_offset bigint, batch_offset bigint, due_at timestamptz,
+    deliveries integer DEFAULT 0, session text DEFAULT NULL, consumer text DEFAULT NULL,
+    reported boolean DEFAULT true, unreported integer DEFAULT 0, key_id bigint DEFAULT NULL
+) RETURNS segment_pending LANGUAGE sql IMMUTABLE AS $$
+    SELECT ROW(
+        cursor_id, first_offset, end_offset, batch_offset, due_at,
+        deliveries, session, consumer, reported, unreported, key_id)::segment_pending
+$$;
+
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
 -- `claimants` is a list of Claimant objects. In each segment, a claimant continues where the previous claimant
 -- reached its limit. The first claimant may also carry ClaimRequest.cached, the batches whose payloads the node
@@ -204,7 +215,7 @@ BEGIN
                     state.due_floor := candidate.due_at;
                     batch_payload := CASE WHEN candidate.batch_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                     batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
-                    range_bytes := coalesce(batch_location[3]::integer, octet_length(batch_payload),
+                    range_bytes := coalesce(segment_location_bytes(batch_location), octet_length(batch_payload),
                                             candidate.message_bytes * least(candidate.end_offset - candidate.first_offset, remaining));
                     is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                     EXIT WHEN is_full;
@@ -264,13 +275,13 @@ BEGIN
                     ELSIF segment_due_at(candidate.deliver_at_ms) > started_at THEN
                         next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
                         state.undelivered := state.undelivered + 1;
-                        new_pending := new_pending || ROW(
-                            state.cursor_id, claim_first, claim_end, candidate.base_offset,
-                            greatest(segment_due_at(candidate.deliver_at_ms), now_at), 0, NULL, NULL, true, 0, NULL)::segment_pending;
+                        new_pending := new_pending || segment_pending_row(
+                            cursor_id => state.cursor_id, first_offset => claim_first, end_offset => claim_end,
+                            batch_offset => candidate.base_offset, due_at => greatest(segment_due_at(candidate.deliver_at_ms), now_at));
                     ELSE
                         batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                         batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
-                        range_bytes := coalesce(batch_location[3]::integer, octet_length(batch_payload),
+                        range_bytes := coalesce(segment_location_bytes(batch_location), octet_length(batch_payload),
                                                 candidate.message_bytes * least(claim_end - claim_first, remaining));
                         is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                         EXIT WHEN is_full;
@@ -282,9 +293,10 @@ BEGIN
                             SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, candidate.appended_at);
                         END IF;
                         claim_end := least(claim_end, claim_first + remaining);
-                        new_pending := new_pending || ROW(
-                            state.cursor_id, claim_first, claim_end, batch_base, lease_end, 1,
-                            taker['sessions'] ->> slot, taker ->> 'consumer', false, 0, NULL)::segment_pending;
+                        new_pending := new_pending || segment_pending_row(
+                            cursor_id => state.cursor_id, first_offset => claim_first, end_offset => claim_end,
+                            batch_offset => batch_base, due_at => lease_end, deliveries => 1, reported => false,
+                            session => taker['sessions'] ->> slot, consumer => taker ->> 'consumer');
                         RETURN NEXT;
                         remaining := remaining - (claim_end - claim_first);
                     END IF;
