@@ -1,6 +1,7 @@
 """Validate and apply the TLS options of `./run up`."""
 
 import ssl
+import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -10,6 +11,7 @@ from cryptography import x509
 from launch.ports import HOST
 from launch.processes.process import LaunchError
 from scalable.wire.certificates import TlsFiles
+from scalable.wire.secret_files import describe_exposure
 from scalable.wire.transport import shared_context
 
 LOCAL_NAME = "localhost"
@@ -51,8 +53,8 @@ class Tls:
             raise LaunchError(
                 f"the certificate cannot be used: {error}", "use PEM files and a key without a password"
             ) from error
-        if self.key.stat().st_mode & 0o077:
-            raise LaunchError(f"the key {self.key} is accessible to other users", f"chmod 600 {self.key}")
+        if warning := describe_exposure(self.key):
+            print(f"warning: {warning}", file=sys.stderr)
         self.name_for(host)
         _check_validity(self.cert, datetime.now(UTC))
 

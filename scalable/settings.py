@@ -809,6 +809,7 @@ LOGGING = {
 
 # This must come last, after every setting has been read.
 SCALABLE_SETTING_WARNINGS = env.find_unknown(os.environ, POLICY_PREFIX, {*SETTINGS, CHANGE_THRESHOLD_SETTING})
+SCALABLE_SETTING_WARNINGS += env.warnings
 if 0 < len(SCALABLE_TOKEN_SECRET_FALLBACK.encode()) < _MIN_SECRET_BYTES:
     SCALABLE_SETTING_WARNINGS.append(
         f"SCALABLE_TOKEN_SECRET_FALLBACK is shorter than {_MIN_SECRET_BYTES} bytes and could be guessed. "

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import stat
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from scalable.cli.output import Output
 from scalable.client import Admin
 from scalable.client.connection import ServiceAddress
 from scalable.client.credentials import Token, TokenFile, validate_token
+from scalable.wire.secret_files import describe_exposure
 
 # Session
 
@@ -50,7 +50,7 @@ def default_config_file() -> Path:
     return Path(base) / "scalable-topics" / "config.toml"
 
 
-def read_config(path: Path, *, required: bool) -> dict[str, str]:
+def read_config(path: Path, output: Output, *, required: bool) -> dict[str, str]:
     """Read and validate the TOML configuration file. Raises UsageError."""
     if not path.exists() and not required:
         return {}
@@ -68,15 +68,15 @@ def read_config(path: Path, *, required: bool) -> dict[str, str]:
             f"Invalid settings in {path}: {invalid_names}. Use the strings url, token and token_file."
         )
 
-    if "token" in values:
-        _require_private(path)
+    if "token" in values and (warning := describe_exposure(path)):
+        output.warn(warning)
     return values
 
 
-def find_token(token: str | None, token_file: str | None, config: dict[str, str]) -> Token:
+def find_token(token: str | None, token_file: str | None, config: dict[str, str], output: Output) -> Token:
     """Return the token from the options, environment or configuration, in that order of precedence.
 
-    Returns an empty string if none is set. Raises UsageError if a token file is unreadable or not private.
+    Returns an empty string if none is set. Raises UsageError if a token file is unreadable.
     """
     if token and token_file:
         raise click.UsageError("Pass either --token or --token-file.")
@@ -90,25 +90,20 @@ def find_token(token: str | None, token_file: str | None, config: dict[str, str]
         if value:
             return value
         if path:
-            return _read_token(Path(path).expanduser())
+            return _read_token(Path(path).expanduser(), output)
     return ""
 
 
-def _read_token(path: Path) -> Token:
+def _read_token(path: Path, output: Output) -> Token:
     """Return a supplier that rereads the file, or the token itself if the file is a pipe."""
     try:
         token = validate_token(TokenFile(path)())
     except (OSError, ValueError) as error:
         raise click.UsageError(f"Cannot read the token file {path}: {error}") from error
-    _require_private(path)
+
+    if warning := describe_exposure(path):
+        output.warn(warning)
     return TokenFile(path) if path.is_file() else token
-
-
-def _require_private(path: Path) -> None:
-    """Reject a token file that other users can access, as ssh does with keys."""
-    mode = path.stat().st_mode
-    if stat.S_ISREG(mode) and mode & 0o077:  # Pipes are exempt.
-        raise click.UsageError(f"Other users can access the token in {path}. Run: chmod 600 {path}")
 
 
 def with_admin(command: Callable[Concatenate[Invocation, Admin, P], T]) -> Callable[P, T]:

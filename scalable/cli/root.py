@@ -134,11 +134,14 @@ def command(
     Topics are named tenant/namespace/topic, or just topic in SCALABLE_NAMESPACE (public/default).
     Global options other than -o go before the command.
     """
-    config = read_config(Path(config_file or default_config_file()), required=config_file is not None)
+    printer = Output(as_json=output == "json")
+    config_path = Path(config_file or default_config_file())
+    config = read_config(config_path, printer, required=config_file is not None)
+
     context.obj = Invocation(
         url=url or config.get("url") or DEFAULT_URL,
-        token=find_token(token, token_file, config),
-        output=Output(as_json=output == "json"),
+        token=find_token(token, token_file, config, printer),
+        output=printer,
         timeout_seconds=timeout_seconds,
     )
 

@@ -14,12 +14,15 @@ from environs import Env, EnvError, ValidationError, validate
 from psycopg import ProgrammingError, pq
 from psycopg.conninfo import conninfo_to_dict
 
+from scalable.wire.secret_files import describe_exposure
+
 PREFIX = "SCALABLE_"
 KUBERNETES_SUFFIX = re.compile(r"_(SERVICE_(HOST|PORT(_\w+)?)|PORT(_\d+_(TCP|UDP)(_(PROTO|PORT|ADDR))?)?)$")
 """Matches the variables that Kubernetes injects for a service, such as SCALABLE_TOPICS_SERVICE_HOST."""
 CLIENT_VARIABLES = frozenset(
     {
         "SCALABLE_SYSTEM_TOKEN_FILE",
+        "SCALABLE_READY_FILE",
         "SCALABLE_URL",
         "SCALABLE_TOKEN",
         "SCALABLE_TOKEN_FILE",
@@ -34,6 +37,10 @@ ESCAPING = "Percent-encode special characters, such as a space, =, @ or /, in th
 class SettingsEnv(Env):
     """Treats empty variables as unset, reads secrets from files and detects misspelled names."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.warnings: list[str] = []
+
     def _get_value(self, env_key: str, default: Any) -> Any:
         return super()._get_value(env_key, default) or default
 
@@ -46,15 +53,15 @@ class SettingsEnv(Env):
         return _split_csv(self.str(name, default, validate=validate))
 
     def secret(self, name: str) -> str:
-        """Read a secret from `name`, or from the owner-only file that `<name>_FILE` points to."""
+        """Read a secret from `name`, or from the file that `<name>_FILE` points to."""
         path = self.str(f"{name}_FILE", "")
         value = self.str(name, "")
         if value or not path:
             return value
 
         content = _read_file(f"{name}_FILE", path)
-        if Path(path).stat().st_mode & 0o077:
-            raise EnvError(f"{name}_FILE={path} can be read by others. Run chmod 600 on it.")
+        if warning := describe_exposure(Path(path)):
+            self.warnings.append(f"{name}_FILE: {warning}")
         if not content:
             raise EnvError(f"{name}_FILE={path} is empty.")
         return content

@@ -92,17 +92,17 @@ def test_proxy_addresses_accept_networks_and_wildcard(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     "name", sorted(name for name, (reader, _) in declared_settings().items() if reader.endswith("_file"))
 )
-def test_missing_or_exposed_file_is_rejected(
+def test_missing_file_is_rejected_and_exposed_one_gets_a_warning(
     name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     with pytest.raises(EnvError, match=f"{name}=.*No such file"):
         load(monkeypatch, **{name: str(tmp_path / "missing")})
     if declared_settings()[name][0] == "secret_file":
         shared = tmp_path / "shared"
-        shared.write_text("a secret")
+        shared.write_text("a secret" * 8)
         shared.chmod(0o640)
-        with pytest.raises(EnvError, match=f"{name}=.*chmod 600"):
-            load(monkeypatch, **{name: str(shared)})
+        loaded = load(monkeypatch, **{name: str(shared)})
+        assert f"chmod 600 {shared}" in str(loaded["SCALABLE_SETTING_WARNINGS"])
 
 
 @pytest.mark.parametrize(

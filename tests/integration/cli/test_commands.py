@@ -16,6 +16,7 @@ import pytest
 
 from launch.processes.process import ManagedProcess
 from scalable.cli.invocation import find_token
+from scalable.cli.output import Output
 from scalable.cli.root import command as root
 from tests.support.cli import Command
 from tests.support.paths import ROOT
@@ -209,7 +210,7 @@ def test_config_file_sets_url_and_token(
     config.write_text(f'url = "{live_node.url}"\ntoken = "{live_node.admin_token}"\n')
     config.chmod(0o644)
     open_to_all = command("--config", str(config), "topics", "list", "public/default")
-    assert (open_to_all.status, "chmod 600" in open_to_all.err) == (2, True)
+    assert (open_to_all.status, "chmod 600" in open_to_all.err) == (0, True)
     config.chmod(0o600)
     assert command("--config", str(config), "topics", "list", "public/default").status == 0
     config.write_text('unknown = "1"\n')
@@ -256,7 +257,7 @@ def test_token_source_precedence(
     token, token_file, config = (
         one or other for one, other in zip(sources.configure(first), sources.configure(second), strict=True)
     )
-    found = find_token(token, token_file, config)  # type: ignore[arg-type]
+    found = find_token(token, token_file, config, Output(as_json=False))  # type: ignore[arg-type]
     assert (found() if callable(found) else found) == first
 
 
@@ -267,7 +268,7 @@ def test_token_and_token_file_conflict(offline_command: Command) -> None:
 
 @pytest.mark.parametrize("mode", [0o640, 0o604, 0o660, 0o644])
 @pytest.mark.parametrize("origin", ["--token-file", "SCALABLE_TOKEN_FILE", "token_file", "token"])
-def test_token_file_must_be_private(
+def test_exposed_token_file_gets_a_warning(
     offline_command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, origin: str, mode: int
 ) -> None:
     sources = TokenSources(tmp_path, monkeypatch)
@@ -278,17 +279,18 @@ def test_token_file_must_be_private(
     if origin == "SCALABLE_TOKEN_FILE":
         monkeypatch.setenv(origin, file)
     arguments = (*options.get(origin, ("--config", settings)), "topics", "list", "public/default")
-    rejected = offline_command(*arguments)
-    assert (rejected.status, f"chmod 600 {file}" in rejected.err) == (2, True)
+    exposed = offline_command(*arguments)
+    assert exposed.status == 3  # The token is accepted; there is no server.
+    assert f"chmod 600 {file}" in exposed.err
     Path(file).chmod(0o600)
-    assert offline_command(*arguments).status == 3  # The token is accepted; there is no server.
+    assert "chmod" not in offline_command(*arguments).err
 
 
 def test_token_file_can_be_a_pipe(offline_command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     reading, writing = os.pipe()
     os.write(writing, b"token\n")
     os.close(writing)
-    assert find_token(None, f"/dev/fd/{reading}", {}) == "token"
+    assert find_token(None, f"/dev/fd/{reading}", {}, Output(as_json=False)) == "token"
     os.close(reading)
 
 

@@ -155,9 +155,8 @@ def test_invalid_tls_files_fail_before_startup(
     assert commands.main(["up", "--data-dir", str(tmp_path / "data"), "--tls-cert", str(node.cert)]) == 1
     assert "both --tls-cert and --tls-key" in capsys.readouterr().err
     node.key.chmod(0o644)
-    arguments = ["up", "--data-dir", str(tmp_path / "data"), "--tls-cert", str(node.cert)]
-    assert commands.main([*arguments, "--tls-key", str(node.key)]) == 1
-    assert "is accessible to other users" in capsys.readouterr().err
+    Tls(node.cert, node.key).check()
+    assert f"chmod 600 {node.key}" in capsys.readouterr().err
     assert not (tmp_path / "data").exists()
 
 

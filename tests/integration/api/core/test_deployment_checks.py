@@ -53,11 +53,11 @@ def test_deployment_check_reports_missing_settings(settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_world_readable_secret_file_is_rejected(tmp_path: Path) -> None:
+def test_world_readable_secret_file_gets_a_warning(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(PRODUCTION["SCALABLE_SECRET_KEY"] + "\n")
     environment = {name: value for name, value in PRODUCTION.items() if name != "SCALABLE_SECRET_KEY"}
     secret.chmod(0o644)
     checked = check_deployment(**environment, SCALABLE_SECRET_KEY_FILE=str(secret))
     assert checked.returncode != 0
-    assert "can be read by others" in checked.stderr
+    assert f"chmod 600 {secret}" in checked.stderr
