@@ -36,7 +36,9 @@ SHORT_DOWNTIME_SECONDS = (0.2, 2.0)
 LONG_DOWNTIME_SECONDS = (8.0, 12.0)
 """Exceeds the session grace period, so the consumer's segments are reassigned."""
 LONG_DOWNTIME_PROBABILITY = 0.2
-V5_UPTIME_SECONDS = 30.0
+MOVING_SECONDS = 20.0
+RESTING_SECONDS = 20.0
+"""Each move restarts the grace periods (PIP-468). Without a rest, no dead consumer's session would expire."""
 V5_DOWNTIME_SECONDS = 15.0
 
 
@@ -178,13 +180,14 @@ class Mover:
         self.moves = 0
 
     async def run(self) -> None:
-        stop_v5_at = time.monotonic() + V5_UPTIME_SECONDS
         while True:
-            await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
-            if time.monotonic() >= stop_v5_at:
-                await asyncio.to_thread(self._stop_v5_stream_consumers)
-                stop_v5_at = time.monotonic() + V5_DOWNTIME_SECONDS + V5_UPTIME_SECONDS
-            await asyncio.to_thread(self._try_move)
+            rest_at = time.monotonic() + MOVING_SECONDS
+            while time.monotonic() < rest_at:
+                await asyncio.sleep(self._random.uniform(0.3, 1.7) * self._pause_seconds)
+                await asyncio.to_thread(self._try_move)
+
+            await asyncio.sleep(RESTING_SECONDS)
+            await asyncio.to_thread(self._stop_v5_stream_consumers)
 
     def _stop_v5_stream_consumers(self) -> None:
         """A topic cannot move while any of these consumers is connected."""
