@@ -4,6 +4,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from launch.demo.streams import FLIGHTS, Stream
+from scalable.cli.smoke.observer import PROMPT_POLICY
 
 SMALL_RUN_EVENTS = 5_000
 """Smaller runs finish too quickly for the autoscaler, so they need not split or merge."""
@@ -65,20 +66,15 @@ class Plan:
         split_rate = max(MIN_SPLIT_RATE, round(self.hot_rate * self.stream.segment_share, 1))
         merge_rate = round(split_rate / 2, 1)
         return {
-            "enabled": True,
-            "profile": "pip-483",  # One split at a time is easier to watch.
-            "consumerSettleSeconds": 3_600,  # Only Spark's reports cause splits.
+            **PROMPT_POLICY,
             "minSegments": self.stream.min_segments,
             "maxSegments": MAX_CONSUMERS,
-            "splitCooldownSeconds": 3,
             "mergeCooldownSeconds": 3,
             "mergeWindowSeconds": 4,
             "splitMsgRateInThreshold": split_rate,
             "splitMsgRateOutThreshold": 5 * split_rate,
             "mergeMsgRateInThreshold": merge_rate,
             "mergeMsgRateOutThreshold": 5 * merge_rate,
-            "autoScaleIntervalSeconds": 1,
-            "loadReportIntervalSeconds": 1,
             "rateWindowSeconds": self.window_seconds,
         }
 

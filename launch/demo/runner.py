@@ -4,17 +4,17 @@ import asyncio
 import json
 import math
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from launch import pulsar_storage
 from launch.data_directory import RunningServices, exclusive_lock
-from launch.demo.observer import Observer
 from launch.demo.plan import CAUGHT_UP_SECONDS, MAX_CONSUMERS, MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
-from launch.demo.streams import Audit, Event
+from launch.demo.streams import Event
 from launch.processes.process import LaunchError
+from scalable.cli.smoke.audit import Audit
+from scalable.cli.smoke.observer import Observer, run_with_background
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound
 
@@ -46,7 +46,8 @@ class Demo:
         self._services = services
         self._topic = plan.stream.topic
         self._admin = Admin(services.url, services.admin_token, retry_timeout_seconds=DELIVERY_STALL_SECONDS)
-        self.observer = Observer(self._admin, ServiceAddress(services.url, services.admin_token), self._topic)
+        address = ServiceAddress(services.url, services.admin_token)
+        self.observer = Observer(self._admin, address, self._topic, client="demo")
         self._scaled_out = asyncio.Event()
         self._started_at = time.monotonic()
         self._last_delivery_at = time.monotonic()
@@ -199,7 +200,7 @@ class Demo:
                 f"event {event.number}: {done if done.cancelled() else done.exception()}"
             )
         else:
-            self.audit.record_produced(event)
+            self.audit.record_produced()
 
     async def _time_catch_up(self) -> None:
         await self._scaled_out.wait()
@@ -268,21 +269,3 @@ class Demo:
         await self.observer.until(
             lambda: bool(stats.load_reports), description="a load report for the demo topic"
         )
-
-
-async def run_with_background(
-    work: Coroutine[Any, Any, None], background: Sequence[asyncio.Task[None]]
-) -> None:
-    """Await `work`. If a background task fails first, cancel `work` and raise that error."""
-    task = asyncio.create_task(work)
-    try:
-        while not task.done():
-            running = [each for each in background if not each.done()]
-            await asyncio.wait([task, *running], return_when=asyncio.FIRST_COMPLETED)
-            for each in background:
-                if each.done() and not each.cancelled() and each.exception() is not None:
-                    each.result()
-        task.result()
-    finally:
-        task.cancel()
-        await asyncio.gather(task, return_exceptions=True)

@@ -13,10 +13,10 @@ from typing import Any
 
 import psycopg
 
-from launch.demo.runner import run_with_background
 from launch.processes.process import LaunchError
 from launch.replication.sites import Outcome, Site
 from launch.supervisor import Report
+from scalable.cli.smoke.observer import run_with_background
 from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer, MessageId
 from scalable.domain.errors import Unavailable
 from scalable.domain.names import TopicName

@@ -20,7 +20,6 @@ import psutil
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from launch.demo.observer import MAX_OPERATIONS, ScalingStats
 from launch.demo.streams import FLIGHTS, Event
 from launch.instance import Instance
 from launch.java import java_environment
@@ -29,6 +28,7 @@ from launch.processes.process import LaunchError
 from launch.replication.sites import Outcome, Site, check_logs, run_scenario
 from launch.replication.workload import run_beside, wait_for_zero
 from launch.supervisor import Report
+from scalable.cli.smoke.observer import MAX_OPERATIONS, ScalingStats
 from scalable.client import AsyncProducer, AsyncQueueConsumer, AsyncStreamConsumer, TokenFile
 from scalable.domain.jobs import UTC_OFFSET, JobKind, JobState
 from scalable.utils.files import write_private_file

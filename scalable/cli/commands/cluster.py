@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import click
 
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.params import (
-    limit_option,
-)
+from scalable.cli.params import TIMEOUT, limit_option
+from scalable.cli.smoke.runner import SmokeTest
 from scalable.client import Admin
 from scalable.wire import rest
 
@@ -58,6 +59,33 @@ def _show_health(invocation: Invocation, result: rest.Health) -> None:
     ]
     if restarts:
         invocation.output.rows(restarts, RESTART_COLUMNS, empty="")
+
+
+@cluster.command("smoke-test")
+@click.option("--tenant", default="public", show_default=True, help="Tenant of the scratch namespace.")
+@click.option("--no-spark", is_flag=True, help="Request the split, for a deployment without a load reporter.")
+@click.option(
+    "--step-timeout",
+    "step_seconds",
+    type=TIMEOUT,
+    default=240.0,
+    show_default=True,
+    help="Seconds for each step.",
+)
+@with_admin
+def smoke_test(
+    invocation: Invocation, admin: Admin, tenant: str, no_spark: bool, step_seconds: float
+) -> None:
+    """Check a deployment from end to end.
+
+    Loads the console's login page, publishes until Spark and Celery have split a topic, sees the split on
+    the watch, and consumes the messages in order. Exits with 1 and names the step if one fails.
+
+    The test works in a scratch namespace, which it deletes. It needs an administrator of the tenant.
+    """
+    test = SmokeTest(invocation, admin, tenant=tenant, with_spark=not no_spark, step_seconds=step_seconds)
+    asyncio.run(test.run())
+    invocation.output.note("The deployment works.")
 
 
 # The `nodes` commands

@@ -74,7 +74,7 @@ class RestClient:
         self._timeout_seconds = timeout_seconds
         self._authorization: dict[str, str] | None = None
 
-        http = self._http = PerProcess(partial(_create_pool, self._address))
+        http = self._http = PerProcess(partial(create_pool, self._address))
         urls = self._address.urls
         self._monitors = PerProcess(lambda: {node: NodeMonitor(node, http.get()) for node in urls})
 
@@ -230,7 +230,7 @@ class RestClient:
         )
 
 
-def _create_pool(address: ServiceAddress) -> httpx.Client:
+def create_pool(address: ServiceAddress) -> httpx.Client:
     # Even for plain HTTP, httpx would load its trust store. An empty context trusts nobody.
     tls = address.tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 

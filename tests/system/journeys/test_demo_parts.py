@@ -11,7 +11,6 @@ import pytest
 
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo import DEFAULT_EVENTS, main, parse
-from launch.demo.observer import ScalingStats
 from launch.demo.plan import MAX_CONSUMERS, MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
 from launch.demo.report import find_problems, pluralize, summarize
 from launch.demo.runner import Demo
@@ -19,13 +18,13 @@ from launch.demo.streams import (
     STREAMS,
     TOTAL_FLIGHTS,
     TOTAL_OBSERVATIONS,
-    Audit,
-    Event,
     Stream,
     read_flights,
     read_weather,
 )
 from launch.processes.process import LaunchError
+from scalable.cli.smoke.audit import Audit
+from scalable.cli.smoke.observer import ScalingStats
 from scalable.client import Admin, AsyncAdmin
 from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
@@ -219,7 +218,7 @@ def test_audit_detects_loss_duplicates_and_reordering() -> None:
     assert audited(0, 2, 1).out_of_order == 1
     assert audited(0, 2, 1, key=None).out_of_order == 0
     audit = audited()
-    audit.record_produced(Event(0, None, b"", 0))
+    audit.record_produced()
     assert audit.produced == 1
 
 

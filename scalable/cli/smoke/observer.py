@@ -1,17 +1,26 @@
-"""Follow the demo topic's layout, operations, decisions and load through the public API."""
+"""Follow a topic's layout, operations, decisions and load through the public API."""
 
 import asyncio
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from launch.processes.process import LaunchError
 from scalable.client import Admin, AsyncTopologyWatch, ServiceAddress, Topology
+from scalable.client._utils import time_limit
 from scalable.domain.names import TopicName
 
 LOAD_RULES = frozenset({"msgRateIn", "bytesRateIn", "msgRateOut", "bytesRateOut"})
 MERGE_RULE = "cold"
+PROMPT_POLICY = {
+    "enabled": True,
+    "profile": "pip-483",  # One split at a time is easier to watch.
+    "consumerSettleSeconds": 3_600,  # Only Spark's reports cause splits.
+    "splitCooldownSeconds": 3,
+    "autoScaleIntervalSeconds": 1,
+    "loadReportIntervalSeconds": 1,
+}
+"""The part of a policy that makes a topic follow its load within seconds."""
 POLL_INTERVAL_SECONDS = 1.0
 MAX_OPERATIONS = 1_000
 STALL_SECONDS = 600.0
@@ -56,9 +65,9 @@ class ScalingStats:
 class Observer:
     """Polls the REST API after each topology change, and at least once per second."""
 
-    def __init__(self, admin: Admin, endpoint: ServiceAddress, topic: TopicName) -> None:
+    def __init__(self, admin: Admin, endpoint: ServiceAddress, topic: TopicName, *, client: str) -> None:
         self._admin, self._topic = admin, topic
-        self._watch = AsyncTopologyWatch(endpoint, topic, client="demo")
+        self._watch = AsyncTopologyWatch(endpoint, topic, client=client)
         self._polled = asyncio.Event()
         self.stats = ScalingStats()
 
@@ -104,13 +113,13 @@ class Observer:
         await self._polled.wait()
 
     async def until(self, condition: Callable[[], bool], *, description: str) -> None:
-        """Wait until `condition` is true. Raise LaunchError after `STALL_SECONDS` without progress.
+        """Wait until `condition` is true. Raise TimeoutError after `STALL_SECONDS` without progress.
 
         Progress is a finished operation, or Spark working towards the time at which the load has settled.
         """
         settled_ms, progress = time.time_ns() // 1_000_000 + SETTLE_MS, None
         try:
-            async with asyncio.timeout(None) as timeout:
+            async with time_limit(None) as timeout:
                 while not condition():
                     stats, previous = self.stats, progress
                     progress = (stats.splits, stats.merges, min(stats.watermark_ms, settled_ms))
@@ -118,6 +127,23 @@ class Observer:
                         timeout.reschedule(asyncio.get_running_loop().time() + STALL_SECONDS)
                     await self.changed()
         except TimeoutError:
-            raise LaunchError(
-                f"no progress for {STALL_SECONDS:.0f} s while waiting for {description}", self.stats.decision
-            ) from None
+            problem = f"no progress for {STALL_SECONDS:.0f} s while waiting for {description}"
+            raise TimeoutError(f"{problem}. {self.stats.decision}") from None
+
+
+async def run_with_background(
+    work: Coroutine[Any, Any, object], background: Sequence[asyncio.Task[None]]
+) -> None:
+    """Await `work`. If a background task fails first, cancel `work` and raise that error."""
+    task = asyncio.create_task(work)
+    try:
+        while not task.done():
+            running = [each for each in background if not each.done()]
+            await asyncio.wait([task, *running], return_when=asyncio.FIRST_COMPLETED)
+            for each in background:
+                if each.done() and not each.cancelled() and each.exception() is not None:
+                    each.result()
+        task.result()
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

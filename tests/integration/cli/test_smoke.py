@@ -1,0 +1,38 @@
+"""`cluster smoke-test`. The chart's test runs it with Spark."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from scalable.client import Admin
+from tests.support.cli import Command
+from tests.support.processes import LiveNode, token
+
+
+@pytest.fixture
+def owner(command: Command, live_node: LiveNode) -> Iterator[Command]:
+    """Run the test with the least permission, and check that it leaves no namespace."""
+    arguments = ("--token", token("owner"), "cluster", "smoke-test", "--tenant", "acme")
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        admin.create_tenant("acme", admin_roles=["owner"])
+        yield lambda *options: command(*arguments, *options)
+        assert admin.list_namespaces("acme") == []
+
+
+@pytest.mark.usefixtures("celery_worker_process")
+def test_working_deployment_passes(owner: Command) -> None:
+    result = owner("--no-spark")
+    assert result.status == 0, result.err
+    assert "ok  consume in order" in result.out
+
+
+def test_missing_load_reporter_is_named(owner: Command) -> None:
+    result = owner("--step-timeout", "8")
+    assert result.status == 1
+    assert 'The step "measure the load with Spark" failed' in result.err
+
+
+def test_wrong_token_fails_the_first_step(command: Command) -> None:
+    result = command("--token", "wrong", "cluster", "smoke-test")
+    assert result.status == 1
+    assert 'The step "connect" failed' in result.err
