@@ -10,12 +10,16 @@ from django.db import OperationalError
 from environs import EnvError
 
 from scalable.management.commands import report_load
+from scalable.utils import readiness
 
-SERVICES = frozenset({"serve", "runserver", "worker", "beat", "replicate"})
+SERVICES = frozenset({"serve", "runserver", "worker", "beat", "replicate", "report_load"})
 
 
 def main() -> None:
     command = sys.argv[1] if len(sys.argv) > 1 else ""
+    if command in SERVICES and not {"-h", "--help"} & set(sys.argv):
+        readiness.reset()
+
     if command == "report_load":  # Django would load the settings, which the reporter is not given.
         report_load.Command().run_from_argv(sys.argv)
 

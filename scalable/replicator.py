@@ -67,6 +67,7 @@ from scalable.services.replication.summaries import Comparison, summarize_topics
 from scalable.services.timelines import run_on_timeline
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorBacklog
+from scalable.utils import readiness
 from scalable.wire.certificates import RenewingContext, TlsFiles
 from scalable.wire.replication import (
     MAX_SUMMARIES,
@@ -684,6 +685,8 @@ class Replicator:
         while True:
             if time.monotonic() >= poll_at:
                 self._poll()
+                if not self._is_failing:
+                    readiness.announce()
                 poll_seconds = min(POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4)
                 poll_at = time.monotonic() + poll_seconds
 

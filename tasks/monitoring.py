@@ -30,6 +30,7 @@ from scalable.metadata.cluster import ScheduleEntry
 from scalable.services import cluster, probes, quotas, storage
 from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from scalable.services.webhooks import delivery
+from scalable.utils import readiness
 from tasks.app import app
 
 logger = logging.getLogger(__name__)
@@ -156,6 +157,8 @@ def _send_heartbeats(name: str, threads: int) -> None:
             diagnose_services_if_stale()
             if fault:  # The task that would announce this very fault cannot reach the worker.
                 delivery.start_sending_to_all()
+            else:
+                readiness.announce()
         _stopping.wait(cluster.HEARTBEAT_INTERVAL_SECONDS)
 
     with best_effort("deregister the worker"):
@@ -214,6 +217,7 @@ class ReportingScheduler(PersistentScheduler):
             raise
 
         self._fault = ""
+        readiness.announce()
         return result
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:

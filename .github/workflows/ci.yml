@@ -20,8 +20,9 @@ jobs:
       fail-fast: false
       matrix:
         part: [default, spark, pulsar, other]
-        python: ["3.11"]
+        python: ["3.13"] # The image's version
         include:
+          - {part: default, python: "3.11"}
           - {part: default, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
@@ -45,7 +46,7 @@ jobs:
           fetch-depth: 0 # The upgrade test runs the last release, which it takes from the history.
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version: "3.13"
       - run: .ci/run nightly
       - uses: actions/upload-artifact@v4
         if: always()

@@ -1,6 +1,9 @@
-# Example deployment with one node at http://127.0.0.1:8080 and pulsar://127.0.0.1:6650. See docs/how-to/deployment.md.
-#   docker compose -f deploy/container/compose.yaml --env-file secrets.env up --build
+# Example deployment with one node at http://127.0.0.1:8080 and pulsar://127.0.0.1:6650. See docs/how-to/compose.md.
 # In secrets.env, set DATABASE_PASSWORD, REDIS_PASSWORD, SECRET_KEY and TOKEN_SECRET to values from `openssl rand -hex 32`.
+#   export COMPOSE_FILE=deploy/container/compose.yaml COMPOSE_ENV_FILES=secrets.env
+#   docker compose up --build --detach
+#   docker compose exec node cat /srv/scalable-topics/admin-password  # Log in as admin.
+#   docker compose exec node cat /srv/scalable-topics/admin-token     # For the SDK, the CLI and Pulsar's clients
 # It needs Docker Engine 26 and Compose 2.26, or later.
 name: scalable-topics
 
@@ -46,14 +49,16 @@ services:
     <<: *product
     environment:
       <<: *servers
-      SCALABLE_NODE_URL: http://127.0.0.1:8080
-      SCALABLE_BINARY_URL: pulsar://127.0.0.1:6650
+      # For Pulsar's clients in other containers, set ADVERTISED_HOST=node.
+      SCALABLE_NODE_URL: http://${ADVERTISED_HOST:-127.0.0.1}:8080
+      SCALABLE_BINARY_URL: pulsar://${ADVERTISED_HOST:-127.0.0.1}:6650
       SCALABLE_ALLOWED_HOSTS: 127.0.0.1,localhost,node
     command: [scalable-topics-server, serve, --host, 0.0.0.0]
     ports: ["127.0.0.1:8080:8080", "127.0.0.1:6650:6650"]
     healthcheck:
       test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8080/readyz')"]
-      interval: 5s
+      interval: 30s
+      start_interval: 2s
       start_period: 2m
     depends_on: *prepared
   worker:

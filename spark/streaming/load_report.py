@@ -19,12 +19,14 @@ from py4j.protocol import Py4JError, Py4JJavaError
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
+from pythonjsonlogger.json import JsonFormatter
 
 from scalable.client import TokenFile
 from scalable.client.reading.topics import TopicChanged
 from scalable.domain.errors import DatabaseRolledBack, ScalableError
 from scalable.locations import STAGING, is_s3
 from scalable.spark.options import DriverTokenFile
+from scalable.utils import readiness
 from spark.errors import summarize_error
 from spark.history import History
 from spark.master import UnusableMaster, check_master_and_storage
@@ -249,6 +251,7 @@ def run(options: ReportOptions) -> int:
     check_master_and_storage(options.master, options.storage)
     if is_s3(options.storage):
         find_libraries()
+    readiness.announce()
 
     if not lease.acquire(stop):
         return 0
@@ -333,9 +336,18 @@ def _server(options: ReportOptions) -> Server:
     return Server(options.url, DriverTokenFile(file, file()), options.reporter)
 
 
-def main(arguments: list[str]) -> int:
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+def _configure_logging() -> None:
+    is_json = os.environ.get("SCALABLE_LOG_FORMAT", "").lower() == "json"
+    formatter_class = JsonFormatter if is_json else logging.Formatter
+
+    handler = logging.StreamHandler()
+    handler.setFormatter(formatter_class("%(asctime)s %(levelname)s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
     logging.getLogger("httpx").setLevel(logging.WARNING)  # It logs every request at INFO.
+
+
+def main(arguments: list[str]) -> int:
+    _configure_logging()
     try:
         return run(parse_options(arguments, os.environ))
     except (ScalableError, UnusableMaster, OSError) as error:

@@ -63,6 +63,7 @@ replicators:
   resources:
     requests: {cpu: 100m, memory: 256Mi}
 
+# The pod of `helm test` also gets the podLabels, podAnnotations and resources.
 migration:
   annotations: {}
   # These override those in `pods`, for example to keep a service mesh's sidecar out of the Job.

@@ -8,6 +8,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ManagedProcess, ProcessSpec
 from launch.programs import install
-from scalable.client import Admin, Producer, StreamConsumer
+from scalable.client import Admin
 from tests.support.certificates import Authority
 from tests.support.children import write_server_command
 from tests.support.paths import ROOT
@@ -34,7 +35,6 @@ pytestmark = pytest.mark.slow
 CHART = ROOT / "deploy/helm/scalable-topics"
 RULES = ROOT / "deploy/prometheus/scalable-topics.rules.yml"
 NAME = "scalable-topics"
-TOPIC = "public/default/charted"
 START_SECONDS = 240
 ADDRESSES = {
     f"{NAME}-node-0.{NAME}-nodes.shop.svc": "127.0.0.2",
@@ -110,6 +110,19 @@ def test_selectors_match_only_their_own_pods() -> None:
     assert manifests["PrometheusRule", NAME]["spec"] == yaml.safe_load(RULES.read_text())
 
 
+def test_rollout_waits_for_working_pods() -> None:
+    deployments = {
+        name: each["spec"] for (kind, name), each in render(*OPTIONAL).items() if kind == "Deployment"
+    }
+    for name, spec in deployments.items():
+        (container,) = spec["template"]["spec"]["containers"]
+        ready_file = expand_environment(container, name)["SCALABLE_READY_FILE"]
+        assert container["readinessProbe"]["exec"]["command"] == ["test", "-e", ready_file]
+
+    for component in ("worker", "replicator"):
+        assert deployments[f"{NAME}-{component}"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+
+
 def test_only_the_migration_opts_out_of_a_mesh() -> None:
     for (kind, _), each in render(*EVERYTHING).items():
         if pod := each["spec"].get("template"):
@@ -150,8 +163,8 @@ class Kubelet:
 
     def __init__(self, processes: ProcessFactory, folder: Path, secret: Mapping[str, str]) -> None:
         self._processes, self.folder, self._secret = processes, folder, secret
-        self._image = {**java_environment(), "PYTHONPATH": str(ROOT)}
-        self._image["PATH"] = f"{write_server_command(folder)}:{os.defpath}"
+        self._image = {**java_environment(), "PYTHONPATH": str(ROOT), "SCALABLE_LOG_FORMAT": "json"}
+        self._image["PATH"] = f"{write_server_command(folder)}:{sys.prefix}/bin:{os.defpath}"
         self.authority = Authority(folder, "authority")
         names = (x509.IPAddress(ipaddress.ip_address(each)) for each in set(ADDRESSES.values()))
         issued = self.authority.issue("node", *names)
@@ -159,7 +172,7 @@ class Kubelet:
 
     def start(self, workload: Mapping[str, Any], pod: str, address: str = "") -> ManagedProcess:
         """Run a pod's init containers to their end, and start its container."""
-        spec = workload["spec"]["template"]["spec"]
+        spec = workload["spec"].get("template", workload)["spec"]
         for volume in spec["volumes"]:
             (directory := self.folder / pod / volume["name"]).mkdir(parents=True)
             if secret := volume.get("secret"):
@@ -232,14 +245,6 @@ def test_rendered_containers_form_an_installation(
     urls, admin_token = [f"https://{address}:{port}" for address in addresses], token("admin")
     with Admin(urls, admin_token) as admin:
         assert sorted(node["url"] for node in admin.list_nodes()) == urls
-        admin.create_topic(TOPIC)
-        wait_until(lambda: admin.list_decisions(TOPIC), "beat and the worker", timeout_seconds=START_SECONDS)
-    with (
-        StreamConsumer(urls[0], TOPIC, "billing", admin_token) as consumer,
-        Producer(urls[1], TOPIC, admin_token) as producer,
-    ):
-        producer.send("key", b"hello")
-        assert consumer.receive(60).value == b"hello"
     for address in addresses:
         with socket.create_connection((address, binary_port)) as plain:
             ssl.create_default_context(cafile=kubelet.authority.file).wrap_socket(
@@ -247,8 +252,12 @@ def test_rendered_containers_form_an_installation(
             ).close()
 
     reporter = kubelet.start(manifests["Deployment", f"{NAME}-load-reporter"], "reporter")
-    # The reporter creates this file once a node has accepted its token. Other tests cover the rest.
-    wait_until((tmp_path / "reporter/data/spark/load-report/failure").exists, timeout_seconds=START_SECONDS)
+    smoke_test = kubelet.start(manifests["Pod", f"{NAME}-smoke-test"], "smoke-test")
+    assert smoke_test.wait(2 * START_SECONDS) == 0, smoke_test.log.tail(30)
+
+    ready_pods = {path.parts[-3] for path in tmp_path.glob("*/tmp/ready")}
+    assert ready_pods == {"worker", "beat", "replicator", "reporter"}
+    assert '"message": "Started the rates query"' in reporter.log.path.read_text()
     assert not secret.keys() & reporter.environment.keys()
     assert not (tmp_path / "reporter/tls/tls.key").exists()
     reporter.kill_group()

@@ -68,12 +68,26 @@ def test_celery_finds_the_application_by_its_package(name: str) -> None:
     ],
 )
 def test_wrong_password_gives_one_line(
-    command: str, setting: str, service_environment: dict[str, str]
+    command: str, setting: str, service_environment: dict[str, str], tmp_path: Path
 ) -> None:
     wrong = {setting: with_wrong_password(service_environment[setting])}
-    line = fail(*command.split(), **service_environment | wrong)
+    ready_file = tmp_path / "ready"
+    ready_file.touch()
+
+    line = fail(*command.split(), **service_environment | wrong, SCALABLE_READY_FILE=str(ready_file))
+
+    # An operator runs the one-off commands in the pod of a running process.
+    assert ready_file.exists() == (command in ("migrate", "mint_token admin"))
     assert "password" in line
     assert line.endswith(f"Check {setting}.")
+
+
+@pytest.mark.slow
+def test_working_processes_become_ready(processes: ProcessFactory, tmp_path: Path) -> None:
+    for start in (processes.worker, processes.beat, processes.replicator):
+        ready_file = tmp_path / start.__name__
+        start(SCALABLE_READY_FILE=str(ready_file))
+        wait_until(ready_file.exists)
 
 
 def test_malformed_url_gives_one_line() -> None:

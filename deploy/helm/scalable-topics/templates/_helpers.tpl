@@ -34,7 +34,7 @@ app.kubernetes.io/managed-by: {{ $root.Release.Service }}
 {{/* The start of a pod template. The caller adds the containers to its spec. */}}
 {{- define "topics.pod" -}}
 {{- $values := (first .).Values -}}
-{{- $own := eq (last .) "migration" | ternary $values.migration (dict "podLabels" dict "podAnnotations" dict) -}}
+{{- $own := has (last .) (list "migration" "smoke-test") | ternary $values.migration (dict "podLabels" dict "podAnnotations" dict) -}}
 metadata:
   labels: {{ merge (include "topics.labels" . | fromYaml) $own.podLabels $values.pods.labels | toJson }}
   annotations: {{ merge dict $own.podAnnotations $values.pods.annotations | toJson }}
@@ -122,4 +122,12 @@ env:
 envFrom:
   - secretRef: {name: {{ quote (first .).Values.secretName }}}
 {{ include "topics.container" . }}
+{{- end }}
+
+{{/* Continues `env`, and adds the probe of a process that has no port. Without it, a crashing pod would count as ready. */}}
+{{- define "topics.readiness" }}
+  - {name: SCALABLE_READY_FILE, value: /tmp/ready}
+readinessProbe:
+  exec: {command: [test, -e, /tmp/ready]}
+  timeoutSeconds: 5
 {{- end }}

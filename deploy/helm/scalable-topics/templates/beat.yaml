@@ -16,4 +16,5 @@ spec:
         - name: beat
           command: [scalable-topics-server, beat]
           {{- include "topics.serverContainer" $component | nindent 10 }}
+          {{- include "topics.readiness" . | indent 10 }}
           resources: {{ toJson .Values.beat.resources }}

@@ -7,6 +7,11 @@ metadata:
   labels: {{- include "topics.labels" $component | nindent 4 }}
 spec:
   replicas: {{ .Values.loadReporter.replicas }}
+  # On a full machine, an extra pod would take the CPU request that a restarting node has just released.
+  strategy:
+    rollingUpdate: {maxSurge: 0, maxUnavailable: 1}
+  # A reporter is ready before it starts Spark, because a standby never does.
+  minReadySeconds: 30
   selector:
     matchLabels: {{- include "topics.selector" $component | nindent 6 }}
   template:
@@ -22,5 +27,6 @@ spec:
         - name: load-reporter
           command: [scalable-topics-server, report_load, "--url={{ include "topics.serviceUrl" . }}"]
           {{- include "topics.container" $component | nindent 10 }}
+          {{- include "topics.readiness" . | indent 10 }}
           resources: {{ toJson .Values.loadReporter.resources }}
 {{- end }}

@@ -7,6 +7,10 @@ metadata:
   labels: {{- include "topics.labels" $component | nindent 4 }}
 spec:
   replicas: {{ .Values.replicators.replicas }}
+  # An old pod stops only when its successor works.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  minReadySeconds: 10
   selector:
     matchLabels: {{- include "topics.selector" $component | nindent 6 }}
   template:
@@ -15,5 +19,6 @@ spec:
         - name: replicator
           command: [scalable-topics-server, replicate]
           {{- include "topics.serverContainer" $component | nindent 10 }}
+          {{- include "topics.readiness" . | indent 10 }}
           resources: {{ toJson .Values.replicators.resources }}
 {{- end }}

@@ -6,6 +6,10 @@ metadata:
   labels: {{- include "topics.labels" $component | nindent 4 }}
 spec:
   replicas: {{ .Values.workers.replicas }}
+  # An old pod stops only when its successor works.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  minReadySeconds: 10
   selector:
     matchLabels: {{- include "topics.selector" $component | nindent 6 }}
   template:
@@ -18,4 +22,5 @@ spec:
         - name: worker
           command: [scalable-topics-server, worker, --concurrency={{ .Values.workers.concurrency }}]
           {{- include "topics.serverContainer" $component | nindent 10 }}
+          {{- include "topics.readiness" . | indent 10 }}
           resources: {{ toJson .Values.workers.resources }}
