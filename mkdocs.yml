@@ -90,6 +90,7 @@ nav:
           - how-to/upgrade.md
           - how-to/certificates.md
           - how-to/upgrade-postgresql.md
+          - how-to/compose.md
           - how-to/kubernetes.md
           - how-to/nginx.md
           - how-to/pgbouncer.md
@@ -142,6 +143,7 @@ nav:
           - reference/pulsar-compatibility.md
           - reference/specifications.md
   - Design:
+      - design/index.md
       - Topics:
           - design/segment-dag.md
           - design/operations.md

@@ -22,8 +22,7 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-COMMIT = "e1056669"
-SIDES = (f"0.5.1 ({COMMIT})", "Now")
+COMMIT = "e1056669"  # 0.5.1
 ROOT = Path(__file__).resolve().parents[2]
 
 

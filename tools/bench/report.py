@@ -27,17 +27,11 @@ DETAILS = Path("docs/development/benchmarks.md")
 README = Path("README.md")
 CAPACITY_GUIDE = Path("docs/how-to/capacity.md")
 HEADLINES = {
-    "Publish latency, median (blocking)": "Publish latency, median",
+    "Time to catch up, Key_Shared": "Clear a backlog by adding 15 ordered consumers",
     "End-to-end latency, median (blocking)": "End-to-end latency, median",
-    "End-to-end latency without the wait, median (blocking)": "End-to-end latency, median",
-    "Produce 100 B, batch (blocking)": "Produce 100 B messages",
     "Produce 1 kB, batch (blocking)": "Produce 1 kB messages",
     "Consume 1 kB, batch (blocking)": "Consume 1 kB messages",
-    "Produce 1 kB, unbatched pulsar-client": "Produce 1 kB messages with Pulsar's client, unbatched",
-    "Consume 1 kB, unbatched pulsar-client": "Consume 1 kB messages with Pulsar's client, unbatched",
-    "Single jobs, 50 queue consumers": "50 consumers take one job at a time",
     "Time to the first batch (blocking)": "Time to a consumer's first batch",
-    "REST split": "Split a segment",
 }
 """The labels of the rows in the README, and their titles there."""
 LEVEL_RATIO = 1.15
@@ -71,7 +65,7 @@ def documents(root: Path = ROOT) -> dict[Path, str]:
     generated = {
         PAGE: [[*_summary(results)], [*_peers(results)], [*_growth(results)]],
         DETAILS: [[*_many_clients(results), *sections]],
-        README: [[*_elasticity(results), *_headlines(results)]],
+        README: [_headlines(results)],
     }
     if results.keys() >= set(sizing.SCENARIOS):
         generated[CAPACITY_GUIDE] = _capacity([results[name] for name in sizing.SCENARIOS])
@@ -196,21 +190,6 @@ def _status(row: Comparison) -> str:
     return "short of the goal" if row.goal else ""
 
 
-def _elasticity(results: Mapping[str, Result]) -> Iterator[str]:
-    if (result := results.get("elasticity")) is None:
-        return
-
-    yield (
-        "In `./run bench elasticity`, one consumer falls behind on a topic with default settings, and 15 more"
-        " join it.\nThe load is 500 messages a second on 1,000 keys, and each message takes 20 ms."
-    )
-    yield _difference_table("Baseline", filter(_is_repeated, _catch_up_times(result)))
-
-    failures = " ".join(f"**Missed: {row.label}.**" for row in result.comparisons if row.is_failure)
-    verdict = failures or "No message was repeated or reordered."
-    yield f"{verdict} See the [method and all results]({DETAILS.as_posix()}#elasticity)."
-
-
 def _headlines(results: Mapping[str, Result]) -> list[str]:
     """Show the `HEADLINES` that have been measured, and the largest loss against any peer."""
     compared_results = [result for result in results.values() if _peer_rows(result)]
@@ -230,15 +209,15 @@ def _headlines(results: Mapping[str, Result]) -> list[str]:
         shown.append((worst_row.label, worst_row))
 
     wins, level, losses = _tally(rows)
+    failures = [row for result in results.values() for row in result.comparisons if row.is_failure]
     return [
-        "The next table compares one node with a peer on the same machine. Both sync to disk, and each serves"
-        " one Python process.\nUnless a row says otherwise, each has its own client, and Pulsar is a"
-        " standalone with its default journal wait of 1 ms.\nThe difference in median latency"
-        " from that Pulsar has reversed on another machine.",
+        "The table compares one node with a peer on the same machine. Both have their default settings, and"
+        " sync to disk.",
         _difference_table("Peer", (replace(row, label=title) for title, row in shown)),
         f"{_measured(compared_results)} Of the [{len(rows)} comparisons]({PAGE.as_posix()}) with Pulsar,"
         f" pgmq and NATS that have several rounds, Scalable Topics is faster in {wins}, about level in"
         f" {level} and slower in {losses}." + (" The table includes the largest loss." if losses else ""),
+        " ".join(f"**Missed: {row.label}.**" for row in failures),
     ]
 
 

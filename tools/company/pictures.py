@@ -11,11 +11,13 @@ from pathlib import Path
 
 from playwright.sync_api import Page
 
+from scalable.client import Admin, Producer
 from tools.bench.browser import BELOW, DRAWN, IMAGES, open_console
 from tools.company import plan
 
 WIDTH = 1440
 HEIGHT = 900
+TUTORIAL_HEIGHT = 720
 SCALING_TIMEOUT_MS = 900_000
 HAS_SCALED = """() =>
   document.querySelectorAll('.dag-node:is(.leaf, .group) .fill:not([width="0"])').length >= 4
@@ -58,6 +60,29 @@ def capture_guides(page: Page, url: str) -> None:
         page.screenshot(path=IMAGES / f"{name}.png")
 
 
+def capture_tutorial(page: Page, url: str, token: str) -> None:
+    topic = "public/default/parcels"
+    page.set_viewport_size({"width": WIDTH, "height": TUTORIAL_HEIGHT})
+
+    with Admin(url, token) as admin:
+        admin.create_topic(topic)
+        with Producer(url, topic, token) as producer:
+            producer.send("customer-1", "ordered")
+            page.goto(f"{url}/topics/{topic}")
+            page.get_by_text("Split…").click()
+            page.locator("dialog .preview", has_text="8000").wait_for()
+            page.screenshot(path=IMAGES / "tutorial-split.png")
+
+            admin.split(topic, 0)
+            producer.send("customer-1", "shipped")
+            admin.merge(topic, [1, 2])
+            page.reload()
+            page.locator(".dag-node", has_text="#3").click()
+            page.wait_for_load_state("networkidle")
+            page.screenshot(path=IMAGES / "tutorial-dag.png")
+        admin.delete_topic(topic)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--data-dir", type=Path, required=True, help="that of the running instance")
@@ -71,6 +96,7 @@ def main() -> None:
         page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
         capture_scaling(page, url)
         capture_guides(page, url)
+        capture_tutorial(page, url, (directory / "admin-token").read_text().strip())
 
 
 if __name__ == "__main__":

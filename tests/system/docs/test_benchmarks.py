@@ -24,10 +24,10 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
     for path in (report.PAGE, report.DETAILS, report.README):
         (tmp_path / path).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / path, tmp_path / path)
-    (tmp_path / RESULTS / "causes.toml").write_text('[latency]\nLatency = "A timer."\nREST = "Obsolete."')
+    (tmp_path / RESULTS / "causes.toml").write_text('[latency]\nLatency = "A timer."\nProduce = "Obsolete."')
     row = partial(Comparison, baseline=[1, 2, 90], product=[6, 6, 6], sides=("Theirs", "Scalable Topics"))
     comparisons = [
-        row(label="REST split", unit="ms", required="<= 1", product=[1, 1, 1]),
+        row(label="Produce 1 kB, batch (blocking)", unit="ms", required="<= 1", product=[1, 1, 1]),
         row(label="Once", unit="ms", baseline=[1], product=[9]),
         row(label="A small loss", unit="ms", product=[3, 3, 3]),
         row(label="Latency (asyncio)", unit="ms", required="<= 1"),
@@ -79,18 +79,14 @@ def test_publishing_shows_losses_and_their_causes(tmp_path: Path) -> None:
 
     readme = (tmp_path / report.README).read_text()
     assert rows(readme, "Measure", "Peer", "Peer's result", "Scalable Topics", "Difference") == [
-        ("50 consumers take one job at a time", "Theirs", "2 jobs/s", "1.9 jobs/s", "about level"),
-        ("Split a segment", "Theirs", "2 ms", "1 ms", "2.00x faster"),
+        ("Produce 1 kB messages", "Theirs", "2 ms", "1 ms", "2.00x faster"),
         ("Latency (asyncio)", "Theirs", "2 ms", "6 ms", "**3.00x slower**"),
     ]
-    assert (
-        readme.index("| Time to catch up, SDK")
-        < readme.index("**Missed: Repeats.**")
-        < readme.index("| Split a")
-    )
+    assert "**Missed: Repeats.**" in readme
     assert "faster in 1, about level in 1 and slower in 2" in readme
     overview = (tmp_path / report.PAGE).read_text()
-    assert "| Theirs | 1 | 1 | 3 | REST split: 2.00x faster | Once (single round): **9.00x" in overview
+    assert "| Theirs | 1 | 1 | 3 | Produce 1 kB, batch (blocking): 2.00x faster" in overview
+    assert "faster | Once (single round): **9.00x" in overview
     assert "| A small loss | Theirs | 2 ms | 3 ms | **1.50x slower** |" in overview
     assert "| Batches | 2 msg/s | 6 msg/s | 3x |" in overview.partition("## How costs grow")[2]
     page = (tmp_path / report.DETAILS).read_text()

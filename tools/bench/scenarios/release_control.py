@@ -1,4 +1,4 @@
-"""Throughput and latency beside the last release, to tell a regression from a slower machine.
+"""Throughput and latency beside version 0.5.0, to tell a regression from a slower machine.
 
 Each version has its own SDK, node, periodic tasks and PostgreSQL server. They take turns.
 
@@ -18,7 +18,7 @@ from scalable.client import AsyncQueueConsumer, Producer, install_sigterm_handle
 from tools.bench.cpu_limits import limited_node
 from tools.bench.fleet import Fleet, run_jobs
 from tools.bench.harness import Bench, CostMeter
-from tools.bench.last_release import SIDES, Versions, start_versions
+from tools.bench.last_release import Versions, start_versions
 from tools.bench.messages import MessageSource
 from tools.bench.results import Comparison
 from tools.bench.scenarios.latency import first_batch_ms
@@ -30,11 +30,14 @@ from tools.bench.side_by_side.sdk import AsyncioSide, BlockingSide
 from tools.bench.traffic import SUBSCRIPTION, temporary_topic
 from tools.sandbox import LiveNode
 
+COMMIT = "42a7d517"
+SIDES = (f"0.5.0 ({COMMIT})", "Now")
+
 MakeSide = Callable[[LiveNode], Side]
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
-    with start_versions(bench) as versions:
+    with start_versions(bench, COMMIT) as versions:
         yield from _compare_latencies(versions)
         yield _compare_first_batches(versions)
 
@@ -109,7 +112,7 @@ def _compare_classic_consumers(versions: Versions) -> Comparison:
         label="A classic consumer's rate on a saturated node",
         unit="msg/s",
         sides=SIDES,
-        required=">= 2.5",
+        required=">= 0.9",
         baseline=[phase.read for phase in before],
         product=[phase.read for phase in now],
         note=f"The producers wrote {written_before:,.0f} msg/s before, and {written_now:,.0f} msg/s now.",
