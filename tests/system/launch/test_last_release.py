@@ -17,9 +17,11 @@ import psycopg
 import pytest
 
 from launch.embedded import embedded_valkey, valkey_url
+from launch.java import java_environment
 from launch.ports import free_port
 from launch.processes.process import ROOT, LaunchError, ManagedProcess
-from launch.services import beat_spec, is_healthy, replicator_spec, web_spec, worker_spec
+from launch.services import beat_spec, is_healthy, replicator_spec, reporter_spec, web_spec, worker_spec
+from scalable.cli.root import run
 from scalable.client import Admin, StreamConsumer
 from scalable.metadata.versions import BUILD, LAST_RELEASE
 from tests.support.client.steady_traffic import list_keys
@@ -30,7 +32,7 @@ from tools.bench.last_release import COMMIT, check_out
 from tools.sandbox import ProcessFactory, token
 from webui import vendor
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(1_500)]
 
 NAMESPACE = "public/default"
 TOPIC = f"{NAMESPACE}/orders"
@@ -92,6 +94,13 @@ class Installation:
         self.migrate(self._release)
         for process_name in self._specs:
             self.restart(process_name, self._release)
+
+    def start_load_reporter(self) -> None:
+        (self.directory / "system-token").write_text(token("system"))
+        self._specs["reporter"] = reporter_spec(
+            urls=self.urls, directory=self.directory, environment=java_environment()
+        )
+        self.restart("reporter", self._release)
 
     def migrate(self, code: Path) -> None:
         status, output = run_command("migrate", directory=code, environment=self._environment)
@@ -164,6 +173,7 @@ def installations(sandbox: MigratedSandbox, release: Path) -> Iterator[tuple[Ins
         west = Installation("west", sandbox, release, cleanup)
         east.start(node_count=2)
         west.start(node_count=1)
+        east.start_load_reporter()
         yield east, west
 
 
@@ -196,8 +206,9 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     # The steps of docs/how-to/upgrade.md. The old worker and the new one both get to change the layout.
     east.migrate(ROOT)
     split(east, 1)
+    run_smoke_test(east)
     check_traffic()
-    for process_name in ("worker", "beat", "replicator"):
+    for process_name in ("worker", "beat", "replicator", "reporter"):
         east.restart(process_name, ROOT)
     with east.admin() as admin:
         admin.merge(TOPIC, [5, 6])
@@ -211,6 +222,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     wait_for_problems(east, node=1, outlook_kind=None)
     check_alerts_are_carried_over(east)
     check_new_sdk(east, old_node=1)
+    run_smoke_test(east)
 
     east.restart("node-1", ROOT)
     east.wait_for_version(BUILD)
@@ -218,6 +230,8 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     check_replicated_subscriptions()
 
     check_pause(east, east_applications)
+    with east.admin() as admin:
+        admin.move_topic(TOPIC)
     check_traffic()
     check_old_peer(east, west)
 
@@ -228,6 +242,13 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     split(east, 3)
     check_traffic()
     wait_for_problems(east, node=0, outlook_kind="quota")
+
+    # The rest goes back too. The old reporter continues from the new one's checkpoint.
+    for process_name in ("beat", "replicator", "reporter", "node-1"):
+        east.restart(process_name, release)
+    east.wait_for_version(east.released_version)
+    run_smoke_test(east)
+    check_traffic()
 
     east_applications.stop_producers()
     west_applications.stop_producers()
@@ -266,6 +287,10 @@ def connect(east: Installation, west: Installation) -> None:
 def split(installation: Installation, segment_id: int) -> None:
     with installation.admin() as admin:
         admin.split(TOPIC, segment_id)
+
+
+def run_smoke_test(installation: Installation) -> None:
+    assert run(["--url", ",".join(installation.urls), "--token", TOKEN, "cluster", "smoke-test"]) == 0
 
 
 def wait_for_copies(*, of: Applications, on: Installation) -> None:
