@@ -7,9 +7,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.conf import settings
-from django.db.models import Exists, F, Min, OuterRef, Q, QuerySet, Subquery, Value
+from django.db.models import Exists, Min, OuterRef, Q, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 
+from scalable.db import prepared
 from scalable.domain.failover import (
     Advance,
     DeadLetterTopic,
@@ -29,12 +30,8 @@ from scalable.domain.subscriptions.dead_letters import (
     TOPIC_SUFFIX,
     list_default_names,
 )
-from scalable.metadata.dead_letters import name_dead_letter_topic
 from scalable.models import (
-    Namespace,
     Peer,
-    ReplicationLink,
-    ReplicationRule,
     ReplicationSource,
     Subscription,
     SubscriptionReplication,
@@ -140,6 +137,35 @@ def _to_advances(stored: Any) -> list[Advance]:
 
 # Dead letters
 
+# Every link runs this every few seconds. Building it with the ORM took over 40% of a quiet replicator's time.
+_DEAD_LETTER_TOPICS = """
+WITH namespace AS (SELECT id FROM scalable_namespace WHERE tenant = %(tenant)s AND name = %(namespace)s),
+peer AS (SELECT id FROM scalable_peer WHERE name = %(peer)s),
+candidate AS (
+    SELECT id, name, true AS is_owned FROM scalable_topic
+     WHERE namespace_id = (SELECT id FROM namespace) AND name = ANY(%(owned_names)s)
+    UNION ALL
+    SELECT id, name, false FROM scalable_topic
+     WHERE namespace_id = (SELECT id FROM namespace)
+       -- A namespace's rule leaves no topic behind. Testing for it spares each link a scan of the namespace.
+       AND NOT EXISTS (SELECT FROM scalable_replicationrule
+                        WHERE namespace_id = (SELECT id FROM namespace) AND topic_id IS NULL
+                          AND peer_id = (SELECT id FROM peer))
+       AND (properties ->> %(property)s = 'true' OR right(name, length(%(suffix)s)) = %(suffix)s)
+       -- Leave out the default dead-letter topics. Their own source topics describe them.
+       AND name NOT IN (SELECT source.name || '-' || replace(subscription.name, '/', '_') || %(suffix)s
+                          FROM scalable_subscription AS subscription
+                          JOIN scalable_topic AS source ON source.id = subscription.topic_id
+                         WHERE source.namespace_id = (SELECT id FROM namespace)))
+SELECT candidate.name, link.id IS NOT NULL AS has_rule,
+       link.confirmed IS NOT NULL AND NOT link.paused AND link.state <> %(stopped)s AS is_sent
+  FROM candidate
+  LEFT JOIN LATERAL (SELECT * FROM scalable_replicationlink
+                      WHERE topic_id = candidate.id AND peer_id = (SELECT id FROM peer) LIMIT 1) link ON true
+ WHERE is_owned OR link.id IS NULL
+ ORDER BY is_sent, is_owned DESC, candidate.name LIMIT %(limit)s
+"""
+
 
 def describe_dead_letter_topics(
     topic: TopicName, subscriptions: Collection[str], *, peer: str, limit: int
@@ -148,34 +174,20 @@ def describe_dead_letter_topics(
     if not subscriptions:
         return []
 
-    namespace = Namespace.objects.filter(tenant=topic.tenant, name=topic.namespace).values("pk")[:1]
-    link = ReplicationLink.objects.filter(topic=OuterRef("pk"), peer__name=peer)
-    running_link = link.filter(paused=False, confirmed__isnull=False).exclude(state=LinkState.STOPPED)
-    topics: Any = Topic.objects.filter(namespace=namespace).annotate(
-        has_rule=Exists(link), is_sent=Exists(running_link)
-    )
-
     owners = {name: owner for owner in subscriptions for name in list_default_names(topic, owner)}
-    owned = topics.filter(name__in=list(owners)).annotate(is_owned=Value(True))
+    values = {
+        "tenant": topic.tenant,
+        "namespace": topic.namespace,
+        "peer": peer,
+        "owned_names": list(owners),
+        "property": TOPIC_PROPERTY,
+        "suffix": TOPIC_SUFFIX,
+        "stopped": LinkState.STOPPED.value,
+        "limit": limit,
+    }
 
-    # A namespace's rule leaves no topic behind. Testing for it spares each link a scan of the namespace.
-    namespace_rule = ReplicationRule.objects.filter(namespace=namespace, topic=None, peer__name=peer)
-    has_dead_letters = Q(properties__contains={TOPIC_PROPERTY: "true"}) | Q(name__endswith=TOPIC_SUFFIX)
-    default_names = Subscription.objects.filter(topic__namespace=namespace).values_list(
-        name_dead_letter_topic(F)
-    )
-    unowned = (
-        topics.filter(~Exists(namespace_rule), has_dead_letters, has_rule=False)
-        .exclude(name__in=default_names)
-        .annotate(is_owned=Value(False))
-    )
-
-    columns = ("name", "has_rule", "is_sent", "is_owned")
-    rows = owned.values_list(*columns).union(unowned.values_list(*columns))
-    return [
-        DeadLetterTopic(name, owners.get(name), has_rule, is_sent)
-        for name, has_rule, is_sent, _ in rows.order_by("is_sent", "-is_owned", "name")[:limit]
-    ]
+    rows = prepared.execute(_DEAD_LETTER_TOPICS, values, prepare=False)
+    return [DeadLetterTopic(name, owners.get(name), has_rule, is_sent) for name, has_rule, is_sent in rows]
 
 
 # Sources

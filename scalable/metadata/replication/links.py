@@ -19,7 +19,7 @@ from scalable.metadata.clock import ClockTimestamp, database_now, milliseconds, 
 from scalable.metadata.leases import Lease
 from scalable.metadata.replication import rules
 from scalable.metadata.replication.rules import EffectiveRule, RuleKey
-from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription, Topic
+from scalable.models import ReplicationGap, ReplicationLink, ReplicationRule, Subscription
 
 # Links
 
@@ -222,17 +222,22 @@ def read_lease_age_seconds(lease: LinkLease) -> float:
     return max(0.0, (database_now() - row.created_at).total_seconds())
 
 
+_WAITING_TOPICS = """
+SELECT topic.name FROM scalable_replicationlink AS link JOIN scalable_topic AS topic ON topic.id = topic_id
+ WHERE link.state <> 'replicating' AND link.id <> %(link_id)s
+   AND link.peer_id = (SELECT id FROM scalable_peer WHERE name = %(peer)s)
+   AND topic.namespace_id = (SELECT namespace_id FROM scalable_topic WHERE id = %(incarnation)s)
+ ORDER BY link.state <> 'stopped', link.id DESC LIMIT %(limit)s
+"""
+
+
 def list_waiting_topics(lease: LinkLease, *, limit: int) -> list[str]:
     """Return the other topics of a link's namespace whose links to the same peer are not replicating.
 
     The stopped ones come first, because the peer may have refused or deleted them.
     """
-    namespace = Topic.objects.filter(pk=lease.incarnation).values("namespace_id")[:1]
-    rows = ReplicationLink.objects.filter(
-        ~Q(state=LinkState.REPLICATING.value), peer__name=lease.peer, topic__namespace_id=namespace
-    ).exclude(pk=lease.row_id)
-    ordered = rows.alias(may_start=~Q(state=LinkState.STOPPED.value)).order_by("may_start", "-pk")
-    return list(ordered.values_list("topic__name", flat=True)[:limit])
+    values = {"link_id": lease.row_id, "peer": lease.peer, "incarnation": lease.incarnation, "limit": limit}
+    return [name for (name,) in prepared.execute(_WAITING_TOPICS, values, prepare=False)]
 
 
 def find_link(link_id: int) -> ReplicationLink | None:
