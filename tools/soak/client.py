@@ -86,10 +86,15 @@ class ClientContext:
     def read_history(self) -> Sequence[Entry]:
         return JournalReader(self._journal_path).read()
 
-    async def take_over(self) -> None:
+    async def take_over(self, keep_alive: Callable[[], object] = lambda: None) -> None:
         """Wait for the replaced process, if any, to exit. Only the server's fencing makes it do so."""
+
+        def has_exited() -> bool:
+            keep_alive()  # If this process were removed as stalled, its name would be free for the old one.
+            return self.journal.try_lock()
+
         self.journal.write(EntryKind.JOINED, None)
-        await self.expect(self.journal.try_lock, "a replaced consumer kept running")
+        await self.expect(has_exited, "a replaced consumer kept running")
         self.journal.write(EntryKind.STARTED, None)
 
     async def expect(self, condition: Callable[[], bool], violation: str) -> None:
@@ -301,7 +306,7 @@ async def consume_stream(client: ClientContext) -> None:
         max_poll_interval_seconds=MAX_POLL_INTERVAL_SECONDS,
     )
     await consumer.start(START_SECONDS)
-    await client.take_over()
+    await client.take_over(lambda: consumer.acknowledge_batch([]))
     while not client.stopping.is_set():
         if client.hanging.is_set() and consumer.owned_segments:
             client.hanging.clear()

@@ -111,6 +111,8 @@ class NodeRoute:
         try:
             async with time_limit(CONNECT_SECONDS):
                 return await open_at(fallback.advertised(self.url))
+        except SessionSuperseded:  # The fallback may not know, because the successor may have left by then.
+            raise
         except Exception as error:  # If the error is not specific to this node, the fallback reports it too.
             logger.info("Cannot read from %s, using %s instead: %r", self.url, fallback.url, error)
         return None
