@@ -49,7 +49,7 @@ from scalable.metadata.replication.summaries import renew_reports
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.versions import BUILD
 from scalable.node.executor import drop
-from scalable.services import cluster
+from scalable.services import cluster, probes
 from scalable.services.replication import outbound
 from scalable.services.replication.descriptions import describe_topic
 from scalable.services.replication.outbound import (
@@ -652,6 +652,11 @@ It applies to busy and quiet links separately, so that neither kind waits for th
 """
 
 
+def _wait_for_valkey() -> None:
+    while probes.probe_valkey(timeout_seconds=CONNECT_TIMEOUT_SECONDS):
+        time.sleep(POLL_SECONDS)
+
+
 class Replicator:
     """Runs each step and each poll of a peer on a thread. All other state belongs to the caller of `run`."""
 
@@ -682,10 +687,14 @@ class Replicator:
         logger.info("Replicator %s started", self._name)
         poll_at = 0.0
 
+        # A replicator works without Valkey. But its address may be wrong, and a rollout must then stop.
+        valkey_wait = threading.Thread(target=_wait_for_valkey, daemon=True)
+        valkey_wait.start()
+
         while True:
             if time.monotonic() >= poll_at:
                 self._poll()
-                if not self._is_failing:
+                if not self._is_failing and not valkey_wait.is_alive():
                     readiness.announce()
                 poll_seconds = min(POLL_SECONDS, settings.SCALABLE_REPLICATION_LEASE_SECONDS / 4)
                 poll_at = time.monotonic() + poll_seconds

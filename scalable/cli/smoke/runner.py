@@ -56,27 +56,36 @@ class SmokeTest:
         self._observer = Observer(admin, self._address, self._topic, client=NAME)
 
         self._background: list[asyncio.Task[None]] = []
+        self._has_namespace = False
         self._sent = 0
 
     async def run(self) -> None:
         """Run all steps, and clean up. Raises ClickException with the name of the step that failed."""
+        steps = asyncio.create_task(self._run_steps())
         # Kubernetes and CI stop a job with SIGTERM, which must clean up as Ctrl-C does.
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, signal.raise_signal, signal.SIGINT)
-
-        await self._step("connect", asyncio.to_thread(self._admin.get_health))
-        await self._step("load the console", asyncio.to_thread(self._load_console))
-        await self._step(f"create {self._namespace}", self._create_namespace())
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, steps.cancel)
 
         try:
+            await steps
+        except asyncio.CancelledError:
+            raise click.Abort from None
+
+    async def _run_steps(self) -> None:
+        await self._step("connect", asyncio.to_thread(self._connect))
+        await self._step("load the console", asyncio.to_thread(self._load_console))
+
+        try:
+            await self._step(f"create {self._namespace}", self._create_namespace())
             await self._use_topic()
         except BaseException:
-            await self._clean_up_after_failure()
+            if self._has_namespace:
+                await self._clean_up_after_failure()
             raise
         await self._step("clean up", self._delete_namespace())
 
     async def _use_topic(self) -> None:
         try:
-            await self._step("create a topic", asyncio.to_thread(self._create_topic))
+            await self._step("create a topic", self._create_topic())
             await self._step("open the watch", self._open_watch())
             await self._step("publish", self._publish_until(lambda: True))
             await (self._split_by_load() if self._with_spark else self._split_by_request())
@@ -105,6 +114,12 @@ class SmokeTest:
         seconds = round(time.monotonic() - started_at, 1)
         self._invocation.output.event({"step": name, "seconds": seconds}, f"ok  {name} ({seconds} s)")
 
+    def _connect(self) -> None:
+        """Without Valkey, a node falls back to polling, so the later steps would only be slower."""
+        for component in self._admin.get_health()["components"]:
+            if component["kind"] == "valkey" and component["status"] != "healthy":
+                raise WrongResult(f"{component['detail']} Check the nodes' REDIS_URL.")
+
     def _load_console(self) -> None:
         """Load the login page and one of its files. A token cannot open the other pages."""
         with create_pool(self._address) as http:
@@ -118,9 +133,11 @@ class SmokeTest:
             http.get(page.url.join(stylesheet[1])).raise_for_status()
 
     async def _create_namespace(self) -> None:
-        await asyncio.to_thread(self._admin.create_namespace, self._namespace)
+        # Both creations block on purpose. A thread could go on after an interruption has cleaned up.
+        self._admin.create_namespace(self._namespace)
+        self._has_namespace = True
 
-    def _create_topic(self) -> None:
+    async def _create_topic(self) -> None:
         self._admin.create_topic(self._topic)
         self._admin.set_policy(self._topic, {**POLICY, "enabled": self._with_spark})
         self._admin.create_subscription(self._topic, NAME)

@@ -1,12 +1,13 @@
 """`cluster smoke-test`. The chart's test runs it with Spark."""
 
+import signal
 from collections.abc import Iterator
 
 import pytest
 
 from scalable.client import Admin
 from tests.support.cli import Command
-from tests.support.processes import LiveNode, token
+from tests.support.processes import LiveNode, ProcessFactory, token
 
 
 @pytest.fixture
@@ -36,3 +37,21 @@ def test_wrong_token_fails_the_first_step(command: Command) -> None:
     result = command("--token", "wrong", "cluster", "smoke-test")
     assert result.status == 1
     assert 'The step "connect" failed' in result.err
+
+
+def test_node_without_valkey_fails(offline_command: Command, processes: ProcessFactory) -> None:
+    node = processes.node(REDIS_URL="redis://127.0.0.1:1/0")
+    result = offline_command("--url", node.url, "--token", node.admin_token, "cluster", "smoke-test")
+    assert result.status == 1
+    assert "REDIS_URL" in result.err
+
+
+def test_sigterm_cleans_up(owner: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    create_namespace = Admin.create_namespace
+
+    def terminate_and_create(admin: Admin, namespace: str) -> None:
+        signal.raise_signal(signal.SIGTERM)
+        create_namespace(admin, namespace)
+
+    monkeypatch.setattr(Admin, "create_namespace", terminate_and_create)
+    assert owner().status == 130

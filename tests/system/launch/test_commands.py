@@ -83,11 +83,15 @@ def test_wrong_password_gives_one_line(
 
 
 @pytest.mark.slow
-def test_working_processes_become_ready(processes: ProcessFactory, tmp_path: Path) -> None:
+def test_only_working_processes_become_ready(processes: ProcessFactory, tmp_path: Path) -> None:
+    lost = processes.replicator(SCALABLE_READY_FILE=str(tmp_path / "lost"), REDIS_URL=f"redis://{HOST}:1/0")
+    wait_until(lambda: " started" in lost.log.tail())
+
     for start in (processes.worker, processes.beat, processes.replicator):
         ready_file = tmp_path / start.__name__
         start(SCALABLE_READY_FILE=str(ready_file))
         wait_until(ready_file.exists)
+    assert not (tmp_path / "lost").exists()
 
 
 def test_malformed_url_gives_one_line() -> None:
