@@ -40,6 +40,8 @@ REDRIVEN_TOPIC = f"{NAMESPACE}/jobs"
 TOKEN = token("admin")
 INTERVAL_SECONDS = 0.5
 REPLICATED_SUBSCRIPTIONS = ("shared", "queue")
+INTERRUPTED_MICRO_BATCH = r"^spark.*(FileFormatWriter: |Aborting task|in thread .stream execution thread)"
+"""Spark logs these errors if the reporter stops in a micro-batch, which its next start repeats."""
 VERSIONS = """
 SELECT 'node', version FROM scalable_node
 UNION SELECT kind, version FROM scalable_heartbeat
@@ -177,6 +179,7 @@ def installations(sandbox: MigratedSandbox, release: Path) -> Iterator[tuple[Ins
         yield east, west
 
 
+@pytest.mark.expected_errors(INTERRUPTED_MICRO_BATCH)
 def test_applications_and_an_old_peer_notice_no_upgrade(
     installations: tuple[Installation, Installation], release: Path
 ) -> None:
@@ -290,7 +293,8 @@ def split(installation: Installation, segment_id: int) -> None:
 
 
 def run_smoke_test(installation: Installation) -> None:
-    assert run(["--url", ",".join(installation.urls), "--token", TOKEN, "cluster", "smoke-test"]) == 0
+    connection = ["--url", ",".join(installation.urls), "--token", TOKEN]
+    assert run([*connection, "cluster", "smoke-test", "--step-timeout", "480"]) == 0
 
 
 def wait_for_copies(*, of: Applications, on: Installation) -> None:
