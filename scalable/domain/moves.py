@@ -53,8 +53,7 @@ class Candidate:
         can_lead: False if the node is read-only, or has topics turned off.
         has_plain_listener: Whether Pulsar's clients can connect without TLS.
         is_ready: Whether the node has started, is not stopping, and writes its heartbeats on time.
-        crashes: How often a process with this URL was restarted after a failure.
-        since_crash_seconds: The time since the last such restart, if there was one.
+        probation_left_seconds: How much longer the last crash of a process with this URL counts.
     """
 
     node_id: UUID
@@ -65,16 +64,7 @@ class Candidate:
     has_tls_listener: bool
     is_ready: bool
     uptime_seconds: float
-    crashes: int
-    since_crash_seconds: float | None
-
-    @property
-    def probation_left_seconds(self) -> float:
-        """How much longer the last crash counts. Each crash doubles the time, to outlast a slow loop too."""
-        if self.since_crash_seconds is None:
-            return 0.0
-        doublings = min(self.crashes - 1, MAX_PROBATION_DOUBLINGS)
-        return max(0.0, SETTLE_SECONDS * (1 << doublings) - self.since_crash_seconds)
+    probation_left_seconds: float
 
     @property
     def is_on_probation(self) -> bool:

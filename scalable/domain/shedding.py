@@ -85,7 +85,7 @@ class MeasuredTopic:
 
 @dataclass(frozen=True, slots=True)
 class Cluster:
-    """The live nodes by URL. Only the `steady` ones, which do not keep crashing, get topics."""
+    """The nodes of the placement by URL. Only the `steady` ones, which have run for a while, get topics."""
 
     nodes: Mapping[str, NodeUsage | None]
     steady: Collection[str]

@@ -27,7 +27,8 @@ from scalable.domain.errors import TermSuperseded, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.usage import NodeUsage
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds
-from scalable.metadata.subscriptions import INCARNATION, NODE_IS_ALIVE
+from scalable.metadata.nodes import NODE_IS_ALIVE, PLACEMENT_URLS
+from scalable.metadata.subscriptions import INCARNATION
 from scalable.metadata.versions import BUILD
 from scalable.models import ControllerLease, Node
 
@@ -38,9 +39,8 @@ SELECT lease.topic_id, lease.term
   FROM jsonb_each(%s) AS held JOIN scalable_controllerlease AS lease ON lease.topic_id = held.key::bigint
  WHERE (lease.node_id, lease.term) IS DISTINCT FROM (%s, held.value::bigint)
 """
-LIVE_URLS: prepared.Query[frozenset[str]] = prepared.Query(
-    f"SELECT url FROM scalable_node AS node WHERE {NODE_IS_ALIVE}",
-    lambda rows: frozenset(url for (url,) in rows),
+PLACEMENT_NODES: prepared.Query[frozenset[str]] = prepared.Query(
+    PLACEMENT_URLS, lambda rows: frozenset(url for (url,) in rows)
 )
 
 
@@ -106,8 +106,9 @@ def node_exists(node_id: uuid.UUID) -> bool:
     return Node.objects.filter(pk=node_id).exists()
 
 
-def live_urls(*, timeout_seconds: float) -> frozenset[str]:
-    return LIVE_URLS(node_timeout_seconds=timeout_seconds)
+def placement_urls(*, timeout_seconds: float) -> frozenset[str]:
+    """Return the URLs of the nodes that get segments."""
+    return PLACEMENT_NODES(node_timeout_seconds=timeout_seconds)
 
 
 def live_listeners(*, timeout_seconds: float) -> dict[str, BinaryUrls]:

@@ -9,7 +9,7 @@ from scalable.db import lookups, prepared
 from scalable.domain.moves import Candidate, Move, MoveReason
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
-from scalable.metadata.subscriptions import NODE_IS_ALIVE
+from scalable.metadata.nodes import NODE_IS_ALIVE, PROBATION_LEFT_SECONDS
 from scalable.metadata.topics import read_names
 from scalable.models import Topic, TopicMove
 
@@ -20,8 +20,7 @@ SELECT node.id, node.url, node.version, node.can_lead, node.binary_url <> '', no
        process.is_running IS TRUE
            AND node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(late_seconds)s),
        date_part('epoch', clock_timestamp() - node.started_at),
-       coalesce(process.restarts, 0),
-       date_part('epoch', clock_timestamp() - process.last_restart_at)
+       {PROBATION_LEFT_SECONDS}
   FROM scalable_node AS node
   LEFT JOIN scalable_process AS process ON process.kind = 'node' AND process.name = node.url
  WHERE {NODE_IS_ALIVE}

@@ -9,7 +9,7 @@ from django.db.models.functions import Coalesce
 from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import ClockTimestamp, to_datetime
-from scalable.metadata.subscriptions import NODE_IS_ALIVE
+from scalable.metadata.nodes import NODE_IS_ALIVE
 from scalable.models import Node, Subscription
 
 _INCREMENT_VERSION = """

@@ -7,8 +7,8 @@ from scalable.domain.moves import MoveReason
 from scalable.domain.shedding import PAUSE_MS, MeasuredTopic
 from scalable.domain.usage import TopicWork
 from scalable.metadata.clock import optional_milliseconds, to_datetime
+from scalable.metadata.nodes import NODE_IS_ALIVE
 from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments
-from scalable.metadata.subscriptions import NODE_IS_ALIVE
 from scalable.models import TopicMove
 
 # Only a topic that has had classic Pulsar clients has stamps.

@@ -28,6 +28,7 @@ from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds, optional_milliseconds
+from scalable.metadata.nodes import PLACEMENT_URLS
 from scalable.metadata.segments import LAYOUT_SEGMENTS, SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.models import Assignment, ConsumerRegistration, PrunedSegment, Segment, Subscription, Topic
@@ -111,8 +112,7 @@ SELECT %s, %s, *, clock_timestamp(), {NEW_EPOCH} FROM unnest(%s::text[], %s::tex
 ON CONFLICT (subscription_id, name) DO UPDATE
 SET session_id = excluded.session_id, epoch = excluded.epoch, request_id = 0, is_disconnected = false
 """
-NODE_IS_ALIVE = "node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)"
-_NODE_URLS = f"ARRAY(SELECT url FROM scalable_node AS node WHERE {NODE_IS_ALIVE})"
+_NODE_URLS = f"ARRAY({PLACEMENT_URLS})"
 _ASSIGNMENT_VERSION = f"""
 SELECT coalesce(lease.term, 0), lease.node_id, subscription.assignment_generation, topic.epoch, {_NODE_URLS}
   FROM scalable_subscription AS subscription
@@ -201,7 +201,7 @@ class ConsumerRecord(NamedTuple):
 
 
 class AssignmentVersion(NamedTuple):
-    """The version of a subscription's assignments, the node that leads its topic, and the live nodes."""
+    """The version of a subscription's assignments, its topic's leader, and the nodes that get segments."""
 
     term: int
     node_id: uuid.UUID | None
@@ -1018,7 +1018,7 @@ class CursorOffsets(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AssignmentSnapshot:
-    """A subscription's assignments, sorted by key range, its topic's leader, and the live nodes."""
+    """A subscription's assignments by key range, its topic's leader, and the nodes that get segments."""
 
     term: int
     node_id: uuid.UUID | None

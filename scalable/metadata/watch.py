@@ -18,6 +18,7 @@ from django.db.models.expressions import RawSQL
 from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
+from scalable.metadata.nodes import NODE_IS_ALIVE, PLACEMENT_URLS
 from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.subscriptions import INCARNATION
 from scalable.models import Segment as SegmentRow
@@ -31,21 +32,17 @@ TRIM_BATCH_SIZE = 10_000
 
 
 _HEAD = f"""
-WITH node AS (
-    SELECT id, url FROM scalable_node
-     WHERE heartbeat_at > clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
-)
 SELECT namespace.tenant, namespace.name, topic.name, topic.epoch, topic.revision, topic.next_segment_id,
        coalesce(lease.term, 0), node.url,
        (SELECT count(*) FROM scalable_segment AS segment WHERE segment.topic_id = topic.id),
-       ARRAY(SELECT url FROM node),
+       ARRAY({PLACEMENT_URLS}),
        ({SEGMENTS_AS_JSON} FROM scalable_segment
          WHERE topic_id = topic.id AND topic.epoch > %(since_epoch)s
            AND (created_epoch > %(since_epoch)s OR sealed_epoch > %(since_epoch)s))
   FROM scalable_topic AS topic
   JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
   LEFT JOIN scalable_controllerlease AS lease ON lease.topic_id = topic.id
-  LEFT JOIN node ON node.id = lease.node_id
+  LEFT JOIN scalable_node AS node ON node.id = lease.node_id AND {NODE_IS_ALIVE}
  WHERE topic.id = %(incarnation)s
 """
 
@@ -97,7 +94,7 @@ DELETE FROM scalable_topicchange
 
 @dataclass(frozen=True, slots=True)
 class TopicHead:
-    """A topic's versions, leader and segment count, and the URLs of the live nodes.
+    """A topic's versions, leader and segment count, and the URLs of the nodes that get segments.
 
     `segments` has those that were created or sealed after the requested epoch, sorted by id.
     """

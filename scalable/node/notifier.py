@@ -87,7 +87,7 @@ def policy_key(tenant: str, namespace: str) -> str:
 
 
 def nodes_key() -> str:
-    """Fires when a node stops, or the poll finds that the live nodes have changed."""
+    """Fires when a node stops, or the poll finds that the nodes of the placement have changed."""
     return "nodes"
 
 

@@ -75,7 +75,6 @@ class Node:
     def __init__(self) -> None:
         self.id = uuid.uuid4()
         self._heartbeat_at = 0.0
-        self._probation_ends_at = 0.0
         self._not_ready_reason: str | None = "the node has not started"
 
         self.leader = SessionTracker(call=self.call, clock=time.monotonic)
@@ -131,11 +130,6 @@ class Node:
         return time.monotonic() - self._heartbeat_at
 
     @property
-    def is_on_probation(self) -> bool:
-        """Whether a process with this node's URL has crashed recently."""
-        return time.monotonic() < self._probation_ends_at
-
-    @property
     def pending_calls(self) -> int:
         """The number of running and queued service calls."""
         return self._executor.unfinished if self._executor is not None else 0
@@ -159,10 +153,6 @@ class Node:
         self.timeline = await self._executor.call(retry_during_outage, self._register)
         pauses = await self._executor.call(retry_during_outage, partial(pause_metadata.read_state, self.id))
         self.paused.apply(pauses.subscription_ids)  # This must precede the first consumer.
-
-        read_probation = partial(moves.read_probation_left_seconds, self.id)
-        probation_seconds = await self._executor.call(retry_during_outage, read_probation)
-        self._probation_ends_at = time.monotonic() + probation_seconds
 
         self._heartbeat_at = time.monotonic()
         self._not_ready_reason = None

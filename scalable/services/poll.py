@@ -42,7 +42,7 @@ def read_namespaces(ids: Sequence[str]) -> Sequence[object]:
 
 
 def read_nodes(_: Sequence[str]) -> Sequence[object]:
-    return [controller.live_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)]
+    return [controller.placement_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)]
 
 
 def _split_pairs(ids: Sequence[str]) -> tuple[list[int], list[int]]:

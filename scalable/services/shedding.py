@@ -10,7 +10,7 @@ from scalable.domain.errors import MoveRefused, NodeNotFound, TopicNotFound
 from scalable.domain.moves import MoveReason
 from scalable.domain.shedding import Cluster, MeasuredTopic, Obstacle, Plan, find_obstacle, plan_moves
 from scalable.domain.usage import NodeUsage, TopicWork
-from scalable.metadata import shedding, topics
+from scalable.metadata import controller, shedding, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.controller import moves, sessions
 
@@ -45,8 +45,9 @@ def shed_topics(*, url: str, usage: NodeUsage, busiest: Sequence[TopicWork]) -> 
 
 
 def _read_cluster(url: str, usage: NodeUsage, now_ms: int) -> Cluster:
+    urls = controller.placement_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     page = sessions.list_nodes(limit=sessions.MAX_NODES, offset=0)
-    nodes = {node.url: node.usage for node in page.nodes if page.is_alive(node)}
+    nodes = {node.url: node.usage for node in page.nodes if page.is_alive(node) and node.url in urls}
     nodes[url] = usage
 
     leaders = {node.url: node for node in sessions.list_candidates() if node.url in nodes}

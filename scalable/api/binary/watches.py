@@ -132,9 +132,10 @@ class DagWatch(Watch):
             state = self._state
             elected = self._elected
             if elected is not None and elected.term > state.term:  # The feed has not seen the election yet.
-                state = replace(state, controller_url=elected.url, node_urls=state.node_urls | {elected.url})
+                state = replace(state, controller_url=elected.url)
 
-            listeners = await node.call(read_listeners) if len(state.node_urls) > 1 else {}
+            other_urls = {*state.node_urls, state.controller_url} - {node.url, None}
+            listeners = await node.call(read_listeners) if other_urls else {}
             dag = self._build_dag(state, listeners)
             self._send(
                 commands.ScalableTopicUpdate(session_id=self._id, dag=dag, resolved_topic_name=state.topic)

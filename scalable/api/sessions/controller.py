@@ -117,7 +117,7 @@ class _SeenVersion(NamedTuple):
     generation: int
     epoch: int
     node_urls: frozenset[str]
-    """The nodes that are alive, among which the segments are placed."""
+    """The nodes among which the segments are placed."""
 
 
 class ControllerSession(SubscriptionSession):
@@ -570,9 +570,7 @@ class ControllerSession(SubscriptionSession):
             return True
 
         stored = await node.coalesced.version(led.leader, subscription.subscription_id)
-        # This node counts as alive even if its heartbeat in the database is late.
-        version = _SeenVersion(stored.generation, stored.epoch, stored.node_urls | {node.url})
-        return version != self._last_version
+        return _SeenVersion(stored.generation, stored.epoch, stored.node_urls) != self._last_version
 
     async def _push_assignment(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
         """Send the consumer's key ranges, each with the URL of the node from which to read it.
@@ -586,14 +584,15 @@ class ControllerSession(SubscriptionSession):
             await self._register_again(led, subscription)
             return
 
-        # As in `_is_outdated`, this node always counts as alive. If alone, it serves every segment.
-        node_urls = assignments.stored.node_urls | {node.url}
+        node_urls = assignments.stored.node_urls
         placement: Mapping[int, str] = {}
         if record.segments and len(node_urls) > 1:
             placement = await node.coalesced.placement(
                 led.leader.incarnation, node_urls, assignments.segment_ids
             )
-        segment_urls = [placement.get(segment.name.segment_id, node.url) for segment in record.segments]
+        # A single node serves every segment. So does this one if every heartbeat is late.
+        only_url = min(node_urls, default=node.url)
+        segment_urls = [placement.get(segment.name.segment_id, only_url) for segment in record.segments]
 
         if self._last_version is None or self._last_version.node_urls != node_urls:
             # The poller wakes this session only if the state differs from that of its last poll. A node that

@@ -181,7 +181,6 @@ class QueueSocket(ConsumeSocket):
             "ack_timeout_ms": default_ack_timeout_ms(),
             "max_attached": self.session.max_attached,
             "drained_segments": self.session.drained_at_start,
-            "on_probation": node.is_on_probation,
         }
 
     async def disconnect(self, code: int) -> None:

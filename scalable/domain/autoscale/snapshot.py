@@ -45,7 +45,7 @@ class Snapshot:
         suspended_by: The reason why no rule may run for an attached topic.
         halves_only: Whether segments can be split only at their midpoint.
         settled: The sealed segments that remain only for delayed or unfinished jobs. They add no merge depth.
-        nodes: The live nodes by URL. Without them, no segment splits for its share of a node.
+        nodes: The nodes of the placement, by URL. Without them, no segment splits for its share of a node.
         incarnation: The seed of the topic's placement on those nodes.
         leader_url: The topic's leader, which that placement favours.
     """

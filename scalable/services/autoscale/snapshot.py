@@ -127,11 +127,12 @@ def _has_heavy_segment(topic: TopicRecord, loads: Mapping[int, LoadRecord], poli
 
 
 def _read_nodes() -> dict[str, NodeLoad]:
+    urls = controller.placement_urls(timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
     page = list_nodes(limit=MAX_NODES, offset=0)
     return {
         node.url: NodeLoad(node.usage.load_ratio, node.usage.is_saturated) if node.usage else NodeLoad(None)
         for node in page.nodes
-        if page.is_alive(node)
+        if page.is_alive(node) and node.url in urls
     }
 
 

@@ -393,7 +393,7 @@ def _units(layout: Layout, ownerships: subscriptions.Ownerships) -> tuple[Unit, 
 def current_placement(topic: TopicRecord) -> Mapping[int, str]:
     """Return the URL of the node from which to read each segment, or nothing if no node is alive."""
     timeout_seconds = settings.SCALABLE_NODE_TIMEOUT_SECONDS
-    urls = controller.live_urls(timeout_seconds=timeout_seconds)
+    urls = controller.placement_urls(timeout_seconds=timeout_seconds)
     leader_url = None
     if len(urls) > 1:
         leader_url = controller.read_lease(topic.incarnation, timeout_seconds=timeout_seconds).url

@@ -11,7 +11,6 @@ from scalable import events
 from scalable.domain.errors import MoveRefused, NodeNotFound, NotFound
 from scalable.domain.moves import FIRST_VERSION, Candidate, Move, MoveReason, find_home
 from scalable.domain.names import TopicName
-from scalable.domain.segments import home_node
 from scalable.metadata import controller, moves, subscriptions, topics
 from scalable.services import audit, versions
 from scalable.services.controller.sessions import V5_PREFIX, list_candidates
@@ -86,7 +85,7 @@ def _find_source(name: TopicName, incarnation: int, nodes: dict[str, Candidate])
     if not nodes:
         raise MoveRefused(topic=str(name), problem="no node is running")
 
-    home = nodes[home_node(nodes, seed=incarnation)]
+    home = find_home(nodes.values(), incarnation)
     _, lease, revision = controller.acquire_lease(
         name, node_id=home.node_id, timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS
     )
@@ -138,10 +137,6 @@ def list_target_urls() -> set[str]:
     if not are_automatic():
         return set()
     return {node.url for node in list_candidates() if node.can_lead and node.is_settled}
-
-
-def read_probation_left_seconds(node_id: uuid.UUID) -> float:
-    return next((node.probation_left_seconds for node in list_candidates() if node.node_id == node_id), 0.0)
 
 
 def hand_back(*, node_id: uuid.UUID, above: int = 0) -> int:

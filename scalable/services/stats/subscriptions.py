@@ -43,7 +43,7 @@ PRODUCERS_LIMIT = 1_000
 _TOPIC_QUERIES = (
     NOW,
     controller.LEASE,
-    controller.LIVE_URLS,
+    controller.PLACEMENT_NODES,
     load.ACTIVE_LOADS,
     load.NEWEST_WATERMARK_MS,
     operations.NEWEST,
@@ -147,7 +147,7 @@ def topic_stats(*, name: TopicName) -> TopicStats:
         storage_bytes=sum(sizes.values()),
         node_urls=place_segments(
             topic.layout.segments.values(),
-            results[controller.LIVE_URLS],
+            results[controller.PLACEMENT_NODES],
             seed=topic.incarnation,
             leader=lease.url,
         ),

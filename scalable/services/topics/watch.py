@@ -296,7 +296,8 @@ def _state(incarnation: int, head: TopicHead, segments: Mapping[int, SegmentFram
 
 
 def _node_urls(head: TopicHead) -> frozenset[str]:
-    return frozenset([*head.node_urls, settings.SCALABLE_NODE_URL])
+    """Return the nodes that get segments. This one serves all of them if every heartbeat is late."""
+    return frozenset(head.node_urls or [settings.SCALABLE_NODE_URL])
 
 
 def _frames(incarnation: int, head: TopicHead) -> dict[int, SegmentFrame]:

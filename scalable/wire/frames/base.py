@@ -161,8 +161,6 @@ class Welcome(ServerSent, frozen=True, tag="welcome"):
     """How many segments a queue socket may attach."""
     drained_segments: tuple[tuple[int, int], ...] = ()
     """For a queue, the ids of the sealed, fully acknowledged segments as ranges [first, end)."""
-    on_probation: bool = False
-    """For a queue, whether the node has crashed recently. A consumer then stays at its present node."""
 
 
 class ErrorFrame(ServerSent, frozen=True, tag="error"):

@@ -79,10 +79,7 @@ class PreferredNode:
                 continue
 
             # The topic may have moved again, or a load balancer may have chosen another node.
-            is_preferred = connection.welcome.node == self._url
-            if connection.welcome.on_probation:  # Another crash would cost each running job an attempt.
-                logger.info("%s has crashed recently, staying at %s", url, current_url)
-            elif is_preferred:
+            if connection.welcome.node == self._url:
                 return connection
             await connection.close()
 

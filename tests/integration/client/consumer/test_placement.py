@@ -10,11 +10,13 @@ from scalable.client import Admin, AsyncStreamConsumer
 from scalable.wire.records.header import MAGIC, VERSION
 from tests.support.client.proxy import TcpProxy
 from tests.support.client.streams import fill, member, read
+from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import eventually
 
 TOPIC = "topic://public/default/spread"
 KEYS = 200
+CONSUME_SOCKETS = 'scalable_sockets{socket="consume"}'
 SETTINGS = {"SCALABLE_WATCH_RESYNC_SECONDS": "0.2", "SCALABLE_NODE_TIMEOUT_SECONDS": "600"}
 
 
@@ -78,6 +80,19 @@ async def test_reads_follow_nodes_that_join_stop_and_die(processes: ProcessFacto
             consumer.acknowledge_all()
             await consumer.flush()
             assert admin.get_stats(TOPIC)["subscriptions"]["group"]["msgBacklog"] == 0
+
+
+async def test_leader_that_has_crashed_serves_no_segment(processes: ProcessFactory) -> None:
+    healthy, crashed = processes.node(), processes.node(SCALABLE_PREVIOUS_FAILURE="Killed")
+    with Admin(crashed.url, crashed.admin_token) as admin:
+        admin.create_topic(TOPIC, initial_segments=4)
+        admin.move_topic(TOPIC, crashed.url)
+        assert segments_by_node(admin) == {healthy.url: 4}
+
+    async with member(crashed, TOPIC, "a") as consumer:
+        await Traffic(crashed, consumer).exchange()
+        await eventually(lambda: read_metric(healthy, CONSUME_SOCKETS) == 1)
+        await eventually(lambda: read_metric(crashed, CONSUME_SOCKETS) == 0)
 
 
 async def test_join_leaves_no_spare_socket_at_a_node_that_serves_nothing(

@@ -165,18 +165,3 @@ async def test_new_node_gets_consumers_once_it_is_reachable(
 
             await Cluster(first, second, admin).wait_for_sockets(0, 1)
             assert consumer.interruptions == 0
-
-
-async def test_node_that_has_crashed_gets_no_consumers(
-    processes: ProcessFactory, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.INFO, "scalable.client")
-    healthy, crashed = processes.node(), processes.node(SCALABLE_PREVIOUS_FAILURE="Killed")
-    names = (f"worker-{number}" for number in count())
-    name = next(name for name in names if choose_node([healthy.url, crashed.url], name) == crashed.url)
-
-    async with AsyncAdmin(healthy.url, ADMIN) as admin:
-        await admin.create_topic(TOPIC, initial_segments=2)
-        async with member(healthy, TOPIC, name):
-            await eventually(lambda: f"{crashed.url} has crashed recently" in caplog.text)
-            await Cluster(healthy, crashed, admin).wait_for_sockets(1, 0)

@@ -213,13 +213,29 @@ def test_node_that_keeps_crashing_gets_nothing_back() -> None:
         register_node(pair.home)
     settle_nodes()
     crashed = Process.objects.filter(name=pair.home)
+    wide = make_topic("wide", segments=4)
 
     crashed.update(last_restart_at=seconds_from_now(-2 * SETTLE_SECONDS))
     assert pair.ask_other() == pair.hand_back() == pair.other
-    assert moves.list_target_urls() == {pair.other}
+    assert moves.list_target_urls() == list_segment_urls(wide) == {pair.other}
 
     crashed.update(last_restart_at=seconds_from_now(-4 * SETTLE_SECONDS))
     assert pair.hand_back() == pair.home
+    assert list_segment_urls(wide) == set(URLS)
+
+
+def test_segments_spread_if_all_nodes_have_crashed() -> None:
+    for url in (*URLS, *URLS):
+        register_node(url)
+
+    assert list_segment_urls(make_topic("wide", segments=4)) == set(URLS)
+
+
+def list_segment_urls(topic: TopicRecord) -> set[str]:
+    """Return the nodes of a topic's segments, on which the stats and the watch must agree."""
+    placement = current_placement(topic)
+    assert watch.place_active_segments(incarnation=topic.incarnation) == placement
+    return set(placement.values())
 
 
 def lead_new_topics(url: str, count: int) -> list[TopicRecord]:
