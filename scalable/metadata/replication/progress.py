@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import msgspec
-from django.db import transaction
 from django.db.models import F, Max, Q
 
 from scalable.db import prepared
@@ -159,12 +158,19 @@ def list_unswept(*, limit: int) -> list[tuple[int, int, str]]:
     return list(rows.values_list("subscription_id", "subscription__topic_id", "swept_digest")[:limit])
 
 
-@transaction.atomic
-def record_sweep(subscription_ids: Collection[int], **columns: object) -> None:
+_RECORD_SWEEP = """
+UPDATE scalable_subscriptionreplication
+   SET swept_at = clock_timestamp(), swept_digest = coalesce(%(digest)s, swept_digest)
+ WHERE id = ANY (ARRAY(SELECT id FROM scalable_subscriptionreplication
+                        WHERE subscription_id = ANY (%(ids)s::bigint[]) FOR NO KEY UPDATE SKIP LOCKED))
+"""
+
+
+def record_sweep(subscription_ids: Collection[int], *, swept_digest: str | None = None) -> None:
     """Skip locked rows, so that a call for many subscriptions stays out of the lock order."""
-    rows = SubscriptionReplication.objects.filter(subscription_id__in=subscription_ids)
-    unlocked = rows.select_for_update(skip_locked=True, no_key=True)
-    rows.filter(pk__in=unlocked.values("pk")).update(swept_at=ClockTimestamp(), **columns)
+    if subscription_ids:
+        values = {"ids": list(subscription_ids), "digest": swept_digest}
+        prepared.execute(_RECORD_SWEEP, values, prepare=False)
 
 
 # Coverage

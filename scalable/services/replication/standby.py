@@ -1,6 +1,6 @@
 """Record where the consumers of replicated subscriptions run, here and on the peers."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -9,15 +9,14 @@ from scalable.metadata.replication import progress as progress_metadata
 from scalable.metadata.replication import standby as standby_metadata
 from scalable.metadata.replication.standby import StandbyRecord
 from scalable.metadata.stats import count_consumers
-from scalable.metadata.subscriptions import SubscriptionRecord
 
 REFRESH_MS = 5_000
 """A report that says nothing new is stored again after this long."""
 
 
-def observe_consumers(subscriptions: Sequence[SubscriptionRecord]) -> dict[int, StandbyRecord]:
+def observe_consumers(subscription_ids: Collection[int]) -> dict[int, StandbyRecord]:
     """Record which replicated subscriptions have consumers here, and return their records by id."""
-    records = standby_metadata.read_records([subscription.subscription_id for subscription in subscriptions])
+    records = standby_metadata.read_records(subscription_ids)
     if not records:
         return {}
     consumers = count_consumers(list(records), {record.incarnation for record in records.values()})

@@ -114,6 +114,7 @@ def sweep(*, seconds: float) -> None:
         elif subscription_id in summaries:
             changed[subscription_id] = current_digest
     progress_metadata.record_sweep(unchanged_ids)
+    standby.observe_consumers(changed)
 
     deadline = time.monotonic() + seconds
     for subscription_id, current_digest in changed.items():
@@ -121,7 +122,6 @@ def sweep(*, seconds: float) -> None:
         if subscription := subscription_metadata.find(state.incarnation, state.name):
             # A subscription that fails below moves to the end of the line, and still counts as changed.
             progress_metadata.record_sweep([subscription_id])
-            standby.observe_consumers([subscription])
             synchronize(subscription)
             progress_metadata.record_sweep([subscription_id], swept_digest=current_digest)
         if time.monotonic() >= deadline:
@@ -396,7 +396,7 @@ def _build_report(
     timelines = replication_progress.read_timelines(topic)
     subscriptions = subscription_metadata.list_for_topic(topic.incarnation)
     replicated = [subscription for subscription in subscriptions if subscription.replicated]
-    records = standby.observe_consumers(replicated)
+    records = standby.observe_consumers([subscription.subscription_id for subscription in replicated])
 
     entries = []
     activity = {}

@@ -14,6 +14,7 @@ from scalable.client import Admin
 from scalable.domain.operations import OperationKind
 from scalable.models import Topic
 from scalable.pulsar.protocol import commands
+from scalable.services import cluster
 from tests.support import plain_http
 from tests.support.binary import RawClient
 from tests.support.binary_producer import producer_command
@@ -319,3 +320,11 @@ def test_every_node_names_the_same_leader_and_placement(processes: ProcessFactor
     assert answers[0] == answers[1]
     assert answers[0][0] == answers[0][1]
     assert set(answers[0][2].values()) == {node.binary_url for node in nodes}
+
+    crashed, healthy = nodes
+    cluster.record_restart("node", crashed.url, error="Killed")
+    make_topic("later", segments=8)
+    with RawClient(crashed.binary_url) as client:
+        watch = commands.ScalableTopicLookup(session_id=4, topic="topic://public/default/later")
+        dag = client.request(watch, commands.ScalableTopicUpdate).dag
+    assert {each.broker_url for each in dag.segment_brokers} == {healthy.binary_url}
