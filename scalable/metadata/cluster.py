@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple, cast
 
 from django.db import InternalError, NotSupportedError, ProgrammingError, connection
 from django.db.backends.postgresql.base import DatabaseWrapper
-from django.db.models import F
+from django.db.models import BigIntegerField, Case, F, Q, When
 
 from scalable.db import prepared
 from scalable.domain.errors import ScheduleNotFound
@@ -160,9 +160,13 @@ def set_running(kind: str, name: str, *, is_running: bool) -> None:
     Process.objects.filter(kind=kind, name=name).update(is_running=is_running)
 
 
-def add_restart(kind: str, name: str, *, error: str) -> None:
+def add_restart(kind: str, name: str, *, error: str, forget_after_seconds: float) -> None:
+    """Count a restart. The count starts again if the last one is older than `forget_after_seconds`."""
+    is_recent = Q(last_restart_at__gte=seconds_from_now(-forget_after_seconds))
+    restarts = Case(When(is_recent, then=F("restarts") + 1), default=1, output_field=BigIntegerField())
+
     Process.objects.filter(kind=kind, name=name).update(
-        restarts=F("restarts") + 1, last_restart_at=ClockTimestamp(), last_error=error
+        restarts=restarts, last_restart_at=ClockTimestamp(), last_error=error
     )
 
 

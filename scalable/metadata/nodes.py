@@ -14,8 +14,8 @@ greatest(0, (SELECT {SETTLE_SECONDS} * 2 ^ least(restarts - 1, {MAX_PROBATION_DO
                FROM scalable_process WHERE kind = 'node' AND name = node.url))
 """
 
-# The nodes that get segments: the live ones that are not on probation, or all live ones if none is left.
+# The nodes that get segments: the live ones that can lead and are not on probation, or else all live ones.
 PLACEMENT_URLS = f"""
 SELECT node.url FROM scalable_node AS node WHERE {NODE_IS_ALIVE}
- ORDER BY {PROBATION_LEFT_SECONDS} > 0 FETCH FIRST 1 ROW WITH TIES
+ ORDER BY NOT node.can_lead OR {PROBATION_LEFT_SECONDS} > 0 FETCH FIRST 1 ROW WITH TIES
 """

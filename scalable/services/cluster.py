@@ -1,5 +1,6 @@
 """The health of the cluster's components, processes and periodic tasks."""
 
+import math
 import time
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -106,7 +107,7 @@ def record_restart(kind: ProcessKind, name: str, *, error: str) -> None:
     """Count a restart. An empty `error` means that the cause is unknown."""
     cluster_metadata.lock_process(kind, name)
     cause = error[:MAX_ERROR_CHARACTERS].replace("\0", "") or UNKNOWN_RESTART_CAUSE
-    cluster_metadata.add_restart(kind, name, error=cause)
+    cluster_metadata.add_restart(kind, name, error=cause, forget_after_seconds=RESTARTS_LISTED_SECONDS)
     cluster_metadata.trim_processes(keep=MAX_PROCESSES)
 
 
@@ -400,6 +401,7 @@ def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
     cutoff_ms = now_ms - page.timeout_seconds * 1000
     usages = {node.url: node.usage for node in page.nodes if page.is_alive(node)}
     names = name_busiest_topics(usage for usage in usages.values() if usage and usage.is_saturated)
+    probations = sessions.list_probations()
 
     for node in page.nodes:
         seen_ms = now_ms - round(node.heartbeat_age_seconds * 1000)
@@ -408,9 +410,15 @@ def _check_nodes(page: sessions.NodePage, now_ms: int) -> Iterator[Component]:
             detail = describe_saturation(node.usage, names=names, others=others)
             yield Component("node", node.url, "saturated", seen_ms, detail)
         else:
-            yield _check_age(
-                "node", node.url, seen_ms, cutoff_ms=cutoff_ms, detail="Serves clients and the console."
-            )
+            detail = _describe_node(probations.get(node.url))
+            yield _check_age("node", node.url, seen_ms, cutoff_ms=cutoff_ms, detail=detail)
+
+
+def _describe_node(probation_left_seconds: float | None) -> str:
+    if probation_left_seconds is None:
+        return "Serves clients and the console."
+    minutes = math.ceil(probation_left_seconds / 60)
+    return f"It has crashed recently, so the other nodes serve its topics for up to {minutes} min more."
 
 
 def _check_processes(kind: HeartbeatKind, now_ms: int, detail: str) -> Iterator[Component]:

@@ -135,6 +135,8 @@ def test_reported_restarts_are_private_and_bounded(rest: Rest, monkeypatch: pyte
     assert restarts(Rest("vera")) == []
     Process.objects.update(last_restart_at=database_now() - timedelta(days=8))
     assert restarts(rest) == []
+    report("system", "c")
+    assert [count for _, count, _ in restarts(rest)] == [1]
 
 
 def test_pipeline_progress_counts_each_batch_once(rest: Rest) -> None:

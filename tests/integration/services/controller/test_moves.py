@@ -218,17 +218,27 @@ def test_node_that_keeps_crashing_gets_nothing_back() -> None:
     crashed.update(last_restart_at=seconds_from_now(-2 * SETTLE_SECONDS))
     assert pair.ask_other() == pair.hand_back() == pair.other
     assert moves.list_target_urls() == list_segment_urls(wide) == {pair.other}
+    details = {component.name: component.detail for component in cluster.check_health().components}
+    assert "for up to 2 min more" in details[pair.home]
 
     crashed.update(last_restart_at=seconds_from_now(-4 * SETTLE_SECONDS))
     assert pair.hand_back() == pair.home
     assert list_segment_urls(wide) == set(URLS)
 
 
-def test_segments_spread_if_all_nodes_have_crashed() -> None:
-    for url in (*URLS, *URLS):
+@pytest.mark.parametrize("other_node", ["crashed", "read-only"])
+def test_crashed_node_keeps_its_segments_without_a_substitute(other_node: str) -> None:
+    crashed_url, other_url = URLS
+    for url in (*URLS, crashed_url):
         register_node(url)
 
+    if other_node == "crashed":
+        register_node(other_url)
+    else:
+        Node.objects.filter(url=other_url).update(can_lead=False)
+
     assert list_segment_urls(make_topic("wide", segments=4)) == set(URLS)
+    assert sessions.list_probations() == {}
 
 
 def list_segment_urls(topic: TopicRecord) -> set[str]:
