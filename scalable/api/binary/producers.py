@@ -28,6 +28,7 @@ from scalable.api.binary.names import choose_stored_name, parse_topic, transacti
 from scalable.api.binary.records import Route
 from scalable.api.binary.topics import find_topic
 from scalable.api.sessions.joins import take_turn
+from scalable.api.sessions.lifetime import known_error
 from scalable.api.sessions.producer import (
     MAX_QUEUED_BYTES,
     AtomicProducerSession,
@@ -55,6 +56,8 @@ from scalable.storage.types import AppendResult
 from scalable.utils.futures import wait_for_result
 
 MAX_REQUEST_BATCHES = 512
+CLOSE_SECONDS = 15.0
+"""How long CLOSE_PRODUCER waits for the producer's entries. By default, the Java client gives up after 30."""
 ENTRY_ERRORS = (
     errors.InvalidRequest,
     errors.TooLarge,
@@ -268,14 +271,24 @@ class Producer:
         await node.call(create_initial_subscription, name=topic, subscription=subscription, subject=subject)
 
     async def finish(self) -> None:
-        """Answer the waiting entries, then close for good."""
-        await self._wait_until(0)
+        """Answer the waiting entries, then close for good. Errors are logged, and not raised.
 
+        The Java client completes its remaining sends only if the request succeeds in time. Until it has done
+        so, a V5 producer sends nothing to the children of a sealed segment.
+        """
+        event = f"Closing the producer {self._session.producer} ({self._target.topic}) early"
         try:
-            if self._is_ready and not await self._continues_in_children():
-                await self._session.finish()
+            async with asyncio.timeout(CLOSE_SECONDS):
+                await self._wait_until(0)
+                if self._is_ready and not await self._continues_in_children():
+                    await self._session.finish()
+                await self.close()
+        except TimeoutError:
+            self._connection.log(event, errors.ProducerCloseTimeout(limit_seconds=CLOSE_SECONDS))
+        except Exception as error:
+            self._connection.log(event, known_error(error))
         finally:
-            await self.close()
+            self._start_closing()
 
     async def _continues_in_children(self) -> bool:
         """A V5 client closes a sealed segment's producer. Watermarks must still wait for its messages."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from scalable.domain.errors.base import Conflict, InvalidRequest, NotFound, TooLarge
+from scalable.domain.errors.base import Conflict, InvalidRequest, NotFound, TemporaryFailure, TooLarge
 
 SKIP_CORRUPT_HINT = (
     "To drop a corrupt or lost batch for all readers, "
@@ -134,6 +134,17 @@ class TopicLeased(Conflict):
     code = "topic_leased"
     message_template = "Another producer has exclusive access to the topic."
     hint_template = "Close that producer, or send the messages when it has finished."
+
+
+class ProducerCloseTimeout(TemporaryFailure):
+    """A node logs this when a Pulsar client closes a producer whose messages cannot be stored in time."""
+
+    code = "producer_close_timeout"
+    message_template = (
+        "Its last messages were not stored within {limit_seconds:g} seconds, so their sends fail."
+    )
+    hint_template = "Flush the producer before you close it, and check the rate limits and the node's load."
+    limit_seconds: float
 
 
 class ProducerBusy(Conflict):

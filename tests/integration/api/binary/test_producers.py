@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from django.db import connection
 from django.db.transaction import atomic
 
 from scalable.api.binary.deduplication import apply_mark
@@ -281,7 +282,7 @@ def test_full_quota_closes_the_producer_and_refuses_it(
 
 
 @pytest.mark.slow
-def test_rate_limit_delays_entries_and_loses_none(
+def test_rate_limit_delays_entries_but_not_closing(
     live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:
     def count_waits() -> str:
@@ -305,6 +306,31 @@ def test_rate_limit_delays_entries_and_loses_none(
 
     wait_until(has_waited)
     assert list(map(int, read_all(topic))) == list(range(len(sent) * 20))
+
+    # These entries need a minute, but the Java client waits only 30 seconds for the producer to close.
+    for first in range(len(sent) * 20, (len(sent) + 60) * 20, 20):
+        client.send(send_command(first), keyed(first))
+    client.send(commands.CloseProducer(producer_id=1, request_id=9))
+
+    receipts = 0
+    while isinstance(reply := client.receive()[0], commands.SendReceipt):
+        receipts += 1
+    assert isinstance(reply, commands.Success)
+    assert 0 < receipts < 30
+
+
+@pytest.mark.slow
+def test_closing_succeeds_although_the_database_fails(client: RawClient, topic: TopicRecord) -> None:
+    open_producer(client, SEGMENT)
+    send(client, single_entry(b"a"))
+
+    with atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE segment_producer")
+        close(client)
+
+    open_producer(client, SEGMENT)
+    send(client, single_entry(b"b"))
+    assert read_all(topic) == ["a", "b"]
 
 
 def test_producer_needs_its_grant_throughout(live_node: LiveNode, admin: Admin, topic: TopicRecord) -> None:
