@@ -16,6 +16,7 @@ from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import ROOT, LaunchError
 from launch.replication import demo as geo_demo
+from launch.supervisor import Report
 from launch.terminal import (
     interrupt_by_signal,
     parse_directory,
@@ -103,7 +104,7 @@ def up(argv: Sequence[str]) -> int:
     ) as instance:
         try:
             without_demo = options.no_demo or options.no_spark or not instance.can_change_topics
-            _serve(instance, with_demo=not without_demo, with_pulsar=options.pulsar)
+            _serve(instance, report, with_demo=not without_demo, with_pulsar=options.pulsar)
         except KeyboardInterrupt:
             report("stopping")
     return 0
@@ -145,13 +146,13 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
     return tls
 
 
-def _serve(instance: Instance, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
+def _serve(instance: Instance, report: Report, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
     print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
     if with_demo:
         demo.main(["--pulsar"] if with_pulsar else [], instance.running)  # It prints its own errors.
         instance.start_traffic()
         print_banner(instance)
-        request_load_report(instance.running, reporter(sys.stdout))
+        request_load_report(instance.running, report)
     while True:
         signal.pause()
 

@@ -112,6 +112,9 @@ def progress_bar(*, quiet: bool) -> Progress:
 def report_error(error: ScalableError | ConnectionLost, *, as_json: bool) -> int:
     """Print a server or connection error to stderr and return the exit status."""
     body = error.to_json() if isinstance(error, ScalableError) else _unreachable(error)
+    if body["hint"] == Unauthenticated.hint_template:  # It names HTTP headers, which the CLI sets itself.
+        body["hint"] = "Set SCALABLE_TOKEN to a valid token, or pass --token-file."
+
     if as_json:
         _print_json_error(body)
     else:

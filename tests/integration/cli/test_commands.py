@@ -168,6 +168,7 @@ def test_server_errors_map_to_exit_statuses(command: Command, topic: str) -> Non
     assert "[topic_not_found]" in absent.err
     no_token = command("--token", "x", "-o", "json", "topics", "list", "public/default")
     assert (no_token.status, no_token.error["code"]) == (4, "unauthenticated")
+    assert "SCALABLE_TOKEN" in no_token.error["hint"]
     unreachable = command("--url", "http://127.0.0.1:1", "-o", "json", "topics", "list", "public/default")
     assert (unreachable.status, unreachable.error["code"]) == (3, "unreachable")
 
