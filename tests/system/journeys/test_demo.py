@@ -27,6 +27,8 @@ __all__ = ["launched"]
 EVENTS = 6_000
 FEW_EVENTS = 500
 FEWER_EVENTS = 1
+SPARK_SECONDS = 600
+"""Beside other tests that run Spark, a job can take several minutes."""
 
 pytestmark = [
     pytest.mark.slow,
@@ -113,14 +115,18 @@ def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(START_SECONDS + 2 * SPARK_SECONDS)
 def test_load_report_appears_without_a_request(launched: Launched) -> None:
     """The lock skips the demo, so the report is about the sample traffic."""
     with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
         launched.start(without="--no-replicator")
-        wait_until(lambda: "today's" in launched.output.read_text(), timeout_seconds=300)
+        wait_until(lambda: "today's" in launched.output.read_text(), timeout_seconds=SPARK_SECONDS)
     services = DataDirectory(launched.data).running()
     assert services is not None
     with Admin(services.url, services.admin_token) as admin:
-        wait_until(lambda: admin.list_daily_reports(namespace="public/demo")["reports"], timeout_seconds=200)
+        wait_until(
+            lambda: admin.list_daily_reports(namespace="public/demo")["reports"],
+            timeout_seconds=SPARK_SECONDS,
+        )
         week = admin.get_capacity_report("public/demo")["week"]
         assert min(week["messagesIn"], week["bytesOut"], week["storageBytes"], week["segmentHours"]) > 0
