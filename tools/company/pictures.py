@@ -7,11 +7,12 @@ Fill an instance that runs Spark with `tools.company`, and let its traffic flow 
 
 import argparse
 import json
+from contextlib import suppress
 from pathlib import Path
 
 from playwright.sync_api import Page
 
-from scalable.client import Admin, Producer
+from scalable.client import Admin, Producer, SubscriptionNotFound
 from tools.bench.browser import BELOW, DRAWN, IMAGES, open_console
 from tools.company import plan
 
@@ -37,8 +38,13 @@ GUIDE_PAGES = {
 """By file name, the path of a page, and an element that shows that it has loaded."""
 
 
-def capture_scaling(page: Page, url: str) -> None:
+def capture_scaling(page: Page, url: str, token: str) -> None:
     """Wait until the load has split a topic into four segments, and capture it in both themes."""
+    # The backlog of a retired application would mark every sealed segment as blocking.
+    with Admin(url, token) as admin, suppress(SubscriptionNotFound):
+        admin.delete_subscription(plan.ORDERS, "legacy-export")
+
+    page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
     page.goto(f"{url}/topics/{plan.ORDERS}?range=15m")
 
     for scheme in ("light", "dark"):
@@ -90,13 +96,14 @@ def main() -> None:
 
     url = json.loads((directory / "services.json").read_text())["url"]
     password = (directory / "admin-password").read_text().strip()
+    token = (directory / "admin-token").read_text().strip()
     with open_console(url, "admin", password) as context:
         page = context.new_page()
         page.emulate_media(reduced_motion="reduce")
         page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
-        capture_scaling(page, url)
         capture_guides(page, url)
-        capture_tutorial(page, url, (directory / "admin-token").read_text().strip())
+        capture_tutorial(page, url, token)
+        capture_scaling(page, url, token)
 
 
 if __name__ == "__main__":
