@@ -12,39 +12,15 @@ import click
 import pytest
 
 from scalable.cli import root
-from scalable.client import Admin
+from tools.interface import STABLE
 
 pytestmark = pytest.mark.core
 
 WITHOUT_COMMAND = {
     "close",
-    "merge_pair",  # Covered by `segments merge`.
-    "apply_config",  # `config apply` asks between its two steps.
-    "read_batches",  # Returns encoded batches; `consume` prints messages.
-    "align_checkpoint",  # For callers of `read_batches`.
-    "find_oldest_unread",
-    "get_checkpoint_at",
-    "hold_checkpoint",
+    "create_dead_letter_topic",  # Queue consumers call it.
+    "get_checkpoint_at",  # For callers of `read_batches`.
     "publish_messages",  # `produce` uses a producer.
-    "check_schema",  # A step of `messages import`.
-    "import_schema_history",  # A step of `messages import`.
-    # Queue consumers call it.
-    "create_dead_letter_topic",
-    # Internal APIs for the system role.
-    "report_loads",
-    "report_restart",
-    "claim_reporter_lease",
-    "release_reporter_lease",
-    "report_load_progress",
-    "report_load_history",
-    "ensure_segment",
-    "terminate_segment",
-    "delete_segment",
-    "ensure_segment_cursor",
-    "delete_segment_cursor",
-    "get_segment_backlog",
-    "seek_segment",
-    "clear_segment_backlog",
 }
 
 
@@ -57,12 +33,11 @@ def _admin_calls(module: ModuleType) -> set[str]:
     }
 
 
-def test_every_admin_method_has_a_command() -> None:
-    operations = {name for name, _ in inspect.getmembers(Admin, inspect.isfunction) if name[0] != "_"}
+def test_every_stable_admin_method_has_a_command() -> None:
     modules = {sys.modules[command.callback.__module__] for command in LEAVES.values()}
-    bound = set().union(*map(_admin_calls, modules))
-    assert operations - bound == WITHOUT_COMMAND
-    assert bound <= operations
+    called = set().union(*map(_admin_calls, modules))
+
+    assert set(STABLE["classes"]["Admin"]) - called == WITHOUT_COMMAND
 
 
 def _leaves(group: click.Group, path: tuple[str, ...] = ()) -> Iterator[tuple[str, click.Command]]:

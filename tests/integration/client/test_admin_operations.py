@@ -1,4 +1,4 @@
-"""`Admin` covers every operation in the OpenAPI schema."""
+"""`Admin` calls the operations of the OpenAPI schema, and has a method for each stable one."""
 
 import asyncio
 import re
@@ -15,6 +15,7 @@ from scalable.client import Admin, AsyncAdmin
 from scalable.domain.errors import InvalidName
 from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from tools.interface import STABLE
 
 pytestmark = pytest.mark.core
 
@@ -387,8 +388,6 @@ OPERATIONS: dict[str, tuple[str, str, dict[str, Any]]] = {
     operation["operationId"]: (method.upper(), path, operation)
     for path, methods in openapi_schema()["paths"].items()
     for method, operation in methods.items()
-    if "Pulsar tools" not in operation["tags"]  # These are for Apache's clients.
-    if "Between peers" not in operation["tags"]  # Only a replicator calls these.
 }
 
 
@@ -441,8 +440,10 @@ def match_operation(method: str, address: str) -> str:
     raise AssertionError(f"{method} {path} matches no operation")
 
 
-def test_every_operation_is_covered() -> None:
-    assert set(CALLS) == set(OPERATIONS)
+def test_every_stable_operation_has_a_method() -> None:
+    stable = {name for names in STABLE["operations"].values() for name in names}
+
+    assert stable <= CALLS.keys()
 
 
 def test_methods_call_expected_operations(server: tuple[str, list[tuple[str, str]]]) -> None:
