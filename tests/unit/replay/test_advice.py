@@ -12,7 +12,7 @@ from scalable.domain.reports.advice import Advice, Replayed, change_policy, reli
 from scalable.replay import peaks
 from scalable.replay.advice import RecordedLoad, advise, to_steps
 from scalable.replay.traces import dominant, from_histograms, with_dominant_key
-from tools.bench.advice import batches, overloaded_minutes, record_minutes, run_topic
+from tests.support.advice import batches, overloaded_minutes, record_minutes, run_topic
 
 Fields = dict[str, Any]
 

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from statistics import median
 from threading import Event
 from uuid import uuid4
@@ -32,7 +33,6 @@ from scalable.domain.errors import ScalableError
 from tools.bench.attacks import ATTACKS, Attack, Attacker, run_attack, valid_bombs
 from tools.bench.harness import Bench
 from tools.bench.results import Comparison
-from tools.bench.scenarios.overload import peak_memory_mb
 from tools.bench.traffic import Driver, Workload
 from tools.sandbox import LiveNode, token
 
@@ -201,3 +201,8 @@ def throughput(bench: Bench) -> Comparison:
             product=lambda: default.run(workload).rate_per_second,
             required=">= 0.95",
         )
+
+
+def peak_memory_mb(pid: int) -> float:
+    status = Path(f"/proc/{pid}/status").read_text().split()
+    return int(status[status.index("VmHWM:") + 1]) * 1024 / 1e6

@@ -18,12 +18,19 @@ from scalable.domain.errors import JobBusy
 from scalable.models.jobs import SparkJob
 from scalable.services import jobs
 from scalable.wire import rest
+from tests.support.advice import (
+    THRESHOLD,
+    WEEK_MINUTES,
+    batches,
+    overloaded_minutes,
+    record_minutes,
+    run_topic,
+)
 from tests.support.cli import Command, offline_command
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.reports import create_topic
 from tests.system.spark.recorded import DAY, Row, minute, record, slow_replay_rows
 from tests.system.spark.waiting import wait_until
-from tools.bench.advice import THRESHOLD, WEEK_MINUTES, batches, overloaded_minutes, record_minutes, run_topic
 from tools.usage_history import write_month
 
 BATCHES, OVERSIZED = "public/advised/batches", "public/advised/oversized"
