@@ -38,7 +38,7 @@ from scalable.domain.errors import (
 from scalable.domain.failover import TopicDescription
 from scalable.domain.names import TopicName
 from scalable.domain.replication import PEER_TOO_OLD, LinkState, subscription_name
-from scalable.domain.versions import OLDEST_SERVER_VERSION, VERSION
+from scalable.domain.versions import OLDEST_PEER_VERSION, VERSION
 from scalable.metadata import topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.replication import links, peers
@@ -102,7 +102,7 @@ class PeerUnreachable(Exception):
 
 
 class PeerTooOld(Exception):
-    """A process of the peer is older than `OLDEST_SERVER_VERSION`."""
+    """A process of the peer is older than `OLDEST_PEER_VERSION`."""
 
 
 class ErrorBody(msgspec.Struct):
@@ -411,7 +411,7 @@ class LinkReplicator:
         age_seconds = links.read_lease_age_seconds(self.lease)
         request = describe_replica(topic, registered_peer, recreate=is_new, link_age_seconds=age_seconds)
         replica = peer.open(request)
-        if not replica.supports(OLDEST_SERVER_VERSION):
+        if not replica.supports(OLDEST_PEER_VERSION):
             raise PeerTooOld
 
         sign = partial(outbound.sign, read_signing_key(), registered_peer.lineage_id)

@@ -15,7 +15,7 @@ from scalable.cli.terminal import escape_for
 from scalable.client import Admin
 from scalable.domain.configuration.changes import level_of
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, NEW_TOPIC, Setting, list_settings
-from scalable.domain.errors import UnknownField, UnknownPath
+from scalable.domain.errors import UnknownField
 from scalable.domain.names import TOPIC_SCHEME
 from scalable.wire import rest
 
@@ -93,11 +93,7 @@ def review(
     if allow_disruption or not is_interactive():
         return
 
-    try:
-        report = admin.preview_changes(changes)
-    except UnknownPath:
-        context.obj.output.warn("The server is older than 0.6, and cannot say what this change deletes.")
-        return
+    report = admin.preview_changes(changes)
     if report["harmful"]:
         confirm_harm(report)
 
@@ -106,15 +102,15 @@ def setting_change(target: Target, setting: Setting, value: Any) -> rest.Setting
     return {"target": target.path, "setting": setting.name, "new": value}
 
 
-def column_changes(target: Target, column: str, values: Mapping[str, Any]) -> list[rest.SettingChange]:
-    """Turn the options of a quota or of thresholds into changes. An option that is None was not given."""
-    given = [setting for setting in _list_sharing(target, column) if values.get(setting.key) is not None]
+def quota_changes(target: Target, values: Mapping[str, Any]) -> list[rest.SettingChange]:
+    """Turn the options of a quota into changes. An option that is None was not given."""
+    given = [setting for setting in _list_quotas(target) if values.get(setting.key) is not None]
     return [setting_change(target, setting, values[setting.key]) for setting in given]
 
 
-def column_removals(target: Target, column: str, only: Sequence[str]) -> list[rest.SettingChange]:
-    """Return the changes that remove these fields of a quota or of thresholds, or else all of them."""
-    by_field = {setting.field: setting for setting in _list_sharing(target, column)}
+def quota_removals(target: Target, only: Sequence[str]) -> list[rest.SettingChange]:
+    """Return the changes that remove these fields of a quota, or else all of them."""
+    by_field = {setting.field: setting for setting in _list_quotas(target)}
     for field in only:
         if field not in by_field:
             raise UnknownField(field=field, known=list(by_field))
@@ -125,5 +121,5 @@ def column_removals(target: Target, column: str, only: Sequence[str]) -> list[re
     ]
 
 
-def _list_sharing(target: Target, column: str) -> list[Setting]:
-    return [setting for setting in list_settings(level_of(target)) if setting.column == column]
+def _list_quotas(target: Target) -> list[Setting]:
+    return [setting for setting in list_settings(level_of(target)) if setting.column == "quota"]

@@ -7,10 +7,7 @@ from typing import NamedTuple
 from uuid import UUID
 
 from scalable.domain.segments import home_node
-from scalable.domain.versions import is_older
 
-FIRST_VERSION = "0.6.0"
-"""An older node does not notice that it was given a topic."""
 SETTLE_SECONDS = 60
 MAX_PROBATION_DOUBLINGS = 5
 
@@ -58,7 +55,6 @@ class Candidate:
 
     node_id: UUID
     url: str
-    version: str
     can_lead: bool
     has_plain_listener: bool
     has_tls_listener: bool
@@ -92,7 +88,7 @@ def find_home(nodes: Collection[Candidate], incarnation: int) -> Candidate:
 def choose_leader(nodes: Collection[Candidate], incarnation: int, *, asking_id: UUID) -> UUID:
     """Return the node that gets a free lease: the topic's home if possible, or else the node that asks."""
     asking = next((node for node in nodes if node.node_id == asking_id), None)
-    if asking is None or any(is_older(node.version, FIRST_VERSION) for node in nodes):
+    if asking is None:
         return asking_id
 
     suitable = [node for node in nodes if node.is_ready and node.can_replace(asking)]

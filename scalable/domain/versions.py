@@ -2,11 +2,13 @@
 
 import re
 
-VERSION = "0.6.0"
-OLDEST_COMPATIBLE_VERSION = "0.5.1"
+VERSION = "0.7.0"
+OLDEST_COMPATIBLE_VERSION = "0.6.0"
 """The oldest release that can share a database with this one."""
-OLDEST_SERVER_VERSION = "0.5.0"
-"""The oldest release that the SDK connects to, and that a replicator sends to."""
+OLDEST_SERVER_VERSION = "0.6.0"
+"""The oldest release that the SDK connects to."""
+OLDEST_PEER_VERSION = "0.5.0"
+"""The oldest release that a replicator sends to."""
 
 
 def is_older(version: str, other: str) -> bool:

@@ -13,7 +13,6 @@ from django.db.models import BigIntegerField, Case, F, Q, When
 from scalable.db import prepared
 from scalable.domain.errors import ScheduleNotFound
 from scalable.domain.usage import DatabaseCounters
-from scalable.domain.versions import is_older
 from scalable.metadata.clock import ClockTimestamp, milliseconds, optional_milliseconds, seconds_from_now
 from scalable.metadata.versions import BUILD
 from scalable.models import Heartbeat, LoadWatermark, Process, Schedule
@@ -86,12 +85,8 @@ def delete_old_heartbeats(kind: HeartbeatKind, *, age_seconds: float) -> None:
 
 def read_heartbeats(kind: HeartbeatKind) -> dict[str, LastHeartbeat]:
     """Return each process's last heartbeat, ordered by name."""
-    heartbeats = {}
-    for row in Heartbeat.objects.filter(kind=kind).order_by("name"):
-        # After a rollback, version 0.5 takes over the row without clearing the fault.
-        fault = "" if is_older(row.version, "0.6.0") else row.fault
-        heartbeats[row.name] = LastHeartbeat(milliseconds(row.seen_at), fault)
-    return heartbeats
+    rows = Heartbeat.objects.filter(kind=kind).order_by("name")
+    return {row.name: LastHeartbeat(milliseconds(row.seen_at), row.fault) for row in rows}
 
 
 def read_last_load_report() -> tuple[int, int] | None:

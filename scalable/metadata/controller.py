@@ -74,12 +74,6 @@ def heartbeat_cutoff(timeout_seconds: float) -> "ExpressionWrapper[Any]":
     return ExpressionWrapper(oldest, output_field=DateTimeField())
 
 
-def _load_usage(stored: dict[str, Any]) -> NodeUsage:
-    # A node of 0.5 uses another key if one of the database's rates is unknown.
-    database = stored.get("partial_database", stored["database"])
-    return msgspec.convert(stored | {"database": database}, NodeUsage)
-
-
 def write_heartbeat(
     node_id: uuid.UUID, url: str, binary_urls: BinaryUrls = NO_LISTENER, usage: NodeUsage | None = None
 ) -> None:
@@ -135,7 +129,7 @@ def list_nodes(*, limit: int, offset: int) -> tuple[list[NodeRecord], int]:
             topics_led=row.led,
             binary_urls=BinaryUrls(row.binary_url, row.binary_tls_url),
             version=row.version,
-            usage=_load_usage(row.usage) if row.usage else None,
+            usage=msgspec.convert(row.usage, NodeUsage) if row.usage else None,
         )
         for row in rows[offset : offset + limit]
     ]

@@ -16,7 +16,7 @@ from scalable.models import Topic, TopicMove
 MAX_MOVES_PER_TOPIC = 100
 
 _CANDIDATES = f"""
-SELECT node.id, node.url, node.version, node.can_lead, node.binary_url <> '', node.binary_tls_url <> '',
+SELECT node.id, node.url, node.can_lead, node.binary_url <> '', node.binary_tls_url <> '',
        process.is_running IS TRUE
            AND node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(late_seconds)s),
        date_part('epoch', clock_timestamp() - node.started_at),

@@ -88,14 +88,6 @@ def read_running(*, within_seconds: float) -> set[tuple[str, str]]:
     return processes
 
 
-def read_worker_builds(*, within_seconds: float) -> set[str]:
-    """Return the builds of the workers that have a recent heartbeat."""
-    query = f"SELECT version FROM scalable_heartbeat WHERE kind = 'worker' AND seen_at > {_RECENT}"
-    with connection.cursor() as cursor:
-        cursor.execute(query, {"seconds": within_seconds})
-        return {build for (build,) in cursor.fetchall()}
-
-
 def is_applied(migration: str) -> bool:
     if not _has_table("django_migrations"):
         return False

@@ -15,7 +15,7 @@ class Node(models.Model):
     `usage` is its latest `NodeUsage`. It has applied all pauses up to `pause_version`.
     `tls_statuses` has a `TlsStatus` for each use of TLS.
     `prefetch_limits` says how many messages the consumers that cannot be told of a pause may prefetch, by
-    subscription id. A node of version 0.5 leaves it null.
+    subscription id. It is null until the node has counted them.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -51,7 +51,7 @@ class ControllerLease(models.Model):
 class TopicMove(models.Model):
     """A transfer of a topic's lease between running nodes, and the `term` that it began."""
 
-    # Version 0.5 does not know this table, and must still be able to delete a topic.
+    # A row can outlive its topic, if version 0.5 deleted that topic.
     topic = models.ForeignKey(
         Topic, on_delete=models.CASCADE, related_name="moves", db_constraint=False, db_index=False
     )

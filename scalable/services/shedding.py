@@ -20,7 +20,7 @@ MAX_PLANS = 5
 
 def shed_topics(*, url: str, usage: NodeUsage, busiest: Sequence[TopicWork]) -> Plan:
     """Relieve the full node at this URL, and return the moves that were made."""
-    if not moves.are_automatic():
+    if not settings.SCALABLE_AUTO_MOVE_TOPICS:
         return Plan({}, Obstacle.DISABLED)
 
     now_ms = milliseconds(database_now())

@@ -81,12 +81,6 @@ def list_older_processes(version: str) -> list[str]:
     )
 
 
-def has_older_worker(version: str) -> bool:
-    """Return whether a running worker is older than `version`."""
-    builds = versions.read_worker_builds(within_seconds=RUNNING_SECONDS)
-    return any(is_older(build, version) for build in builds)
-
-
 def has_newer_process() -> bool:
     """Return whether a process of a later version is running."""
     running = versions.read_running(within_seconds=RUNNING_SECONDS)

@@ -22,7 +22,7 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-COMMIT = "e1056669"  # 0.5.1
+COMMIT = "001a7476"  # 0.6.0
 ROOT = Path(__file__).resolve().parents[2]
 
 

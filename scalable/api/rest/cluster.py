@@ -16,7 +16,6 @@ from scalable.domain.errors import (
     NodeNotFound,
     ScheduleNotFound,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.moves import Move
 from scalable.domain.names import TopicName
@@ -246,7 +245,7 @@ class MoveBody(Body):
 @api.post(
     f"{TOPIC}/move",
     Permission.SUPERUSER,
-    errors=[TopicNotFound, NodeNotFound, MoveRefused, UpgradeIncomplete],
+    errors=[TopicNotFound, NodeNotFound, MoveRefused],
     audit="topic.move",
     needs_topics=True,
 )

@@ -28,7 +28,6 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.topic_history import PastChange
@@ -55,7 +54,6 @@ CHANGE_ERRORS = (
     PulsarNotConfigured,
     LimitExceeded,
     NamespaceDeleting,
-    UpgradeIncomplete,
     ChangeConflict,
     ChangeHarmful,
 )

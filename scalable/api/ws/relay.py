@@ -137,7 +137,7 @@ class RelayingControllerSocket(ControllerSocket):
             issued_at_seconds=time.time(),
         )
 
-        # This header also makes the leader ignore this node's own certificate, even in version 0.5.
+        # This header also makes the leader ignore this node's own certificate.
         headers = {FORWARDED_HEADER: relays.sign(identity)}
         if token is not None:
             headers["Authorization"] = f"Bearer {token}"

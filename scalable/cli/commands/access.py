@@ -14,16 +14,16 @@ import click
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp, private_file, replace_private_file
 from scalable.cli.params import (
-    DURATION,
     INSTALLATION,
     SCOPE,
+    STABLE_DURATION,
     limit_option,
     yes_option,
 )
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
 from scalable.client.credentials import read_claims
-from scalable.domain.errors import TokenNotFound, UnknownField, UnknownPath
+from scalable.domain.errors import TokenNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
@@ -240,14 +240,7 @@ def _announce_lost_uses(
         path = scope if isinstance(scope, str) else scope.path
         return admin.list_grant_uses(path, role, keep=keep, limit=size, offset=offset)["uses"]
 
-    try:
-        uses = [] if scope == INSTALLATION else fetch_all(fetch_page, None)
-    except UnknownPath:
-        if preview:
-            raise
-        invocation.output.warn("This node cannot tell what depends on the grant.")
-        return
-
+    uses = [] if scope == INSTALLATION else fetch_all(fetch_page, None)
     rows = [
         {**use, "last write": use["lastWriteAtMs"] and format_timestamp(use["lastWriteAtMs"])} for use in uses
     ]
@@ -276,7 +269,9 @@ def tokens() -> None:
 
 @tokens.command("issue")
 @click.argument("role")
-@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default the token does not expire.")
+@click.option(
+    "--ttl", type=STABLE_DURATION, help="Lifetime, such as 30d. By default the token does not expire."
+)
 @click.option("-f", "--file", "path", help="Write to a new file with mode 0600 instead of stdout.")
 @with_admin
 def issue_token(invocation: Invocation, admin: Admin, role: str, ttl: float | None, path: str | None) -> None:
@@ -330,7 +325,7 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
         "created by": token["createdBy"],
         "origin": ", ".join(origin for origin in origins if origin),
         "created": format_timestamp(token["createdAtMs"]),
-        "last used": format_timestamp(token.get("lastUsedAtMs")),
+        "last used": format_timestamp(token["lastUsedAtMs"]),
         "expires": format_timestamp(token["expiresAtMs"]),
         "revoked": format_timestamp(token["revokedAtMs"]),
     }
@@ -338,7 +333,7 @@ def _row(token: rest.TokenInfo) -> dict[str, Any]:
 
 @tokens.command("rotate")
 @click.argument("path", type=click.Path(exists=True, dir_okay=False), metavar="FILE")
-@click.option("--ttl", type=DURATION, help="Lifetime, such as 30d. By default that of the old token.")
+@click.option("--ttl", type=STABLE_DURATION, help="Lifetime, such as 30d. By default that of the old token.")
 @click.option(
     "--keep-old", is_flag=True, help="Leave the old token valid, for applications that still have it."
 )
@@ -375,10 +370,9 @@ def _read_claims(path: str) -> dict[str, Any]:
 
 
 def _find_lifetime_seconds(admin: Admin, token_id: str) -> int:
-    with suppress(UnknownField):  # A node before 0.6 cannot search.
-        for token in admin.list_tokens(token_id):
-            if token["id"] == token_id and (lifetime_seconds := token.get("ttlSeconds")):
-                return lifetime_seconds
+    for token in admin.list_tokens(token_id):
+        if token["id"] == token_id and (lifetime_seconds := token["ttlSeconds"]):
+            return lifetime_seconds
     raise click.UsageError("The old token expires, but the server cannot tell its lifetime. Pass --ttl.")
 
 
@@ -399,14 +393,7 @@ def _announce_ending(
     invocation: Invocation, preview: Callable[..., list[rest.TokenInfo]], *, ask: bool, dry_run: bool
 ) -> None:
     """Name the tokens that a command is about to revoke. With `dry_run`, end the command there."""
-    try:
-        ending_tokens = fetch_all(lambda size, offset: preview(limit=size, offset=offset), None)
-    except UnknownPath:
-        if dry_run:
-            raise
-        # Taking access away must also work during an upgrade.
-        invocation.output.warn("A node before 0.6 cannot name the tokens that this revokes.")
-        return
+    ending_tokens = fetch_all(lambda size, offset: preview(limit=size, offset=offset), None)
 
     rows = [_row(token) for token in ending_tokens]
     if dry_run:

@@ -127,7 +127,7 @@ def list_nodes(invocation: Invocation, admin: Admin, limit: int | None) -> None:
         {"url": row["url"], **topic}
         for row in rows
         if row["usage"]
-        for topic in row["usage"].get("busiestTopics", [])  # A server of 0.5 does not report them.
+        for topic in row["usage"]["busiestTopics"]
     ]
     if busiest and not invocation.output.as_json:
         invocation.output.rows(busiest, BUSY_COLUMNS, empty="")

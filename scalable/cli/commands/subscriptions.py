@@ -15,6 +15,7 @@ from scalable.cli.output import format_hashes, format_timestamp
 from scalable.cli.params import (
     DURATION,
     MESSAGE_ID,
+    STABLE_TIMESTAMP,
     START,
     TIMESTAMP,
     TOPIC,
@@ -227,7 +228,7 @@ def create(
 @subscriptions.command()
 @topic_argument
 @subscription_option
-@click.option("--for", "duration_seconds", type=DURATION, help="Resume after this long, such as 30m.")
+@click.option("--for", "duration_seconds", type=DURATION, help="Resume after this long, such as 30min.")
 @click.option("--until", "until_ms", type=TIMESTAMP, help="Resume at this ISO 8601 time.")
 @preview_option
 @with_admin
@@ -410,7 +411,7 @@ def skip(
 @topic_argument
 @subscription_option
 @click.option(
-    "-t", "--time", "timestamp_ms", type=TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h."
+    "-t", "--time", "timestamp_ms", type=STABLE_TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h."
 )
 @click.option("--checkpoint", type=START, help="Serialized checkpoint.")
 @preview_option
@@ -693,7 +694,7 @@ def _confirm_redrive(
 
 
 def _show_warnings(invocation: Invocation, preview: rest.SeekPreview | None) -> None:
-    for warning in preview.get("warnings", ()) if preview else ():  # Servers before 0.6 send none.
+    for warning in preview["warnings"] if preview else ():
         invocation.output.warn(warning)
 
 

@@ -197,7 +197,7 @@ def _name_dependents(invocation: Invocation, admin: Admin, topic: TopicName) -> 
             written_at = format_timestamp(writer["lastWriteAtMs"])
             invocation.output.warn(f"{writer['role']} writes to this topic (last write: {written_at}).")
     except ScalableError as error:
-        # A damaged topic must stay deletable, and a node before 0.6 knows no writers.
+        # A damaged topic must stay deletable.
         invocation.output.warn(f"Cannot tell who depends on the topic: {error}")
 
 

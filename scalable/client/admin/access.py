@@ -156,7 +156,7 @@ class AccessAdmin(RestClient):
         limit: int = 100,
         offset: int = 0,
     ) -> list[rest.TokenInfo]:
-        """Return the metadata of minted tokens. Filters and sorting need a server of 0.6 or later.
+        """Return the metadata of minted tokens.
 
         Args:
             search: Filter by part of the role, the id or the creator, ignoring case.

@@ -47,7 +47,6 @@ class ClusterAdmin(RestClient):
             TopicNotFound: The topic does not exist.
             NodeNotFound: No live node has this id or URL.
             MoveRefused: The node cannot take the topic, or some of the topic's clients could not follow.
-            UpgradeIncomplete: A process still runs a version before 0.6.
         """
         return self._result(rest.TopicLeader, "POST", topic_path(topic, "move"), json={"node": node})
 

@@ -13,7 +13,7 @@ _CONFIGURATION = "/admin/v2/configuration"
 
 
 class ConfigurationAdmin(RestClient):
-    """Configuration methods of `Admin`. They need a server of version 0.6."""
+    """Configuration methods of `Admin`."""
 
     def list_setting_declarations(self) -> list[rest.SettingDeclaration]:
         """Return the settings that namespaces, topics and subscriptions have."""

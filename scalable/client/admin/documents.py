@@ -12,7 +12,7 @@ from scalable.wire import rest
 
 
 class DocumentAdmin(ConfigurationAdmin):
-    """The methods of `Admin` for configuration files. They need a server of version 0.6."""
+    """The methods of `Admin` for configuration files."""
 
     def get_config_schema(self) -> dict[str, Any]:
         """Return the JSON Schema of a configuration file."""

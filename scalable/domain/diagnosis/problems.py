@@ -19,7 +19,7 @@ from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, 
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.domain.timelines import MAX_LOST_RANGES, LostRange
-from scalable.domain.versions import OLDEST_SERVER_VERSION
+from scalable.domain.versions import OLDEST_PEER_VERSION
 
 ProblemKind = Literal[
     "service",
@@ -811,7 +811,7 @@ def describe_link(
     if link.state is LinkState.STOPPED and link.is_peer_too_old:
         cause = "stopped"
         summary = (
-            f"Replication to {peer} has stopped, because it runs a version before {OLDEST_SERVER_VERSION}."
+            f"Replication to {peer} has stopped, because it runs a version before {OLDEST_PEER_VERSION}."
         )
         fix = f"Upgrade {peer}, and the link continues by itself. It keeps its backlog, up to its quota."
     elif link.state is LinkState.STOPPED:

@@ -75,7 +75,7 @@ def _describe_prefetched(count: int | None) -> str:
     if count is None:
         return (
             "Consumers may go on with the messages that they have prefetched."
-            " Their number is unknown while a node older than version 0.6 runs."
+            " Their number is unknown until every node has counted them."
         )
 
     messages = "1 message" if count == 1 else f"{count:,} messages"

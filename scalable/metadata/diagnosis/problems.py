@@ -52,7 +52,7 @@ _ORDER = (
 IS_KNOWN = Q(kind__in=KINDS)
 """Excludes the kinds of a later version. This version cannot tell who may see such a problem."""
 IS_OUTLOOK = Q(kind="capacity") | Q(kind="quota", subject__startswith=OUTLOOK_SUBJECT)
-"""Includes the form of version 0.5, which its workers store and the history keeps."""
+"""Includes the form of version 0.5, which the history keeps."""
 
 
 class Audience(NamedTuple):
@@ -96,7 +96,7 @@ def read_stored(
         values: dict[str, Any] = dict(row)
         found_at_ms = values.pop("found_at_ms")
         is_open = values.pop("is_open")
-        stored_problems.append(Stored(_load(values), found_at_ms, is_open))
+        stored_problems.append(Stored(Problem(**values), found_at_ms, is_open))
     return stored_problems
 
 
@@ -123,10 +123,6 @@ def write(changed: Sequence[Stored]) -> None:
     ]
     update_rows([row for row in rows if row.pk], changing_columns)
     ProblemRow.objects.bulk_create([row for row in rows if not row.pk], batch_size=ROWS_PER_STATEMENT)
-
-
-def change_kind(problems: Iterable[Problem], kind: ProblemKind) -> None:
-    ProblemRow.objects.filter(pk__in=[problem.problem_id for problem in problems]).update(kind=kind)
 
 
 def delete(problems: Iterable[Problem]) -> None:
@@ -217,13 +213,7 @@ def affects(audience: Audience) -> Q:
 
 def _to_problems(rows: QuerySet[ProblemRow]) -> list[Problem]:
     values: Any = rows.values(*_COLUMNS, problem_id=F("pk"))
-    return [_load(row) for row in values]
-
-
-def _load(values: dict[str, Any]) -> Problem:
-    if values["details"].get("isPaused"):  # A worker of 0.5 stores a forgotten pause as `no_consumers`.
-        values = values | {"details": {"cause": "paused"}}
-    return Problem(**values)
+    return [Problem(**row) for row in values]
 
 
 # Facts

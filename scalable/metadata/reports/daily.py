@@ -15,8 +15,6 @@ from scalable.models import DailyReport, LoadGap, Topic, TopicReport
 ROWS_PER_STATEMENT = 200
 KEPT_GAP_DAYS = 1_000
 _SUMMED = ("messages", "overloaded_minutes")
-_RETIRED_COLUMNS = dict.fromkeys(("segment_hours", "needed_hours", "saved_hours"), 0)
-"""Nothing reads these, but they can be dropped only when no worker of 0.5 writes them."""
 _ORDERS: Mapping[Order, str] = {
     "messages": "messages",
     "peakLoad": "peak_load",
@@ -59,7 +57,6 @@ def replace(report: ReportRecord, lines: Iterable[bytes]) -> None:
             report=stored,
             topic_id=day.incarnation,
             content=msgspec.json.encode(day).decode(),
-            **_RETIRED_COLUMNS,
             **{name: getattr(day, name) for name in ("peak_load", *_SUMMED)},
         )
         for day in map(_decode, lines)

@@ -45,10 +45,6 @@ class TopicReport(models.Model):
     messages = models.FloatField()
     peak_load = models.FloatField()
     overloaded_minutes = models.FloatField()
-    # Unused, but workers of 0.5 still write these three.
-    segment_hours = models.FloatField()
-    needed_hours = models.FloatField()
-    saved_hours = models.FloatField()
     content = models.TextField()
 
     def __str__(self) -> str:

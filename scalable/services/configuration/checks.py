@@ -27,7 +27,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.metadata import namespaces
 from scalable.metadata.overrides import Overrides
-from scalable.services import limits, policies, storage, versions
+from scalable.services import limits, policies, storage
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions import roles
 
@@ -73,8 +73,7 @@ def _check_value(change: Change, subject: Subject, before: Configuration, after:
     elif change.setting is STORAGE_BACKEND:
         storage.validate_backend(scope.tenant, value)
     elif change.setting is DELETION_PROTECTION and value:
-        # Do not promise what a node of 0.5 would ignore, or what comes too late for some of the topics.
-        versions.require_upgraded("0.6.0", feature=DELETION_PROTECTION.label)
+        # Do not promise what comes too late for some of the topics.
         if namespaces.read(scope.tenant, scope.namespace).deleting:
             raise NamespaceDeleting(namespace=str(namespace_of(scope)))
     elif change.setting is POLICY:

@@ -9,10 +9,10 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.errors import MoveRefused, NodeNotFound, NotFound
-from scalable.domain.moves import FIRST_VERSION, Candidate, Move, MoveReason, find_home
+from scalable.domain.moves import Candidate, Move, MoveReason, find_home
 from scalable.domain.names import TopicName
 from scalable.metadata import controller, moves, subscriptions, topics
-from scalable.services import audit, versions
+from scalable.services import audit
 from scalable.services.controller.sessions import V5_PREFIX, list_candidates
 
 HAND_BACK_SECONDS = 5.0
@@ -34,9 +34,8 @@ def move_topic(
     Without a `target_url`, any other suitable node gets the topic. Return None if the topic is already on the
     target, or is not on `source_url`.
 
-    Raises TopicNotFound, NodeNotFound, MoveRefused or UpgradeIncomplete.
+    Raises TopicNotFound, NodeNotFound or MoveRefused.
     """
-    versions.require_upgraded(FIRST_VERSION, feature="Moving a topic")
     incarnation = subscriptions.get_incarnation(name)
     topics.lock_row(incarnation)
 
@@ -127,14 +126,9 @@ def list_moves(*, limit: int, offset: int) -> list[tuple[TopicName, Move]]:
 # Automatic moves
 
 
-def are_automatic() -> bool:
-    """Return whether the setting and the state of an upgrade let the cluster move topics by itself."""
-    return bool(settings.SCALABLE_AUTO_MOVE_TOPICS) and not versions.list_older_processes(FIRST_VERSION)
-
-
 def list_target_urls() -> set[str]:
     """Return the nodes that may get topics automatically. There are none while such moves are off."""
-    if not are_automatic():
+    if not settings.SCALABLE_AUTO_MOVE_TOPICS:
         return set()
     return {node.url for node in list_candidates() if node.can_lead and node.is_settled}
 

@@ -11,7 +11,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.diagnosis import problems as problem_metadata
 from scalable.metadata.diagnosis.problems import Stored
 from scalable.services import cluster, versions
-from scalable.services.diagnosis import history, silences, upgrade
+from scalable.services.diagnosis import history, silences
 from scalable.services.diagnosis.capacity import find_capacity_problems
 from scalable.services.diagnosis.credentials import find_credential_problems
 from scalable.services.diagnosis.findings import find_service_problems, find_topic_problems
@@ -45,8 +45,7 @@ def diagnose_services_if_stale() -> None:
 def _store(findings: list[Finding], kinds: Collection[ProblemKind] | None, now_ms: int) -> None:
     """Replace the problems of these kinds, or of all kinds. Only rows that differ are written."""
     problem_metadata.lock()
-    findings = upgrade.hold_back_faults(findings)
-    findings, rows = upgrade.take_over(findings, _read_replaceable(kinds))
+    rows = _read_replaceable(kinds)
 
     new_problems = [(finding.to_problem(now_ms=now_ms), finding.wait_ms) for finding in findings]
     by_key = {problem.key: (problem, wait_ms) for problem, wait_ms in new_problems}

@@ -48,7 +48,7 @@ class Search:
         return bool(self.text or self.fields or self.properties or self.reason)
 
     def to_json(self) -> dict[str, object]:
-        """Leave out an empty reason, so that a cursor's checksum equals that of a node of 0.5."""
+        """Leave out an empty reason, so that a cursor's checksum equals that of a node of 0.6."""
         return {name: value for name, value in asdict(self).items() if value or name != "reason"}
 
 

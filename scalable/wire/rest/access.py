@@ -1,6 +1,6 @@
 """Tenants, namespaces, users, grants, tokens and audit events."""
 
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Literal, TypedDict
 
 from scalable.wire.rest.common import Page
 
@@ -41,7 +41,6 @@ class TokenInfo(TypedDict):
     `ttlSeconds` is the whole lifetime. `expiresSoon` is true in its last tenth, for at most 14 days.
     `lastUsedAtMs` is accurate to about a minute, and null if no use has been recorded. An open connection
     counts as use. `lastRefusedAtMs` is when the token was last presented after its expiry.
-    Nodes before 0.6 omit these four fields, and record no use.
     """
 
     id: str
@@ -52,10 +51,10 @@ class TokenInfo(TypedDict):
     revokedAtMs: int | None
     issuer: str
     issuerMappings: list[str]
-    ttlSeconds: NotRequired[int | None]
-    expiresSoon: NotRequired[bool]
-    lastUsedAtMs: NotRequired[int | None]
-    lastRefusedAtMs: NotRequired[int | None]
+    ttlSeconds: int | None
+    expiresSoon: bool
+    lastUsedAtMs: int | None
+    lastRefusedAtMs: int | None
 
 
 class TokenPage(Page):

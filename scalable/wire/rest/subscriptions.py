@@ -41,7 +41,7 @@ class PausePreview(TypedDict):
     """What a pause would cost at the current rates. A pause without an end reaches every limit.
 
     Pulsar's clients and SDKs older than version 0.6 may hold up to `prefetchedMessages`, and would still
-    process those. The number is null while an older node runs.
+    process those. The number is null until every node has counted them.
     """
 
     warnings: list[PauseWarning]

@@ -8,10 +8,8 @@ import pytest
 import redis
 
 from launch.embedded.valkey import embedded_valkey
-from scalable.models import Heartbeat, Problem
 from scalable.services import cluster
 from scalable.services.diagnosis.findings import find_service_problems
-from scalable.services.diagnosis.runs import diagnose_services_if_stale
 from scalable.services.operations import executor
 from tasks import jobs, monitoring
 from tests.support.processes import ProcessFactory
@@ -69,24 +67,6 @@ def test_valkey_that_refuses_work_is_the_only_problem(
         cluster.record_heartbeat("worker", "worker-1", fault=fault)
         cluster.record_heartbeat("beat", "beat", fault=fault)
         assert list(read_fixes()) == ["valkey"]
-
-
-def test_new_faults_are_stored_once_the_upgrade_is_complete(
-    url: str, valkey: redis.Redis, settings: Any
-) -> None:
-    settings.SCALABLE_REDIS_URL = url
-    valkey.config_set("maxmemory", 1)
-    stored = Problem.objects.filter(summary="Valkey is full.")
-
-    cluster.record_heartbeat("beat", "beat", fault="From before the rollback.")
-    Heartbeat.objects.update(version="0.5.1")
-    diagnose_services_if_stale()
-    assert not stored.exists()
-    assert read_statuses("beat") == {"healthy"}
-
-    cluster.record_heartbeat("beat", "beat")
-    diagnose_services_if_stale()
-    assert stored.exists()
 
 
 @pytest.mark.slow

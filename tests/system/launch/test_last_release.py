@@ -204,7 +204,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     east.wait_for_version(east.released_version)
     split(east, 0)
     cause_problems(east, release)
-    problem_ids = wait_for_problems(east, node=0, outlook_kind="quota")
+    problem_ids = wait_for_problems(east, node=0)
 
     # The steps of docs/how-to/upgrade.md. The old worker and the new one both get to change the layout.
     east.migrate(ROOT)
@@ -221,9 +221,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     split(east, 2)
     split(west, 0)
     check_traffic()
-    assert wait_for_problems(east, node=0, outlook_kind="capacity") == problem_ids
-    wait_for_problems(east, node=1, outlook_kind=None)
-    check_alerts_are_carried_over(east)
+    assert wait_for_problems(east, node=0) == wait_for_problems(east, node=1) == problem_ids
     check_new_sdk(east, old_node=1)
     run_smoke_test(east)
 
@@ -244,7 +242,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     east.restart("node-0", release)
     split(east, 3)
     check_traffic()
-    wait_for_problems(east, node=0, outlook_kind="quota")
+    assert wait_for_problems(east, node=0) == problem_ids
 
     # The rest goes back too. The old reporter continues from the new one's checkpoint.
     for process_name in ("beat", "replicator", "reporter", "node-1"):
@@ -345,7 +343,7 @@ def check_health(installation: Installation) -> None:
             assert link["gaps"] == [], link
 
 
-# What has changed since the last release. Replace these checks after each release.
+# Features whose state both versions use. Add those that a release changes.
 
 CAUSE_PROBLEMS = """
 from scalable.models import Subscription
@@ -357,18 +355,16 @@ Subscription.objects.filter(name="forgotten").update(paused_at="2020-01-01T00:00
 
 
 def cause_problems(installation: Installation, release: Path) -> None:
-    """Cause two problems that the last release stores in another form: an outlook and a forgotten pause."""
+    """Cause two problems that must outlast the upgrade: an outlook and a forgotten pause."""
     with installation.admin() as admin:
         admin.create_subscription(REDRIVEN_TOPIC, "forgotten")
         admin.pause_subscription(REDRIVEN_TOPIC, "forgotten")
-        admin.create_webhook("quotas", url="http://127.0.0.1:1", kinds=["quota"])
-        admin.create_silences("/", kind="quota", seconds=3600, note="More nodes are ordered")
     installation.run_script(CAUSE_PROBLEMS, release)
 
 
-def wait_for_problems(installation: Installation, *, node: int, outlook_kind: str | None) -> set[int | None]:
-    """Wait until a node shows the pause, and the outlook as this kind or not at all. Return their ids."""
-    expected_kinds = {"lag", outlook_kind} - {None}
+def wait_for_problems(installation: Installation, *, node: int) -> set[int | None]:
+    """Wait until a node shows the pause and the outlook. Return their ids."""
+    expected_kinds = {"lag", "capacity"}
 
     def find_ids(admin: Admin) -> set[int | None]:
         ids_by_kind = {
@@ -380,18 +376,6 @@ def wait_for_problems(installation: Installation, *, node: int, outlook_kind: st
 
     with installation.admin(node) as admin:
         return wait_until(lambda: find_ids(admin), f"problems of the kinds {expected_kinds}")
-
-
-def check_alerts_are_carried_over(installation: Installation) -> None:
-    with installation.admin(0) as admin:
-        (problem,) = admin.get_diagnosis(kind="capacity")["problems"]
-        assert problem["silencedUntilMs"] is not None
-
-    for node in range(len(installation.urls)):
-        with installation.admin(node) as admin:
-            (webhook,) = admin.list_webhooks()
-            assert set(webhook["kinds"]) == {"quota", "capacity", "storage"}
-            assert {silence["kind"] for silence in admin.list_silences()} == {"quota", "capacity"}
 
 
 def check_old_peer(east: Installation, west: Installation) -> None:

@@ -2,7 +2,6 @@
 
 A consumer first connects to its own address. A node that is not the leader *redirects* the consumer, whose
 next attempt goes to the leader's URL. If that fails, the consumer asks a node at its own address for a relay.
-A node of version 0.5 ignores the request, and redirects again.
 """
 
 from __future__ import annotations
@@ -20,9 +19,6 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import Membership
 from scalable.client.consumer.stream.fetcher import CONNECT_SECONDS
 from scalable.domain.errors import LeaderUnreachable, NotLeader, TooManyRequests
-from scalable.domain.versions import is_older
-
-FIRST_RELAY_VERSION = "0.6.0"
 
 
 class LeaderRoute:
@@ -33,8 +29,6 @@ class LeaderRoute:
         self._membership = membership
         self.address = own_address
         """Where the latest connection was made."""
-        self._can_relay = False
-        """Whether the node of the latest connection can relay."""
 
         self._redirect_url = ""
         self._connect_seconds = CONNECT_SECONDS
@@ -65,11 +59,8 @@ class LeaderRoute:
     def follow(self, redirect: NotLeader) -> None:
         """Send the next attempt to the leader. Raise ConnectionLost if that leader has failed before."""
         self._redirect_url = redirect.url
-        if not redirect.url or redirect.url != self._failed_url:
-            return
-
-        remedy = "" if self._can_relay else " Check its SCALABLE_NODE_URL. Nodes before 0.6 cannot relay."
-        raise ConnectionLost(1006, self._failure + remedy) from redirect
+        if redirect.url and redirect.url == self._failed_url:
+            raise ConnectionLost(1006, self._failure) from redirect
 
     def reset(self) -> None:
         """Forget the failures, because the consumer has registered."""
@@ -77,8 +68,7 @@ class LeaderRoute:
         self._connect_seconds = CONNECT_SECONDS
 
     async def _open_directly(self, leader_url: str) -> Connection:
-        if self._can_relay:  # Raises ValueError if the token is safer with the relay.
-            self._own_address.advertised(leader_url)
+        self._own_address.advertised(leader_url)  # Raises ValueError if the token is safer with the relay.
 
         is_configured = leader_url in self._own_address.urls
         has_time_limit = not is_configured and self._connect_seconds < OPEN_TIMEOUT_SECONDS
@@ -107,5 +97,4 @@ class LeaderRoute:
         )
 
         self.address = address
-        self._can_relay = not is_older(connection.welcome.version, FIRST_RELAY_VERSION)
         return connection

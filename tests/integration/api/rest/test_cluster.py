@@ -91,13 +91,6 @@ def test_unknown_database_rate_is_null(rest: Rest) -> None:
     heartbeat_node(node_id=uuid.uuid4(), url="http://managed", usage=usage)
     assert rest.json(HEALTH)["database"] == {"commitRate": 20, "walByteRate": None}
 
-    # A node of 0.5 stores such rates under another key.
-    node = Node.objects.filter(url="http://managed")
-    (stored,) = node.values_list("usage", flat=True)
-    assert stored
-    node.update(usage=stored | {"database": None, "partial_database": stored["database"]})
-    assert rest.json(HEALTH)["database"] == {"commitRate": 20, "walByteRate": None}
-
 
 def restarts(rest: Rest) -> list[tuple[str, int, str]]:
     return [(each["name"], each["count"], each["lastError"]) for each in rest.json(HEALTH)["restarts"]]

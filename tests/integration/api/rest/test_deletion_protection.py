@@ -5,8 +5,7 @@ from django.contrib.auth.models import User
 from django.test import Client
 from django.urls import reverse
 
-from scalable.models import Heartbeat, Namespace
-from scalable.services import cluster
+from scalable.models import Namespace
 from scalable.services.topics import namespaces
 from tests.support.rest.changes import CHANGES, apply, change
 from tests.support.rest.client import NAMESPACE, Rest, snapshot_rows
@@ -50,10 +49,3 @@ def test_deletion_of_a_namespace_that_is_under_way_spares_a_protected_topic(rest
 
     apply(change("kept", "deletionProtection", None))
     assert namespaces.finish_deletions() == ["public/default"]
-
-
-def test_protection_waits_until_no_process_would_ignore_it(rest: Rest) -> None:
-    make_topic("orders")
-    cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.update(version="0.5.1")
-    assert rest.error("POST", CHANGES, PROTECT)[1] == "upgrade_incomplete"

@@ -189,9 +189,6 @@ def test_paused_subscription_does_not_lag_until_it_is_forgotten(rest: Rest) -> N
     assert measure(rest)["problem"]["id"] == problem["id"]
     assert Problem.objects.get(kind="lag").details == {"cause": "paused"}
 
-    Problem.objects.filter(kind="lag").update(details={"cause": "no_consumers", "isPaused": True})
-    assert measure(rest)["problem"] == problem, "A worker of 0.5 stores the same problem in this form."
-
     post(rest, f"{BILLING}/pause?untilMs={in_an_hour()}")
     assert measure(rest)["problem"] is None
 

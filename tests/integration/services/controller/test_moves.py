@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from pytest_django import Settings
 
-from scalable.domain.errors import MoveRefused, NodeNotFound, TermSuperseded, UpgradeIncomplete
+from scalable.domain.errors import MoveRefused, NodeNotFound, TermSuperseded
 from scalable.domain.moves import SETTLE_SECONDS, MoveReason
 from scalable.domain.segments import home_node
 from scalable.metadata import moves as move_metadata
@@ -70,7 +70,7 @@ def test_free_lease_goes_to_the_home_which_then_adopts_the_sessions() -> None:
     assert not sessions.orphaned_topics(node_id=pair.other_id, attended=())
 
 
-@pytest.mark.parametrize("fault", ["late", "dead", "stopping", "no listener", "read-only", "old"])
+@pytest.mark.parametrize("fault", ["late", "dead", "stopping", "no listener", "read-only"])
 def test_unsuitable_node_gets_no_topic(fault: str) -> None:
     pair = Pair(BinaryUrls("pulsar://node"))
     settle_nodes()
@@ -86,12 +86,10 @@ def test_unsuitable_node_gets_no_topic(fault: str) -> None:
             home.update(binary_url="")
         case "read-only":
             home.update(can_lead=False)
-        case "old":
-            home.update(version="0.5.1")
 
     assert pair.ask_other() == pair.hand_back() == pair.other
     for target_url in (pair.home, None):
-        with pytest.raises((MoveRefused, NodeNotFound, UpgradeIncomplete)):
+        with pytest.raises((MoveRefused, NodeNotFound)):
             move_to(target_url)
 
 

@@ -99,16 +99,7 @@ function lastUse({ lastUsedAtMs, lastRefusedAtMs }) {
  * @param {(page: {limit: number}) => Promise<Api.TokenPage>} load
  */
 export async function previewEndingTokens(load) {
-  let page;
-  try {
-    page = await load({ limit: NAMED_TOKENS });
-  } catch (error) {
-    // Taking access away must also work during an upgrade.
-    if (error.code !== "unknown_path") throw error;
-    return "A node before 0.6 cannot name the tokens that this revokes.";
-  }
-
-  const { tokens, total } = page;
+  const { tokens, total } = await load({ limit: NAMED_TOKENS });
   if (total === 0) return null;
 
   const label = "Tokens that end";
@@ -186,7 +177,7 @@ export function openCreateToken(replaced) {
       "tokens",
       "issue",
       role,
-      ...(ttlSeconds === null ? [] : ["--ttl", ttlSeconds]),
+      ...(ttlSeconds === null ? [] : ["--ttl", `${ttlSeconds}s`]),
     ],
     onSuccess: showSecret,
   });
