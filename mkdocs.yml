@@ -16,33 +16,14 @@ validation:
 markdown_extensions:
   - admonition
   - attr_list
-  - mkdocs-click
   - pymdownx.highlight
-  - pymdownx.snippets:
-      check_paths: true
   - pymdownx.superfences:
       # On a page with a diagram, the browser loads Mermaid from unpkg.com. Offline, it shows the diagram's source.
       custom_fences: [{ name: mermaid, class: mermaid }]
   - toc:
       permalink: true
 
-hooks: [tools/docs.py, tools/bench/charts.py]
-
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            filters: ["!^_"]
-            inherited_members: true
-            members_order: source
-            merge_init_into_class: true
-            show_bases: false
-            show_root_full_path: false
-            show_root_heading: true
-            show_source: false
+hooks: [tools/bench/charts.py]
 
 nav:
   - Home: index.md

@@ -22,16 +22,25 @@ STEPS = {
     # `makemigrations` warns when no database is running, but this check does not need one.
     "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],
     "compatibility": ["python -m tools.releases"],
-    "docs": ["mkdocs build --strict"],
+    "docs": ["python -m tools.docs", "mkdocs build --strict"],
 }
-FIXES = ["ruff check --fix-only --quiet .", "ruff format --quiet .", f"biome check --write {SCRIPTS}"]
+FIXES = [
+    "ruff check --fix-only --quiet .",
+    "ruff format --quiet .",
+    f"biome check --write {SCRIPTS}",
+    "python -m tools.docs --write",
+]
 
 
 def main(argv: Sequence[str]) -> int:
     """Run the named steps, or all of them. Return 1 if a step fails."""
     parser = argparse.ArgumentParser(prog="./run check", allow_abbrev=False)
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"{', '.join(STEPS)} (default: all)")
-    parser.add_argument("--fix", action="store_true", help="only format the code and apply safe lint fixes")
+    parser.add_argument(
+        "--fix",
+        action="store_true",
+        help="only format the code, apply safe lint fixes and regenerate the docs",
+    )
     options = parser.parse_args(argv)
     if unknown := [name for name in options.steps if name not in STEPS]:
         parser.error(f"unknown step {unknown[0]!r}; choose from {', '.join(STEPS)}")

@@ -88,25 +88,25 @@ def describe_sdk(exports: Mapping[str, Any], *, stable_only: bool = False) -> st
 def list_members(owner: type[Any]) -> set[str]:
     """Return the names that a class and our base classes define, including those that a constructor sets."""
     names: set[str] = set()
-    for base in _list_own_bases(owner):
+    for base in list_own_bases(owner):
         names.update(vars(base), inspect.get_annotations(base))
         if inspect.isfunction(vars(base).get("__init__")):
             names.update(read_attributes(base))
     return names
 
 
-def _list_own_bases(owner: type[Any]) -> list[type]:
+def list_own_bases(owner: type[Any]) -> list[type]:
     package = owner.__module__.partition(".")[0]
     return [base for base in owner.__mro__ if base.__module__.partition(".")[0] == package]
 
 
 def is_documented(owner: type[Any], name: str) -> bool:
-    """Return whether the SDK reference describes a member: by its docstring, or under "Attributes"."""
+    """Return whether a member has a docstring, or is described under "Attributes"."""
     member = getattr(owner, name, None)
     if inspect.isroutine(member) or isinstance(member, property):
         return bool(member.__doc__)
 
-    bases = _list_own_bases(owner)
+    bases = list_own_bases(owner)
     if is_typeddict(owner):  # At run time, a TypedDict has the keys of its parents, but no link to them.
         option_classes = filter(is_typeddict, read_exports().values())
         bases = [
@@ -139,7 +139,7 @@ def _describe(name: str, value: Any) -> str:
 
 def _describe_function(name: str, function: Callable[..., Any]) -> str:
     parameters = [
-        each.replace(annotation=each.empty, default=each.default if _is_literal(each.default) else ...)
+        each.replace(annotation=each.empty, default=each.default if is_literal(each.default) else ...)
         for each in inspect.signature(function).parameters.values()
         # Such options have their own class. Griffe would assume that they accept any removed argument.
         if "Unpack[" not in str(each.annotation)
@@ -147,7 +147,7 @@ def _describe_function(name: str, function: Callable[..., Any]) -> str:
     return f"def {name}{inspect.Signature(parameters)}: ..."
 
 
-def _is_literal(default: object) -> bool:
+def is_literal(default: object) -> bool:
     return default is inspect.Parameter.empty or type(default) in (type(None), bool, int, float, str, bytes)
 
 

@@ -12,7 +12,7 @@ from scalable import client
 from scalable.api.rest.openapi import openapi_schema
 from scalable.client.admin.webhooks import WebhookAdmin
 from scalable.client.blocking.consumers import BlockingConsumer
-from tools import docs, interface
+from tools import interface
 
 pytestmark = pytest.mark.core
 
@@ -41,13 +41,12 @@ def test_stable_members_exist_and_are_documented() -> None:
     assert (missing, undocumented) == ([], [])
 
 
-def test_stable_exports_are_in_the_reference() -> None:
-    pages = [(ROOT / "docs/reference" / name).read_text() for name in ("sdk.md", "outbox.md")]
-    rendered = docs.on_page_markdown("\n".join(pages))
+def test_exports_are_in_the_reference() -> None:
+    text = "".join((ROOT / "docs/reference" / name).read_text() for name in ("sdk.md", "outbox.md"))
 
-    sections = re.findall(r"^::: scalable\.\w+\.(\w+)$", rendered, re.MULTILINE)
-    table_rows = re.findall(r"^\| `(\w+)` \|", rendered, re.MULTILINE)
-    assert not interface.STABLE_EXPORTS - {*sections, *table_rows}
+    sections = re.findall(r"^### (\w+)$", text, re.MULTILINE)
+    table_rows = re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)
+    assert not interface.read_exports().keys() - {*sections, *table_rows}
 
 
 @pytest.mark.slow

@@ -193,9 +193,7 @@ class StreamConsumer(_BlockingGroupMember[ReceivedT]):
         token: The bearer token, or a function that returns the current one. Defaults to `SCALABLE_TOKEN`,
             then to the file `SCALABLE_TOKEN_FILE`.
         serializer: Decodes each value, such as `JSON` or `TEXT`. By default, values are bytes.
-        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions],
-            [`SubscriptionOptions`][scalable.client.SubscriptionOptions] and
-            [`StreamOptions`][scalable.client.StreamOptions].
+        **options: See `ConsumerOptions`, `SubscriptionOptions` and `StreamOptions`.
 
     Raises:
         InvalidParameter: `initial_position` is invalid.
@@ -321,7 +319,7 @@ class CheckpointConsumer(_BlockingGroupMember[ReceivedT]):
         group: The group name. It is created if it does not exist.
         auto_commit_interval_seconds: How often to commit in the background; never by default. A message
             counts as processed once the application calls `receive` again.
-        **options: See [`ConsumerOptions`][scalable.client.ConsumerOptions]. A `Checkpoint` as
+        **options: See `ConsumerOptions`. A `Checkpoint` as
             `initial_position` also restores an existing group that has no other members.
     """
 
@@ -446,7 +444,7 @@ class QueueConsumer(BlockingConsumer[QueueMessage[ReceivedT]]):
         ```
 
     Args:
-        **options: See [`QueueOptions`][scalable.client.QueueOptions].
+        **options: See `QueueOptions`.
     """
 
     _consumer: AsyncQueueConsumer[ReceivedT]

@@ -29,7 +29,7 @@ from scalable.domain.errors.transactions import *
 from scalable.domain.errors.webhooks import *
 
 # The SDK imports `*` from here, which must not replace its own modules `schemas` and `transactions`.
-# With a plain assignment, mypy and mkdocstrings would read the computed list as empty.
+# With a plain assignment, mypy would read the computed list as empty.
 globals()["__all__"] = [
     name for name, value in globals().items() if isinstance(value, type) and issubclass(value, Exception)
 ]

@@ -1,8 +1,7 @@
-"""A MkDocs hook that generates reference tables from the code.
+"""Generate reference tables from the code.
 
-It replaces the line `<!-- table: NAME ARGUMENT... -->` with the rows that the function NAME of this module
-yields. The first row is the header. Descriptions come from the docstring below each attribute.
-The line `<!-- endpoints -->` becomes a heading and a table for each section of the REST API.
+Each table is a function that yields the header and then the rows. Descriptions come from the docstring below
+each attribute.
 """
 
 import ast
@@ -10,7 +9,6 @@ import inspect
 import json
 import os
 import re
-import shlex
 from collections.abc import Callable, Iterator
 from itertools import groupby, pairwise
 from typing import TYPE_CHECKING
@@ -29,14 +27,13 @@ from scalable.domain.errors import BY_CODE, ScalableError
 from scalable.domain.jobs import OPTIONS
 from tools import interface
 from tools.attributes import read_attributes, read_docstring
+from tools.docs.markdown import code, prose
 
 if TYPE_CHECKING:
     from scalable.api.core.endpoint import Endpoint
 
 Rows = Iterator[tuple[object, ...]]
 
-MARKER = re.compile(r"^<!-- table: (.+) -->$", re.MULTILINE)
-ENDPOINTS_MARKER = "<!-- endpoints -->"
 PATH_ABBREVIATIONS = {
     "TOPIC": "/admin/v2/scalable/{tenant}/{namespace}/{topic}",
     "NAMESPACE": "/admin/v2/namespaces/{tenant}/{namespace}",
@@ -46,30 +43,27 @@ PATH_ABBREVIATIONS = {
 TABLES: dict[str, Callable[..., Rows]] = {}
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    if ENDPOINTS_MARKER in markdown:
-        legend = [f"* `{name}` stands for `{path}`." for name, path in PATH_ABBREVIATIONS.items()]
-        sections = [f"\n### {tag}\n\n{_render('endpoints', tag)}" for tag in server_settings.REST_TAGS]
-        markdown = markdown.replace(ENDPOINTS_MARKER, "\n".join(legend + sections))
-    return MARKER.sub(lambda marker: _render(*shlex.split(marker[1])), markdown)
-
-
-def _render(name: str, *arguments: str) -> str:
+def render(name: str, *arguments: str) -> Iterator[str]:
     header, *rows = TABLES[name](*arguments)
-    text = "\n".join(
-        f"| {' | '.join(' '.join(str(cell).split()) for cell in row)} |"
-        for row in (header, ["---"] * len(header), *rows)
-    )
-    return text.replace("](docs/", "](../")  # The code cites pages by their path in the repository.
+    lines = []
+    for row in (header, ["---"] * len(header), *rows):
+        cells = [prose(str(cell)).replace("|", r"\|") for cell in row]
+        lines.append(f"| {' | '.join(cells)} |")
+
+    # The code cites pages by their path in the repository.
+    yield "\n".join(lines).replace("](docs/", "](../")
+
+
+def render_rest_sections() -> Iterator[str]:
+    yield "\n".join(f"* `{name}` stands for `{path}`." for name, path in PATH_ABBREVIATIONS.items())
+    for tag in server_settings.REST_TAGS:
+        yield f"### {tag}"
+        yield from render("endpoints", tag)
 
 
 def table(function: Callable[..., Rows]) -> Callable[..., Rows]:
     TABLES[function.__name__] = function
     return function
-
-
-def _code(*names: object) -> str:
-    return ", ".join(f"`{name}`" for name in names)
 
 
 def _set_up_django() -> None:
@@ -99,7 +93,7 @@ def audit_actions() -> Rows:
                 ):
                     actions.add(action)
     for subject, names in groupby(sorted(actions), key=lambda name: name.partition(".")[0]):
-        yield subject.capitalize(), _code(*names)
+        yield subject.capitalize(), code(*names)
 
 
 @table
@@ -108,21 +102,21 @@ def declared_settings() -> Rows:
     for setting in SETTINGS.values():
         match setting.type:
             case Quantity(units=units, unlimited=unlimited):
-                values = f"Such as {units.example}" + (f", or {_code(unlimited)}" if unlimited else "")
+                values = f"Such as {units.example}" + (f", or {code(unlimited)}" if unlimited else "")
             case Choice(labels=labels):
-                values = _code(*labels)
+                values = code(*labels)
             case _:
-                values = _code("true", "false") if setting.type.kind == "switch" else "A list"
-        yield _code(setting.name), ", ".join(setting.levels), values, setting.help
+                values = code("true", "false") if setting.type.kind == "switch" else "A list"
+        yield code(setting.name), ", ".join(setting.levels), values, setting.help
 
 
 @table
 def stable_sdk() -> Rows:
     yield "Part", "Stable names"
     for name, members in interface.STABLE["classes"].items():
-        yield _code(name), _code(*members)
-    yield "Functions and constants", _code(*interface.STABLE["functions_and_constants"])
-    yield "Errors, with their fields and codes", _code(*interface.STABLE["errors"])
+        yield code(name), code(*members)
+    yield "Functions and constants", code(*interface.STABLE["functions_and_constants"])
+    yield "Errors, with their fields and codes", code(*interface.STABLE["errors"])
 
 
 @table
@@ -131,17 +125,17 @@ def exceptions() -> Rows:
     yield "Exception", "Subclass of", "Code", "Fields", "Message"
     for name, error in sorted(interface.read_exports().items()):
         if inspect.isclass(error) and issubclass(error, ScalableError) and error is not ScalableError:
-            bases = _code(*(base.__name__ for base in error.__bases__))
-            code = _code(error.code) if error.code else ""
+            bases = code(*(base.__name__ for base in error.__bases__))
+            error_code = code(error.code) if error.code else ""
             message = _show_placeholders(error.message_template) or (error.__doc__ or "").partition("\n")[0]
-            yield _code(name), bases, code, _code(*error.field_names()), message
+            yield code(name), bases, error_code, code(*error.field_names()), message
 
 
 @table
 def stable_operations() -> Rows:
     yield "Section", "Stable operations"
     for section, names in interface.STABLE["operations"].items():
-        yield section, _code(*names)
+        yield section, code(*names)
 
 
 @table
@@ -153,7 +147,7 @@ def endpoints(tag: str) -> Rows:
             for name, prefix in PATH_ABBREVIATIONS.items():
                 path = path.replace(prefix, name)
             query = (field.encode_name for field in msgspec.structs.fields(each.query))
-            yield _code(f"{each.method} {path}"), _code(each.permission), f"{each.summary}.", _code(*query)
+            yield code(f"{each.method} {path}"), code(each.permission), f"{each.summary}.", code(*query)
 
 
 @table
@@ -169,14 +163,14 @@ def guards() -> Rows:
     yield "Guard", "Meaning"
     descriptions = read_attributes(GuardCode)
     for guard in GuardCode:
-        yield _code(guard), descriptions[guard.name]
+        yield code(guard), descriptions[guard.name]
 
 
 @table
 def job_options() -> Rows:
     yield "Kind", "Options"
     for kind, options in OPTIONS.items():
-        yield _code(kind), _code(*sorted(options))
+        yield code(kind), code(*sorted(options))
 
 
 @table
@@ -192,7 +186,7 @@ def page_sizes() -> Rows:
                 sizes = parameter["schema"]["default"], parameter["schema"]["maximum"]
                 operations.setdefault(sizes, []).append(methods["get"]["operationId"])
     for (default, maximum), names in sorted(operations.items()):
-        yield f"{default:,}", f"{maximum:,}", _code(*sorted(names))
+        yield f"{default:,}", f"{maximum:,}", code(*sorted(names))
 
 
 @table
@@ -206,15 +200,15 @@ def policy_fields(group: str) -> Rows:
     boundary = names.index("entryBucketLane")
     for name in {"pip-483": names[:boundary], "extensions": names[boundary:]}[group]:
         changed = json.dumps(specified[name]) if specified[name] != defaults[name] else ""
-        yield _code(name), json.dumps(defaults[name]), changed, descriptions[ATTRIBUTES[name]]
+        yield code(name), json.dumps(defaults[name]), changed, descriptions[ATTRIBUTES[name]]
 
 
 @table
 def retriable_errors() -> Rows:
     yield "Exception", "Code"
-    for code, error in sorted(BY_CODE.items()):
+    for error_code, error in sorted(BY_CODE.items()):
         if error in RETRIABLE_ERRORS:
-            yield _code(error.__name__), _code(code)
+            yield code(error.__name__), code(error_code)
 
 
 @table
@@ -234,7 +228,7 @@ def settings(section: str) -> Rows:
                     if not (text := read_docstring(following)):
                         raise ValueError(f"Add a docstring below {name} in scalable/settings.py.")
                     names = (name, f"{name}_FILE") if reader in {"secret", "public_key"} else (name,)
-                    yield _code(*names), _default(default[0]) if default else "", text
+                    yield code(*names), _default(default[0]) if default else "", text
 
 
 def _default(expression: ast.expr) -> str:
@@ -242,15 +236,15 @@ def _default(expression: ast.expr) -> str:
         value = eval(ast.unparse(expression), {"MIB": server_settings.MIB})
     except NameError:  # It depends on another setting, which the description explains.
         return "derived"
-    return "" if value == "" else _code(value if isinstance(value, str) else json.dumps(value))
+    return "" if value == "" else code(value if isinstance(value, str) else json.dumps(value))
 
 
 @table
 def errors() -> Rows:
     yield "Code", "HTTP", "Close", "Message", "What to do"
-    for code, kind in sorted(BY_CODE.items()):
+    for error_code, kind in sorted(BY_CODE.items()):
         texts = kind.message_template, f"{kind.hint_template} {kind.__doc__ or ''}"
-        yield _code(code), kind.http_status, kind.close_code, *map(_show_placeholders, texts)
+        yield code(error_code), kind.http_status, kind.close_code, *map(_show_placeholders, texts)
 
 
 def _show_placeholders(template: str) -> str:
