@@ -1,7 +1,5 @@
 """The settings and clients for connections to a Pulsar cluster."""
 
-import os
-import threading
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -61,11 +59,6 @@ def is_configured() -> bool:
 #
 # They come from the optional `pulsar-client` package.
 
-# A client's threads do not survive a fork, so each process has its own entries. A child keeps the inherited
-# ones, because their destructors would close the parent's connections.
-_clients: dict[tuple[int, PulsarConfig], Any] = {}
-_locks: dict[int, threading.Lock] = {}
-
 
 def import_pulsar() -> Any:
     """Return the `pulsar` module. Raise `PulsarNotConfigured` if it is not installed."""
@@ -99,12 +92,3 @@ def create_client(config: PulsarConfig, *, timeout_seconds: int = 10) -> Any:
         # With a Python logger, the client's threads would call into the interpreter while it shuts down.
         logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error),
     )
-
-
-def shared_client(config: PulsarConfig) -> Any:
-    """Return this process's `pulsar.Client` for the cluster. The caller must not close it."""
-    pid = os.getpid()
-    with _locks.setdefault(pid, threading.Lock()):
-        if (pid, config) not in _clients:
-            _clients[pid, config] = create_client(config)
-        return _clients[pid, config]

@@ -53,7 +53,6 @@ class Message:
         def DiscardUnknownFields(self) -> None: ...  # noqa: N802
         def IsInitialized(self) -> bool: ...  # noqa: N802
         def HasField(self, name: str) -> bool: ...  # noqa: N802
-        def ClearField(self, name: str) -> None: ...  # noqa: N802
 
 
 M = TypeVar("M", bound=Message)
