@@ -618,6 +618,8 @@ UNFOLD = {
     "STYLES": [f"{STATIC_URL}webui/css/django_admin.css"],
     "SCRIPTS": [f"{STATIC_URL}webui/js/shell/django_admin.js"],
     "SIDEBAR": {"navigation": "scalable.admin.navigation.sidebar"},
+    # This replaces the link to Django's password form.
+    "ACCOUNT": {"navigation": [{"title": "Users and access", "link": f"{_node.path}/access"}]},
 }
 
 LOGIN_URL = f"{_node.path}/login"

@@ -48,8 +48,8 @@ class StrictModelAdmin(ModelAdmin):
         return super().response_action(request, queryset, *extra)
 
 
-class NoAddAdmin(StrictModelAdmin):
-    """Disables the add page and shows `creation_hint` instead."""
+class ReadOnlyAdmin(StrictModelAdmin):
+    """Has no forms. The add page shows `creation_hint` instead."""
 
     creation_hint: str
 
@@ -59,8 +59,6 @@ class NoAddAdmin(StrictModelAdmin):
     def add_view(self, request: HttpRequest, form_url: str = "", extra_context: Any = None) -> Any:
         raise PermissionDenied(self.creation_hint)
 
-
-class ReadOnlyAdmin(NoAddAdmin):
     def has_change_permission(self, request: HttpRequest, obj: Model | None = None) -> bool:
         return False
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from csp.constants import UNSAFE_EVAL, UNSAFE_INLINE
 from csp.decorators import csp_update
@@ -13,9 +13,8 @@ from django.db import DataError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 
-from scalable.api.middleware import page_permissions
 from scalable.domain.access import user_role
-from scalable.domain.errors import Forbidden, ReadOnly, ScalableError
+from scalable.domain.errors import Forbidden, ReadOnly
 from scalable.services import audit
 
 if TYPE_CHECKING:  # Unfold has no types.
@@ -35,15 +34,11 @@ def get_actor(request: HttpRequest) -> str:
 
 @contextmanager
 def _audit_denials(request: HttpRequest) -> Iterator[None]:
-    """Record a denied or failed change in the audit log."""
+    """Record a denied change in the audit log."""
     try:
         yield
     except PermissionDenied:
         _record_denied(request, (ReadOnly if settings.SCALABLE_READ_ONLY else Forbidden).code)
-        raise
-    except ScalableError as error:
-        if error.http_status not in audit.UNAUDITED_STATUSES:
-            _record_denied(request, error.code)
         raise
 
 
@@ -80,23 +75,22 @@ class SuperuserSite(AdminSite):
         return redirect_to_login(reverse("admin:index"))
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
-        """Add the access checks, auditing and service error handling to an admin view."""
+        """Add the access checks and auditing to an admin view."""
         guarded_view = csp_update(THEME_CSP)(super().admin_view(view, cacheable))
 
         def wrapper(request: HttpRequest, *arguments: Any, **path: Any) -> HttpResponseBase:
             if not request.user.is_authenticated:
                 return redirect_to_login(request.get_full_path())
 
-            response: HttpResponseBase
-            try:
-                with _audit_denials(request), _reject_unstorable_values():
-                    self._check(request)
-                    response = guarded_view(request, *arguments, **path)
-            except ScalableError as error:  # The view's transaction has been rolled back.
-                response = page_permissions.service_error(request, error)
+            with _audit_denials(request), _reject_unstorable_values():
+                self._check(request)
+                response: HttpResponseBase = guarded_view(request, *arguments, **path)
             return response
 
         return wrapper
+
+    def password_change(self, request: HttpRequest, extra_context: Any = None) -> NoReturn:
+        raise PermissionDenied("Change your password in the console, with the lock button beside your name.")
 
     def autocomplete_view(self, request: HttpRequest) -> HttpResponse:
         """Disable autocomplete. No form uses it, and Django crashes on some field names."""

@@ -72,21 +72,19 @@ def lock_tenant(name: str) -> TenantRecord:
     return _tenant_record(row)
 
 
-def lock_tenants_for_roles(roles: Collection[str]) -> list[TenantRecord]:
-    """Lock, in name order, the tenants in which any of these roles is an admin or has a grant."""
-    granting_tenants = Grant.objects.filter(role__in=list(roles)).values("tenant")
-    is_affected = Q(admin_roles__overlap=list(roles)) | Q(name__in=granting_tenants)
+def lock_tenants_for_role(role: str) -> list[TenantRecord]:
+    """Lock, in name order, the tenants in which a role is an admin or has a grant."""
+    granting_tenants = Grant.objects.filter(role=role).values("tenant")
+    is_affected = Q(admin_roles__contains=[role]) | Q(name__in=granting_tenants)
     rows = Tenant.objects.select_for_update().filter(is_affected).order_by("name")
     return [_tenant_record(row) for row in rows]
 
 
-def prevent_tenant_deletion(*names: str) -> None:
-    """Prevent these tenants from being deleted until the transaction ends, or raise TenantNotFound."""
-    rows = Tenant.objects.select_for_update(no_key=True).filter(name__in=names).order_by("name")
-    locked_names = set(rows.values_list("name", flat=True))
-    for name in names:
-        if name not in locked_names:
-            raise TenantNotFound(tenant=name)
+def prevent_tenant_deletion(name: str) -> None:
+    """Prevent a tenant from being deleted until the transaction ends, or raise TenantNotFound."""
+    rows = Tenant.objects.select_for_update(no_key=True).filter(name=name)
+    if not list(rows.values_list("name")):
+        raise TenantNotFound(tenant=name)
 
 
 def set_admin_roles(name: str, admin_roles: Sequence[str]) -> None:
@@ -291,18 +289,10 @@ def delete_grant(scope: Scope, role: str) -> bool:
     return bool(deleted)
 
 
-def rename_grant(scope: Scope, role: str, new_role: str) -> None:
-    """Transfer a grant to a role that has no grant on this scope.
-
-    The row is updated in place so that a concurrent deletion of the scope still removes it.
-    """
-    _filter_scope(scope).filter(role=role).update(role=new_role)
-
-
-def lock_role_grants(roles: Collection[str]) -> list[tuple[Scope, str]]:
-    """Lock all grants of these roles and return them as (scope, role) pairs."""
-    rows = Grant.objects.select_for_update().filter(role__in=list(roles)).order_by("pk")
-    return [(Scope(row.tenant, row.namespace, row.topic), row.role) for row in rows]
+def lock_role_grants(role: str) -> list[Scope]:
+    """Lock all grants of a role and return their scopes."""
+    rows = Grant.objects.select_for_update().filter(role=role).order_by("pk")
+    return [Scope(row.tenant, row.namespace, row.topic) for row in rows]
 
 
 def delete_grants_within(scope: Scope) -> bool:
@@ -464,8 +454,8 @@ def _mapping_keys(names: Iterable[ExternalName]) -> list[str]:
     return sorted(f"{kind}/{name}" for kind, name in names)
 
 
-def replace_issuer(issuer: str, new_issuer: str) -> None:
-    ServiceToken.objects.filter(issuer=issuer).update(issuer=new_issuer)
+def clear_issuer(issuer: str) -> None:
+    ServiceToken.objects.filter(issuer=issuer).update(issuer="")
 
 
 def bypass_token(token_id: str) -> None:

@@ -75,17 +75,6 @@ DELETE FROM scalable_idempotentrequest
           AND expires_at <= clock_timestamp() + make_interval(secs => %(expiring_within_seconds)s)
         ORDER BY expires_at LIMIT %(limit)s FOR UPDATE SKIP LOCKED))
 """
-# The delete and the update share one snapshot, so neither touches a key that is inserted concurrently.
-_TRANSFER = """
-WITH conflicts AS (
-    DELETE FROM scalable_idempotentrequest AS request
-     USING scalable_idempotentrequest AS other
-     WHERE request.role = %(role)s AND other.role = %(new_role)s AND other.key = request.key
-)
-UPDATE scalable_idempotentrequest AS request SET role = %(new_role)s
- WHERE role = %(role)s AND NOT EXISTS (SELECT FROM scalable_idempotentrequest AS other
-                                        WHERE other.role = %(new_role)s AND other.key = request.key)
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,15 +158,8 @@ def evict_completed(role: str, *, expiring_within_seconds: float, limit: int) ->
     return _execute(_EVICT_COMPLETED, role=role, expiring_within_seconds=expiring_within_seconds, limit=limit)
 
 
-def transfer(role: str, *, new_role: str | None) -> None:
-    """Move a role's keys to `new_role`, or delete them if it is None.
-
-    If both roles have used a key, the entry of `new_role` is kept.
-    """
-    if new_role is None:
-        IdempotentRequest.objects.filter(role=role).delete()
-    else:
-        _execute(_TRANSFER, role=role, new_role=new_role)
+def delete_role_keys(role: str) -> None:
+    IdempotentRequest.objects.filter(role=role).delete()
 
 
 def trim(*, limit: int, retention_seconds: float) -> int:

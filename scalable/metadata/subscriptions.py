@@ -467,9 +467,9 @@ def read_roles(paths: Collection[SubscriptionPath]) -> dict[SubscriptionPath, li
     return {SubscriptionPath(*path): roles for *path, roles in rows}
 
 
-def lock_for_roles(roles: Collection[str]) -> list[SubscriptionRecord]:
-    """Lock, in id order, the subscriptions that have any of these roles."""
-    return _select("roles && %s::varchar[] ORDER BY id FOR NO KEY UPDATE", list(roles))
+def lock_for_role(role: str) -> list[SubscriptionRecord]:
+    """Lock, in id order, the subscriptions that have a role."""
+    return _select("roles && %s::varchar[] ORDER BY id FOR NO KEY UPDATE", [role])
 
 
 # Consumers

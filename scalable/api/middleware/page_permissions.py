@@ -17,7 +17,7 @@ from scalable.api.rest.access import serialize_identity
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import is_attached
 from scalable.domain.autoscale.policy import PROFILES
-from scalable.domain.errors import Forbidden, ScalableError
+from scalable.domain.errors import Forbidden
 from scalable.metadata import features
 from scalable.services.access import authorization
 from scalable.services.access import grants as access_grants
@@ -142,15 +142,6 @@ def not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
 
     reason = json.loads(response.content)["reason"]
     return render(request, "webui/errors/not_found.html", {"reason": reason}, status=response.status_code)
-
-
-def service_error(request: HttpRequest, error: ScalableError) -> HttpResponse:
-    """Report a service error as HTML to browsers and as JSON to other clients."""
-    status = error.http_status
-    body = error.to_json()
-    if "text/html" not in request.headers.get("Accept", ""):
-        return JsonResponse(body, status=status)
-    return render(request, "webui/errors/rejected.html", body, status=status)
 
 
 def _reject_nul(request: HttpRequest) -> None:

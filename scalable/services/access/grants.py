@@ -85,7 +85,7 @@ def grant(*, scope: Scope, role: str, actions: Collection[str], actor: str, limi
         raise TenantProtected(tenant=scope.tenant)
 
     with transaction.atomic():
-        _lock_scopes(scope)
+        _lock_scope(scope)
         if not access.has_grant(scope, role):
             _check_quota(scope, limited=limited)
         before = access.grants_at(scope).get(role)
@@ -99,6 +99,11 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
     Raises TenantNotFound or NamespaceNotFound.
     """
     _check_exists(scope)
+    remove(scope=scope, role=role, actor=actor)
+
+
+def remove(*, scope: Scope, role: str, actor: str) -> None:
+    """Like `revoke`, but the scope does not have to exist."""
     with transaction.atomic():
         before = access.grants_at(scope).get(role)
         if access.delete_grant(scope, role):
@@ -108,46 +113,8 @@ def revoke(*, scope: Scope, role: str, actor: str) -> None:
 
 def lock(*, scope: Scope, role: str) -> None:
     """Keep others from setting or removing a role's grant until the commit."""
-    _lock_scopes(scope)
-    access.lock_role_grants({role})
-
-
-def revoke_all(*, chosen: Collection[tuple[Scope, str]], actor: str) -> None:
-    """Remove the grants for these (scope, role) pairs. Missing grants are ignored."""
-    with transaction.atomic():
-        # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
-        # another row after that can deadlock.
-        for scope, role in access.lock_role_grants({role for _, role in chosen}):
-            if (scope, role) in chosen:
-                revoke(scope=scope, role=role, actor=actor)
-
-
-def move(
-    *, scope: Scope, role: str, to_scope: Scope, to_role: str, actions: Collection[str], actor: str
-) -> None:
-    """Atomically replace one grant with another. Raises the same errors as `grant`."""
-    with transaction.atomic():
-        # Lock all rows before the first write to avoid a deadlock, as in `revoke_all`.
-        _lock_scopes(scope, to_scope)
-        access.lock_role_grants({role, to_role})
-        revoke(scope=scope, role=role, actor=actor)
-        grant(scope=to_scope, role=to_role, actions=actions, actor=actor)
-
-
-def transfer(*, scope: Scope, role: str, to_role: str | None, actor: str) -> None:
-    """Remove a role's grant and add its permissions to `to_role`, unless that is None."""
-    with transaction.atomic():
-        before = access.grants_at(scope)
-        if to_role is None or to_role in before:
-            access.delete_grant(scope, role)
-        else:
-            access.rename_grant(scope, role, to_role)
-        audit.record("grant.remove", _audit_target(scope, role), actor=actor, before=_actions(before[role]))
-
-        if to_role is not None:
-            existing = before.get(to_role)
-            _put(scope, to_role, before[role] | (existing or frozenset()), existing, actor)
-        authorization.publish_rules_change()
+    _lock_scope(scope)
+    access.lock_role_grants(role)
 
 
 def delete_within(*, scope: Scope) -> None:
@@ -197,17 +164,16 @@ def _check_exists(scope: Scope) -> None:
         namespaces.read(scope.tenant, scope.namespace)
 
 
-def _lock_scopes(*scopes: Scope) -> None:
-    """Lock the tenants and namespaces, so that a concurrent deletion cannot miss a new grant."""
-    access.prevent_tenant_deletion(*(scope.tenant for scope in scopes))
-    for tenant, name in sorted({(scope.tenant, scope.namespace) for scope in scopes if scope.namespace}):
-        namespace = namespaces.lock(tenant, name)
+def _lock_scope(scope: Scope) -> None:
+    """Lock the tenant and the namespace, so that a concurrent deletion cannot miss a new grant."""
+    access.prevent_tenant_deletion(scope.tenant)
+    if scope.namespace:
+        namespace = namespaces.lock(scope.tenant, scope.namespace)
         if namespace.deleting:
             raise NamespaceDeleting(namespace=str(namespace))
 
     # A write locks the version of the access rules, and the transaction may check a limit after that.
-    for tenant in sorted({scope.tenant for scope in scopes}):
-        limits.lock_tenant(tenant)
+    limits.lock_tenant(scope.tenant)
 
 
 def _check_quota(scope: Scope, *, limited: bool) -> None:

@@ -145,10 +145,10 @@ def preview(lock_ending: Callable[[], list[TokenRecord]]) -> list[TokenRecord]:
         records = lock_ending()
         # Release the locks. An enclosing transaction may go on to lock users and grants, which come first.
         transaction.set_rollback(True)
-    return select_valid(records)
+    return _select_valid(records)
 
 
-def select_valid(records: Iterable[TokenRecord]) -> list[TokenRecord]:
+def _select_valid(records: Iterable[TokenRecord]) -> list[TokenRecord]:
     """Return the tokens that still work, each once, with the most recently used first."""
     now_ms = milliseconds(database_now())
     valid = {record for record in records if record.revoked_at_ms is None and not record.has_expired(now_ms)}

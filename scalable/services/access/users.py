@@ -4,7 +4,6 @@ import hashlib
 import re
 import secrets
 import unicodedata
-from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from django.contrib.auth.hashers import check_password, make_password
@@ -67,7 +66,7 @@ def update_user(
     keep_issued: bool = False,
     actor: str,
 ) -> None:
-    """Change the values that are not None. A new password logs the user out. See also `apply_status`.
+    """Change the values that are not None. A new password logs the user out. See also `_apply_status`.
 
     Raises InvalidName, WeakPassword, UserNotFound, UserProtected or ExternalUser.
     """
@@ -92,7 +91,7 @@ def update_user(
             return
 
         access.update_user(after, password_hash=password_hash)
-        apply_status(before=before, after=after, keep_issued=keep_issued, actor=actor)
+        _apply_status(before=before, after=after, keep_issued=keep_issued, actor=actor)
         audit.record(
             "user.change",
             f"users/{username}",
@@ -102,7 +101,7 @@ def update_user(
         )
 
 
-def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = False, actor: str) -> None:
+def _apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool, actor: str) -> None:
     """End what a user's previous status allowed. The caller has locked and changed the user.
 
     A deactivation ends the user's logins and tokens. Like the loss of superuser status, it also revokes the
@@ -117,7 +116,7 @@ def apply_status(*, before: UserRecord, after: UserRecord, keep_issued: bool = F
         if keep_issued:
             if is_deactivated:
                 access.bypass_role_tokens(role)
-            access.replace_issuer(role, "")  # A user has no issuer to inherit.
+            access.clear_issuer(role)  # A user has no issuer to inherit.
         tokens.revoke_locked(ending_tokens, actor=actor)
 
     if before.active != after.active:
@@ -187,7 +186,7 @@ def delete_user(*, username: str, actor: str) -> None:
     with transaction.atomic():
         user = access.lock_user(validate_part(username, "username"))
         access.delete_user(username)
-        delete_role(roles=[user_role(username)], actor=actor)
+        delete_role(role=user_role(username), actor=actor)
         audit.record("user.delete", f"users/{username}", actor=actor, before=_flags(user))
 
 
@@ -219,72 +218,39 @@ def _flags(user: UserRecord) -> dict[str, bool]:
     return {"active": user.active, "superuser": user.superuser}
 
 
-# Roles of deleted and renamed users
+# The role of a deleted user
 
 
-def delete_role(*, roles: Collection[str], actor: str) -> None:
-    """Remove all access of these roles, so that a new user with the same name inherits nothing."""
-    _replace_roles(dict.fromkeys(roles), actor)
-
-
-def rename_role(*, role: str, to: str, actor: str) -> None:
-    """Transfer a role's grants, tenants, subscriptions, producers and idempotency keys to another role.
-
-    Its tokens contain the old name and are revoked.
-
-    Raises InvalidName.
-    """
-    _replace_roles({role: validate_part(to, "role")}, actor)
-
-
-def list_tokens_ended_by_renaming(*, role: str) -> list[TokenRecord]:
-    return tokens.preview(lambda: tokens.lock_with_issued(access.lock_tokens(roles=[role])))
-
-
-def _replace_roles(replacements: Mapping[str, str | None], actor: str) -> None:
-    """Give what each role has to its new role. If the new role is None, remove it instead."""
+def delete_role(*, role: str, actor: str) -> None:
+    """Remove all access of a role, so that a new user with the same name inherits nothing."""
     with transaction.atomic():
         # Lock all rows first. Any write locks the row that holds the version of the access rules, and locking
         # another row after that can deadlock.
-        locked_tenants = access.lock_tenants_for_roles(replacements)
-        owned_subscriptions = subscriptions.lock_for_roles(replacements)
-        locked_grants = access.lock_role_grants({*replacements, *filter(None, replacements.values())})
-        own_tokens = access.lock_tokens(roles=replacements)
-        removed_roles = [role for role, new_role in replacements.items() if new_role is None]
-        issued_tokens = tokens.lock_issued(
-            issuers=[*removed_roles, *(token.token_id for token in own_tokens)]
-        )
-        access.lock_tokens(issuers=replacements)
+        locked_tenants = access.lock_tenants_for_role(role)
+        owned_subscriptions = subscriptions.lock_for_role(role)
+        granted_scopes = access.lock_role_grants(role)
+        ending_tokens = _lock_ending_tokens(role, loses_own=True, keep_issued=False)
 
         for tenant in locked_tenants:
-            if not replacements.keys().isdisjoint(tenant.admin_roles):
-                admin_roles = _apply_replacements(tenant.admin_roles, replacements)
+            if role in tenant.admin_roles:
+                admin_roles = [other for other in tenant.admin_roles if other != role]
                 tenants.update_tenant(tenant=tenant.name, admin_roles=admin_roles, actor=actor)
-        for scope, role in locked_grants:
-            if role in replacements:
-                grants.transfer(scope=scope, role=role, to_role=replacements[role], actor=actor)
+        for scope in granted_scopes:
+            grants.remove(scope=scope, role=role, actor=actor)
 
         for subscription in owned_subscriptions:
-            roles = set(_apply_replacements(subscription.roles, replacements))
+            roles = sorted(set(subscription.roles) - {role})
             # A subscription without roles would take those of its copy on a peer.
-            subscriptions.write_roles(subscription.subscription_id, sorted(roles) or [SYSTEM_ROLE])
+            subscriptions.write_roles(subscription.subscription_id, roles or [SYSTEM_ROLE])
 
-        tokens.revoke_locked(own_tokens + issued_tokens, actor=actor)
+        tokens.revoke_locked(ending_tokens, actor=actor)
         access.change_rules_version()  # The rules list the inactive users by role.
         authorization.publish_rules_change()
 
-        for role, new_role in sorted(replacements.items()):
-            access.cut_off_tokens(role)
-            access.replace_issuer(role, new_role or "")
-            get_storage().transfer_producers(role, new_role=new_role)
-        # Idempotency keys come last in the lock order.
-        for role, new_role in sorted(replacements.items()):
-            idempotency.transfer(role, new_role=new_role)
-
-
-def _apply_replacements(roles: Collection[str], replacements: Mapping[str, str | None]) -> list[str]:
-    new_roles = (replacements.get(role, role) for role in roles)
-    return [role for role in new_roles if role]
+        access.cut_off_tokens(role)
+        access.clear_issuer(role)
+        get_storage().delete_role_producers(role)
+        idempotency.delete_role_keys(role)  # Idempotency keys come last in the lock order.
 
 
 # Login links

@@ -125,11 +125,6 @@ DELETE FROM segment_producer
 WHERE incarnation = %(incarnation)s AND name = %(producer)s AND role = coalesce(%(role)s::text, role)
   AND expiry = coalesce(%(expiry)s::text, expiry)
 """
-_RENAME_PRODUCER_ROLE = """
-UPDATE segment_producer p SET role = %(new_role)s WHERE role = %(role)s AND NOT EXISTS (
-    SELECT FROM segment_producer other
-    WHERE other.incarnation = p.incarnation AND other.name = p.name AND other.role = %(new_role)s)
-"""
 _DELETE_PRODUCER_ROLE = "DELETE FROM segment_producer WHERE role = %(role)s"
 _EXPIRE_PRODUCERS = """
 DELETE FROM segment_producer WHERE producer_id = ANY (ARRAY(
@@ -380,10 +375,8 @@ class ProducerStore(PostgresBase):
         parameters = {"incarnation": incarnation, "producer": producer, "role": role, "expiry": expiry}
         return prepared.run(_DELETE_PRODUCER, parameters, prepare=False).rowcount > 0
 
-    def transfer_producers(self, role: str, *, new_role: str | None) -> None:
-        """Move a role's state in all topics to `new_role`, which keeps its own. None deletes the state."""
-        if new_role is not None:
-            prepared.run(_RENAME_PRODUCER_ROLE, {"role": role, "new_role": new_role}, prepare=False)
+    def delete_role_producers(self, role: str) -> None:
+        """Delete the state of a role's producers in all topics."""
         prepared.run(_DELETE_PRODUCER_ROLE, {"role": role}, prepare=False)
 
     def expire_producers(self, *, expiry: DeduplicationExpiry, idle_seconds: float, limit: int) -> int:

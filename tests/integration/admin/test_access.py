@@ -1,8 +1,7 @@
 """Access control and auditing in the Django admin site."""
 
 import re
-from collections.abc import Callable, Iterator
-from html.parser import HTMLParser
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -18,13 +17,11 @@ from pytest_django.fixtures import Settings
 from scalable.admin.site import site
 from scalable.admin.urls import routes
 from scalable.cli import root as command_line
-from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.errors import Unauthenticated
+from scalable.domain.access import Scope
 from scalable.models.access import Grant, ServiceToken, Tenant
 from scalable.models.audit import AuditEvent
 from scalable.services import audit
-from scalable.services.access import authorization, grants, tenants, tokens
-from scalable.services.access.authorization import rules
+from scalable.services.access import grants, tokens
 
 ROOT = "/manage/"
 PARTS = {"<path:object_id>": "1", "<id>": "1", "<app_label>": "scalable"}
@@ -60,10 +57,6 @@ def ada(db: None) -> Client:
     return client
 
 
-def form(**fields: object) -> dict[str, object]:
-    return {"tenant": "public", "namespace": "default", "topic": "orders", "role": "worker", **fields}
-
-
 @pytest.mark.sweep
 @pytest.mark.parametrize("address", _addresses())
 def test_only_superusers_have_access(db: None, address: str) -> None:
@@ -87,202 +80,52 @@ def test_list_pages_comply_with_csp(ada: Client) -> None:
         assert not re.search(rb"<script(?![^>]*(?: src=|application/json))", page.content)
 
 
-def test_create_update_and_delete_grant(ada: Client) -> None:
-    worker = Subject("worker")
-    assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 302
-    assert authorization.has_permission(subject=worker, permission=Permission.CONSUME, scope=TOPIC)
-    row = Grant.objects.get()
-    changed = form(role="other", actions=["produce"])
-    assert ada.post(f"{GRANTS}{row.pk}/change/", changed).status_code == 302
-    assert not authorization.has_permission(subject=worker, permission=Permission.CONSUME, scope=TOPIC)
-    assert authorization.has_permission(subject=Subject("other"), permission=Permission.PRODUCE, scope=TOPIC)
-    row = Grant.objects.get()
-    assert ada.post(f"{GRANTS}{row.pk}/delete/", {"post": "yes"}).status_code == 302
-    assert not authorization.has_permission(
-        subject=Subject("other"), permission=Permission.PRODUCE, scope=TOPIC
-    )
-    events = AuditEvent.objects.order_by("pk").values_list("actor", "action")
-    assert set(events) == {("user:ada", "grant.set"), ("user:ada", "grant.remove")}
-
-
-class OpenForm(HTMLParser):
-    """The inputs of a page, as a browser would post them."""
-
-    def __init__(self, page: str) -> None:
-        super().__init__()
-        self.values: dict[str, Any] = {}
-        self.feed(page)
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        found = dict(attrs)
-        is_off = "disabled" in found or (found.get("type") == "checkbox" and "checked" not in found)
-        if tag == "input" and (name := found.get("name")) and not is_off:
-            self.values.setdefault(name, []).append("on" if "checked" in found else found.get("value", ""))
-
-
-def test_user_form_keeps_a_concurrent_deactivation(ada: Client) -> None:
-    bob = User.objects.create_superuser("bob")
-    address = f"{USERS}{bob.pk}/change/"
-    values = OpenForm(page := ada.get(address).text).values
-    assert bob.password not in page
-    User.objects.filter(pk=bob.pk).update(is_active=False, is_superuser=False)
-    del values["is_staff"]
-    values = OpenForm(ada.post(address, values | {"email": "mistyped"}).text).values
-    assert ada.post(address, values | {"email": "bob@example.com"}).status_code == 302
-    bob.refresh_from_db()
-    assert bob.email == "bob@example.com"
-    assert (bob.is_active, bob.is_superuser, bob.is_staff) == (False, False, False)
-
-
-def test_grant_and_tenant_forms_keep_a_concurrent_revocation(ada: Client) -> None:
-    both = ["consume", "produce"]
-    grants.grant(scope=TOPIC, role="worker", actions=both, actor="test")
-    address = f"{GRANTS}{Grant.objects.get().pk}/change/"
-    values = OpenForm(ada.get(address).text).values | {"actions": both}
-    grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
-    assert ada.post(address, values | {"role": "other"}).status_code == 302
-    assert list(Grant.objects.values_list("role", "actions")) == [("other", ["consume"])]
-
-    tenants.update_tenant(tenant="public", admin_roles=["boss", "chief"], actor="test")
-    address = f"{ROOT}scalable/tenant/{Tenant.objects.get(name='public').pk}/change/"
-    values = OpenForm(ada.get(address).text).values | {"admin_roles": "boss,chief"}
-    tenants.update_tenant(tenant="public", admin_roles=["boss"], actor="test")
-    assert ada.post(address, values).status_code == 302
-    assert Tenant.objects.get(name="public").admin_roles == ["boss"]
-
-
-def test_users_are_audited_without_their_passwords(ada: Client) -> None:
-    address = f"{ROOT}auth/user/"
-    password = {"password1": "a long password 1", "password2": "a long password 1"}
-    created = ada.post(f"{address}add/", {"username": "bob", "usable_password": "true", **password})
-    assert created.status_code == 302, created.content
-    bob = User.objects.get(username="bob")
-    times = {"date_joined_0": "2026-01-01", "date_joined_1": "00:00:00"}
-    promoted = {"username": "bob", "is_active": "on", "is_superuser": "on", **times}
-    assert ada.post(f"{address}{bob.pk}/change/", promoted).status_code == 302
-    other = {"password1": "another password 2", "password2": "another password 2", "usable_password": "true"}
-    assert ada.post(f"{address}{bob.pk}/password/", other).status_code == 302
-    chosen = {"action": "delete_selected", "_selected_action": [bob.pk], "post": "yes"}
-    assert ada.post(address, chosen).status_code == 302
-    assert not User.objects.filter(username="bob").exists()
-    events = AuditEvent.objects.order_by("pk")
-    assert [(each.actor, each.action, each.target) for each in events] == [
-        ("user:ada", f"user.{verb}", "users/bob") for verb in ("create", "change", "change", "delete")
-    ]
-    promotion: Any = events[1].after
-    assert promotion["superuser"]
-    assert "password 1" not in str(list(events.values()))
-
-
-def test_groups_are_not_offered(ada: Client) -> None:
-    assert ada.get(f"{ROOT}auth/group/").status_code == 404
-    form = ada.get(f"{ROOT}auth/user/{User.objects.get(username='ada').pk}/change/").text
-    assert 'name="is_superuser"' in form
-    assert 'name="groups"' not in form
-
-
-def delete_one(ada: Client, bob: User) -> None:
-    response = ada.post(f"{USERS}{bob.pk}/delete/", {"post": "yes"})
-    assert response.status_code == 302
-
-
-def delete_chosen(ada: Client, bob: User) -> None:
-    carl = User.objects.create_user("carl")
-    chosen = {"action": "delete_selected", "_selected_action": [bob.pk, carl.pk], "post": "yes"}
-    assert ada.post(USERS, chosen).status_code == 302
-
-
-def rename(ada: Client, bob: User, name: str = "robert") -> None:
-    fields = {"username": name, "is_active": "on", "date_joined_0": "2026-01-01", "date_joined_1": "00:00:00"}
-    assert ada.post(f"{USERS}{bob.pk}/change/", fields).status_code == 302
-
-
-@pytest.mark.parametrize("leave", [delete_one, delete_chosen, rename])
-def test_reused_username_inherits_no_grants(ada: Client, leave: Callable[[Client, User], None]) -> None:
-    bob = User.objects.create_user("bob")
-    grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
-    grants.grant(scope=TOPIC, role="user:carla", actions=["consume"], actor="test")
-    tenants.update_tenant(tenant="public", admin_roles=["user:bob", "user:carla"], actor="test")
-    leave(ada, bob)
-    assert not User.objects.filter(username="bob").exists()
-    left = [role for role in ("user:bob", "user:carl", "user:carla") if role in rules.refresh().grants]
-    assert left == ["user:carla"]
-    events = AuditEvent.objects.filter(action="grant.remove").values_list("actor", "target")
-    assert list(events) == [("user:ada", "public/default/orders/permissions/user:bob")]
-
-
+@pytest.mark.core
 @pytest.mark.parametrize(
-    ("change", "role"),
-    [({"is_active": []}, "billing"), ({"is_superuser": []}, "billing"), ({"username": "robert"}, "user:bob")],
-)
-def test_tokens_are_named_before_they_end(ada: Client, change: dict[str, Any], role: str) -> None:
-    bob = User.objects.create_superuser("bob")
-    issued = tokens.issue_token(role=role, actor="test", issuer=Subject("user:bob", superuser=True))
-    ServiceToken.objects.update(last_used_at="2026-03-04T05:06Z")
-    named = f"Token {issued.token_id} of {role} (last use: 2026-03-04 05:06 UTC)"
-    address = f"{USERS}{bob.pk}/change/"
-
-    assert named in ada.get(f"{USERS}{bob.pk}/delete/").text
-    assert named in ada.post(USERS, {"action": "delete_selected", "_selected_action": [bob.pk]}).text
-    page = ada.post(address, OpenForm(ada.get(address).text).values | change).text
-    assert named in page
-    assert tokens.find_issued(token=issued.token)
-
-    assert ada.post(address, OpenForm(page).values | {"revoke_tokens": "on"}).status_code == 302
-    assert not tokens.find_issued(token=issued.token)
-
-
-def test_grants_follow_renamed_user(ada: Client) -> None:
-    bob = User.objects.create_user("bob")
-    grants.grant(scope=TOPIC, role="user:bob", actions=["consume"], actor="test")
-    rename(ada, bob, "bob")
-    assert authorization.has_permission(
-        subject=Subject("user:bob"), permission=Permission.CONSUME, scope=TOPIC
-    )
-    rename(ada, bob)
-    assert authorization.has_permission(
-        subject=Subject("user:robert"), permission=Permission.CONSUME, scope=TOPIC
-    )
-
-
-@pytest.mark.parametrize(
-    "wrong",
+    ("model", "console_url"),
     [
-        {"tenant": "nowhere"},
-        {"tenant": "system"},
-        {"namespace": "nowhere"},
-        {"role": "a/b"},
-        {"actions": ["all"]},
+        (User, "/access?tab=users"),
+        (Grant, "/access?tab=grants"),
+        (ServiceToken, "/access?tab=tokens"),
+        (Tenant, "/tenants"),
     ],
 )
-def test_service_errors_become_form_errors(ada: Client, wrong: dict[str, object]) -> None:
-    page = ada.post(f"{GRANTS}add/", form(actions=["consume"]) | wrong)
-    assert page.status_code == 200
-    assert b"errornote" in page.content
-    assert not Grant.objects.exists()
+def test_access_records_are_read_only_and_link_to_the_console(
+    ada: Client, model: type[Model], console_url: str
+) -> None:
+    grants.grant(scope=TOPIC, role="worker", actions=["consume"], actor="test")
+    tokens.issue_token(role="worker", actor="test")
+    address = f"{ROOT}{model._meta.app_label}/{model._meta.model_name}/"
+    before = list(model._default_manager.order_by("pk").values())
+    key = before[0]["id"]
+
+    assert f'href="{console_url}"' in ada.get(address).text
+    assert ada.get(f"{address}{key}/change/").status_code == 200
+    for path in ("add/", f"{key}/change/", f"{key}/delete/"):
+        assert ada.post(address + path, {"post": "yes"}).status_code == 403
+    for action in ("delete_selected", "revoke"):
+        ada.post(address, {"action": action, "_selected_action": [key], "post": "yes"})
+    assert list(model._default_manager.order_by("pk").values()) == before
 
 
-def test_update_tenant_admin_roles(ada: Client) -> None:
-    address = f"{ROOT}scalable/tenant/"
-    acme, system = Tenant.objects.get(name="public"), Tenant.objects.get(name="system")
-    assert ada.post(f"{address}{acme.pk}/change/", {"admin_roles": "boss,chief"}).status_code == 302
-    assert authorization.has_permission(subject=Subject("chief"), permission=Permission.ADMIN, scope=TOPIC)
-    rejected = ada.post(f"{address}{system.pk}/change/", {"admin_roles": "boss"})
-    assert rejected.status_code == 200
-    assert b"errornote" in rejected.content
-    assert ada.get(f"{address}add/").status_code == 403
+@pytest.mark.core
+def test_passwords_cannot_be_read_or_changed(ada: Client) -> None:
+    user = User.objects.get(username="ada")
+    passwords = dict.fromkeys(("password1", "password2", "new_password1", "new_password2"), "a long secret 1")
+
+    assert user.password.rpartition("$")[2] not in ada.get(f"{USERS}{user.pk}/change/").text
+    assert ada.get(f"{USERS}?password__gt=a").status_code == 400
+
+    for address in (f"{ROOT}password_change/", f"{USERS}{user.pk}/password/"):
+        ada.post(address, {"old_password": "x", **passwords})
+    assert User.objects.get(pk=user.pk).password == user.password
 
 
-def test_tokens_can_only_be_revoked(ada: Client) -> None:
-    issued = tokens.issue_token(role="worker", actor="test")
-    row = ServiceToken.objects.get()
-    address = f"{ROOT}scalable/servicetoken/"
-    assert ada.get(f"{address}add/").status_code == 403
-    assert ada.post(f"{address}{row.pk}/delete/", {"post": "yes"}).status_code == 403
-    chosen = {"action": "revoke", "_selected_action": [row.pk]}
-    assert ada.post(address, chosen).status_code == 302
-    with pytest.raises(Unauthenticated):
-        authorization.authenticate(token=issued.token)
+@pytest.mark.parametrize(
+    "path", ["auth/group/", "autocomplete/?app_label=auth&model_name=group&field_name=user"]
+)
+def test_groups_are_not_offered(ada: Client, path: str) -> None:
+    assert ada.get(ROOT + path).status_code == 404
 
 
 def test_audit_log_is_read_only(ada: Client) -> None:
@@ -298,14 +141,14 @@ def test_audit_log_is_read_only(ada: Client) -> None:
 @pytest.mark.parametrize("model", list(site._registry), ids=lambda model: model.__name__)
 def test_disabled_add_page_names_alternative(ada: Client, model: type[Model]) -> None:
     response = ada.get(f"{ROOT}{model._meta.app_label}/{model._meta.model_name}/add/")
-    if response.status_code != 200:
-        rows: Any = site._registry[model]
-        assert response.status_code == 403
-        assert escape(rows.creation_hint) in response.content.decode()
-        for words in re.findall("`scalable-topics ([a-z -]+)", rows.creation_hint):
-            command: Any = command_line.command
-            for word in words.split():
-                command = command.commands[word]
+    rows: Any = site._registry[model]
+    assert response.status_code == 403
+    assert escape(rows.creation_hint) in response.content.decode()
+
+    for words in re.findall("`scalable-topics ([a-z -]+)", rows.creation_hint):
+        command: Any = command_line.command
+        for word in words.split():
+            command = command.commands[word]
 
 
 def test_audit_page_query_count_is_constant(ada: Client) -> None:
@@ -359,13 +202,9 @@ def test_simple_lookups_are_accepted(ada: Client, query: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["x", "\x00", "", "-1", "9" * 30, "1.5", "१"])
-@pytest.mark.parametrize(
-    ("address", "action"),
-    [(USERS, "delete_selected"), (GRANTS, "delete_selected"), (f"{ROOT}scalable/servicetoken/", "revoke")],
-)
-def test_invalid_selected_key_is_rejected(ada: Client, address: str, action: str, key: str) -> None:
-    chosen = {"action": action, "_selected_action": [key], "post": "yes"}
-    assert ada.post(address, chosen).status_code == 400
+def test_invalid_selected_key_is_rejected(ada: Client, key: str) -> None:
+    chosen = {"action": "split", "_selected_action": [key]}
+    assert ada.post(f"{ROOT}scalable/segment/", chosen).status_code == 400
 
 
 def test_unstorable_value_returns_400(ada: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -386,10 +225,10 @@ def test_denied_changes_are_audited(ada: Client, settings: Settings) -> None:
     bob.force_login(User.objects.create_user("bob", is_staff=True))
     add, tokens_add = f"{GRANTS}add/", f"{ROOT}scalable/servicetoken/add/"
     assert bob.get(add).status_code == 403  # Denied reads are not audited.
-    assert bob.post(add, form(actions=["consume"])).status_code == 403
+    assert bob.post(add, {}).status_code == 403
     assert ada.post(tokens_add, {}).status_code == 403
     settings.SCALABLE_READ_ONLY = True
-    assert ada.post(add, form(actions=["consume"])).status_code == 403
+    assert ada.post(add, {}).status_code == 403
     assert denied_events() == [
         ("user:bob", "POST admin:scalable_grant_add", add, "forbidden"),
         ("user:ada", "POST admin:scalable_servicetoken_add", tokens_add, "forbidden"),
@@ -405,10 +244,3 @@ def test_failed_login_is_audited_without_password(db: None) -> None:
         ("anonymous", "login", f"users/{name}", "unauthenticated") for name in ("bob", "nobody")
     ]
     assert "wrong" not in str(list(AuditEvent.objects.values()))
-
-
-def test_read_only_mode_rejects_changes(ada: Client, settings: Settings) -> None:
-    settings.SCALABLE_READ_ONLY = True
-    assert ada.get(GRANTS).status_code == 200
-    assert ada.post(f"{GRANTS}add/", form(actions=["consume"])).status_code == 403
-    assert not Grant.objects.exists()

@@ -149,9 +149,8 @@ def test_consumer_cannot_create_or_move_the_position_of_a_redrive() -> None:
     assert Rest("stranger").error("POST", f"{position}/skip-all") == FORBIDDEN
 
 
-def test_subscription_follows_a_renamed_user_and_stays_closed_after_a_deletion() -> None:
+def test_subscription_of_a_deleted_user_stays_closed() -> None:
     Rest("user:vera").call("PUT", f"{BILLING}?type=CHECKPOINT")
-    users.rename_role(role="user:vera", to="user:eve", actor="test")
-    assert roles() == ["user:eve"]
-    users.delete_role(roles=["user:eve"], actor="test")
+    users.delete_role(role="user:vera", actor="test")
+    assert "user:vera" not in roles()
     assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN

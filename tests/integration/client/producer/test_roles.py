@@ -26,10 +26,17 @@ def test_role_cannot_change_the_state_of_another(live_node: LiveNode, admin: Adm
             other.send("key", b"", sequence=2**62)
         assert owner.send("key", b"", sequence=1).offset == 2
         assert list_state() == [("other", 2**62), ("owner", 1)]
-        users.rename_role(role="other", to="renamed", actor="admin")
-        assert list_state() == [("owner", 1), ("renamed", 2**62)]
-        admin.delete_producer(topic, "till", role="renamed")
+        admin.delete_producer(topic, "till", role="other")
         assert list_state() == [("owner", 1)]
+
+
+def test_state_is_deleted_with_its_role(live_node: LiveNode, admin: Admin, topic: str) -> None:
+    for role in ("stayer", "leaver"):
+        with Producer(live_node.url, topic, issue_token(admin, topic, role), name="till") as producer:
+            producer.send("key", b"", sequence=0)
+
+    users.delete_role(role="leaver", actor="admin")
+    assert [state["role"] for state in admin.list_producers(topic)] == ["stayer"]
 
 
 def test_each_role_inherits_state_without_a_role_once(live_node: LiveNode, admin: Admin, topic: str) -> None:

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 from django.db import connection, connections, transaction
@@ -82,8 +81,8 @@ def test_idempotency_key_is_locked_last(change: Callable[[], object]) -> None:
     assert late == []
 
 
-def rename() -> None:
-    users.rename_role(role=ROLE, to=NEW_ROLE, actor=ACTOR)
+def delete_role() -> None:
+    users.delete_role(role=ROLE, actor=ACTOR)
 
 
 def delete_grants() -> None:
@@ -91,21 +90,14 @@ def delete_grants() -> None:
         grants.delete_within(scope=NAMESPACE)
 
 
-def move() -> None:
-    grants.move(scope=TOPIC, role=ROLE, to_scope=TOPIC, to_role=NEW_ROLE, actions=["consume"], actor=ACTOR)
-
-
-def revoke_all() -> None:
-    grants.revoke_all(chosen=[(TOPIC, NEW_ROLE), (TOPIC, ROLE)], actor=ACTOR)
-
-
 def lock(role: str) -> str:
     return f"SELECT FROM scalable_grant WHERE topic <> '' AND role = '{role}' FOR UPDATE NOWAIT"
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("change", [rename, delete_grants, move, revoke_all])
-@pytest.mark.parametrize("held", [ROLE, NEW_ROLE])
+@pytest.mark.parametrize(
+    ("change", "held"), [(delete_role, ROLE), (delete_grants, ROLE), (delete_grants, NEW_ROLE)]
+)
 def test_grants_are_locked_in_order_before_the_rules_version(
     change: Callable[[], None], held: str, second_connection: Callable[[str], None]
 ) -> None:
@@ -132,38 +124,8 @@ def test_grants_are_locked_in_order_before_the_rules_version(
         changed.result()
 
 
-@pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize(
-    ("held", "free"),
-    [
-        ("scalable_tenant WHERE name = 'acme'", "scalable_tenant WHERE name = 'bolt'"),
-        ("scalable_namespace WHERE name = 'shop'", "scalable_grant"),
-        ("scalable_tenant WHERE name = 'bolt'", "scalable_grant"),
-    ],
-)
-def test_grant_move_locks_tenants_and_namespaces_first(
-    held: str, free: str, second_connection: Callable[[str], None]
-) -> None:
-    second_connection(f"SELECT FROM {held} FOR UPDATE NOWAIT")
-
-    def run() -> None:
-        try:
-            to: Any = {"to_scope": NAMESPACE, "to_role": NEW_ROLE, "actions": ["consume"]}
-            grants.move(scope=Scope("bolt"), role=ROLE, **to, actor=ACTOR)
-        finally:
-            connections.close_all()
-
-    with ThreadPoolExecutor(1) as pool:
-        moved = pool.submit(run)
-        try:
-            wait_for_lock_waiters()
-            second_connection(f"SELECT FROM {free} FOR UPDATE NOWAIT")
-            second_connection("UPDATE scalable_accessstamp SET stamp = gen_random_uuid()")
-        finally:
-            second_connection("ROLLBACK")
-        moved.result()
-    assert NEW_ROLE in grants.list_grants(scope=NAMESPACE)
-    assert grants.list_grants(scope=Scope("bolt")) == {}
+def grant() -> None:
+    grants.grant(scope=TOPIC, role=NEW_ROLE, actions=["consume"], actor=ACTOR)
 
 
 def create_dead_letter_topic() -> None:
@@ -171,7 +133,7 @@ def create_dead_letter_topic() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("change", [create_dead_letter_topic, move])
+@pytest.mark.parametrize("change", [create_dead_letter_topic, grant])
 def test_limits_are_locked_before_the_rules_version(
     change: Callable[[], None], second_connection: Callable[[str], None]
 ) -> None:

@@ -1,15 +1,10 @@
-"""A new user never inherits the access of a deleted or renamed user with the same name."""
-
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+"""A new user never inherits the access of a deleted user with the same name."""
 
 import pytest
-from django.db import connection, connections
+from django.db import connection
 
-from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import InvalidName, Unauthenticated
-from scalable.metadata import idempotency as idempotency_metadata
 from scalable.models.audit import AuditEvent
 from scalable.services import idempotency
 from scalable.services.access import authorization, grants, tenants, tokens, users
@@ -19,7 +14,7 @@ from scalable.services.topics import namespaces
 pytestmark = pytest.mark.django_db
 
 ACTOR = "test"
-OLD_ROLE, NEW_ROLE, OTHER = "user:leaver", "user:heir", "user:other"
+OLD_ROLE, OTHER = "user:leaver", "user:other"
 TENANT = Scope("public")
 NAMESPACE = Scope("public", "default")
 TOPIC = Scope("public", "default", "future topic")
@@ -41,10 +36,9 @@ def access_rows() -> None:
     namespaces.create_namespace(tenant="acme", namespace="shop")
     for scope in (TENANT, NAMESPACE, TOPIC, ELSEWHERE):
         grants.grant(scope=scope, role=OLD_ROLE, actions=["produce"], actor=ACTOR)
-    for role in (NEW_ROLE, OTHER):
-        grants.grant(scope=TOPIC, role=role, actions=["consume"], actor=ACTOR)
-    for role, key in ((OLD_ROLE, "first"), (OLD_ROLE, "both"), (NEW_ROLE, "both"), (OTHER, "first")):
-        store_response(role, key)
+    grants.grant(scope=TOPIC, role=OTHER, actions=["consume"], actor=ACTOR)
+    for role in (OLD_ROLE, OTHER):
+        store_response(role, "first")
 
 
 def response_body(role: str) -> str:
@@ -80,16 +74,11 @@ def tables_with(role: str) -> set[str]:
     return found
 
 
-def delete_roles() -> None:
-    users.delete_role(roles=[OLD_ROLE, "user:never-had-any"], actor=ACTOR)
+def delete_role() -> None:
+    users.delete_role(role=OLD_ROLE, actor=ACTOR)
 
 
-def rename() -> None:
-    users.rename_role(role=OLD_ROLE, to=NEW_ROLE, actor=ACTOR)
-
-
-@pytest.mark.parametrize("change", [delete_roles, rename])
-def test_old_role_name_keeps_no_access(change: Callable[[], None]) -> None:
+def test_old_role_name_keeps_no_access() -> None:
     issued = tokens.issue_token(role=OLD_ROLE, actor=ACTOR)
     others = tokens.issue_token(role=OTHER, actor=ACTOR)
     assert tables_with(OLD_ROLE) == {
@@ -99,7 +88,7 @@ def test_old_role_name_keeps_no_access(change: Callable[[], None]) -> None:
         *HISTORY_TABLES,
     }
     before = read_permissions(OTHER)
-    change()
+    delete_role()
     assert tables_with(OLD_ROLE) == HISTORY_TABLES | {"scalable_tokencutoff"}
     assert read_permissions(OLD_ROLE) == {}
     with pytest.raises(Unauthenticated, match="revoked"):
@@ -108,21 +97,10 @@ def test_old_role_name_keeps_no_access(change: Callable[[], None]) -> None:
     assert authorization.authenticate(token=others.token).role == OTHER
 
 
-def test_rename_merges_permissions() -> None:
-    before = read_permissions(OLD_ROLE)
-    rename()
-    assert read_permissions(NEW_ROLE) == {**before, TOPIC: {Permission.PRODUCE, Permission.CONSUME}}
-    assert tenants.get_tenant(tenant="acme").admin_roles == tuple(sorted((NEW_ROLE, OTHER)))
-    assert authorization.has_permission(
-        subject=Subject(NEW_ROLE), permission=Permission.ADMIN, scope=Scope("bolt")
-    )
-
-
-@pytest.mark.parametrize("change", [delete_roles, rename])
-def test_every_change_is_audited(change: Callable[[], None]) -> None:
+def test_every_change_is_audited() -> None:
     issued = tokens.issue_token(role=OLD_ROLE, actor=ACTOR)
     last = AuditEvent.objects.latest("pk").pk
-    change()
+    delete_role()
     events = AuditEvent.objects.filter(pk__gt=last, actor=ACTOR).values_list("action", "target")
     scopes = ["public", "public/default", "public/default/future topic", "acme/shop"]
     expected = [
@@ -131,55 +109,13 @@ def test_every_change_is_audited(change: Callable[[], None]) -> None:
         ("token.revoke", f"tokens/{issued.token_id}"),
     ]
     expected += [("grant.remove", f"{scope}/permissions/{OLD_ROLE}") for scope in scopes]
-    if change is rename:
-        expected += [("grant.set", f"{scope}/permissions/{NEW_ROLE}") for scope in scopes]
     assert sorted(events) == sorted(expected)
 
 
-def test_invalid_new_name_changes_nothing() -> None:
-    before = read_permissions(OLD_ROLE)
-    with pytest.raises(InvalidName):
-        users.rename_role(role=OLD_ROLE, to="a/b", actor=ACTOR)
-    assert read_permissions(OLD_ROLE) == before
-
-
-def test_stored_responses_follow_a_rename() -> None:
-    rename()
-    assert [stored_response(NEW_ROLE, key) for key in ("first", "both")] == [
-        response_body(OLD_ROLE),
-        response_body(NEW_ROLE),
-    ]
+def test_only_the_roles_stored_responses_are_deleted() -> None:
+    delete_role()
     assert stored_response(OLD_ROLE, "first") is None
-    users.delete_role(roles=[NEW_ROLE], actor=ACTOR)
-    assert [stored_response(NEW_ROLE, key) for key in ("first", "both")] == [None, None]
     assert stored_response(OTHER, "first") == response_body(OTHER)
-
-
-@pytest.mark.django_db(transaction=True)
-def test_key_reserved_during_rename_stays_reserved() -> None:
-    taken: list[int] = []
-
-    def take() -> int:
-        try:
-            row_id = idempotency.begin(role=OLD_ROLE, key=f"late {len(taken)}", fingerprint="a late request")
-            assert isinstance(row_id, int)
-            return row_id
-        finally:
-            connections.close_all()
-
-    def take_around(execute: Callable[..., Any], statement: str, *arguments: Any) -> Any:
-        if "scalable_idempotentrequest" not in statement:
-            return execute(statement, *arguments)
-        taken.append(others.submit(take).result())
-        try:
-            return execute(statement, *arguments)
-        finally:
-            taken.append(others.submit(take).result())
-
-    with ThreadPoolExecutor(1) as others, connection.execute_wrapper(take_around):
-        rename()
-    assert len(taken) >= 2
-    assert all(idempotency_metadata.mark_done(row_id) for row_id in taken)
 
 
 @pytest.mark.parametrize("role", [" reader", "reader ", "\u00a0reader"])
