@@ -96,7 +96,9 @@ class Demo:
         self._admin.set_policy(self._topic, self.plan.policy)
         self._admin.set_retention(self._topic, RETENTION_SECONDS)
         if self._with_pulsar:
-            self._admin.set_storage_policy(self._topic, "pulsar")
+            self._admin.apply_changes(
+                [{"target": self._topic.path, "setting": "storageBackend", "new": "pulsar"}]
+            )
         self._admin.create_subscription(self._topic, SUBSCRIPTION)
 
     async def _run_phases(self, events: Iterator[Event]) -> None:

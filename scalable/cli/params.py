@@ -14,18 +14,22 @@ from typing import Any
 import click
 
 from scalable.client.names import resolve_topic
+from scalable.domain.configuration import units
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
 from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
+from scalable.domain.quotas import UNLIMITED
 from scalable.domain.strict_json import load_shallow_json, unique_keys
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 from scalable.wire.rest import MessageId
 
-UNIT_SECONDS = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 MAX_DURATION_SECONDS = 100 * 366 * 86_400
 MAX_TIMEOUT_SECONDS = 7 * 86_400.0
-_DURATION = re.compile(r"(?P<number>\d+(\.\d+)?)(?P<unit>[smhdw]?)", re.ASCII)
+
+_AGE = re.compile(r"[0-9.]+ *[a-zA-Z]*")
+_DEPRECATED_DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>m?)")
+_DEPRECATED_SIZE = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)((?P<prefix>[KMGT])[IB]?)?")
 
 
 Target = TopicName | NamespaceName
@@ -83,14 +87,18 @@ class TopicOrSegmentType(click.ParamType["TopicName | SegmentName"]):
 
 
 class TimeoutType(click.ParamType[float]):
-    """A positive, bounded number of seconds. `click.FloatRange` would accept NaN."""
+    """A positive, bounded number of seconds, or such a duration. `click.FloatRange` would accept NaN."""
 
     name = "seconds"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        seconds: float = click.FLOAT.convert(value, param, ctx)
+        try:
+            seconds = float(value)
+        except ValueError:
+            seconds = DURATION.convert(value, param, ctx)
+
         if not 0 < seconds <= MAX_TIMEOUT_SECONDS:
-            self.fail(f"{value} must be greater than 0 and at most {MAX_TIMEOUT_SECONDS:g}.", param, ctx)
+            self.fail(f"{value} must be greater than 0 and at most 7 days.", param, ctx)
         return seconds
 
 
@@ -161,7 +169,7 @@ class MessageIdType(click.ParamType[MessageId]):
 
 
 class DurationType(click.ParamType[float]):
-    """A duration such as `90`, `90s`, `15m`, `1h`, `2d` or `1w`, converted to seconds."""
+    """A duration such as `90s`, `15min` or `2 days`, converted to seconds."""
 
     name = "duration"
 
@@ -169,14 +177,61 @@ class DurationType(click.ParamType[float]):
         if isinstance(value, int | float):
             return float(value)
 
-        match = _DURATION.fullmatch(value)
-        if match is None:
-            self.fail(f"Expected a duration such as 90s, 15m, 1h or 2d, got {value!r}.", param, ctx)
-
-        seconds = float(match["number"]) * UNIT_SECONDS.get(match["unit"], 1)
+        try:
+            seconds = units.DURATION.parse(value)
+        except ValueError as error:
+            self.fail(f"{value!r} is not a duration: {error}.", param, ctx)
         if seconds > MAX_DURATION_SECONDS:
             self.fail(f"{value!r} exceeds the maximum of 100 years.", param, ctx)
+        return float(seconds)
+
+
+class SizeLimitType(click.ParamType[int]):
+    """A size such as `500MB` or `10GiB`, converted to bytes, or `unlimited`."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if value == "unlimited":
+            return UNLIMITED
+
+        try:
+            return math.ceil(units.SIZE.parse(value))
+        except ValueError as error:
+            self.fail(f"{value!r} is not a size: {error}.", param, ctx)
+
+
+class StableDurationType(DurationType):
+    """Also reads `6m` as minutes and a bare number as seconds, with a warning."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        match = _DEPRECATED_DURATION.fullmatch(str(value))
+        if match is None:
+            return super().convert(value, param, ctx)
+
+        exact = match["number"] + ("min" if match["unit"] else "s")
+        seconds = super().convert(exact, param, ctx)
+        _warn_of_spelling(value, exact, ctx)
         return seconds
+
+
+class StableSizeLimitType(SizeLimitType):
+    """Also reads `10G`, `10Gi` and `10GB` as `10GiB`, and a bare number as bytes, with a warning."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        match = _DEPRECATED_SIZE.fullmatch(value.strip().upper())
+        if match is None:
+            return super().convert(value, param, ctx)
+
+        exact = match["number"] + (f"{match['prefix']}iB" if match["prefix"] else "B")
+        size_bytes = super().convert(exact, param, ctx)
+        _warn_of_spelling(value, exact, ctx)
+        return size_bytes
+
+
+def _warn_of_spelling(deprecated: str, exact: str, context: click.Context | None) -> None:
+    if context is not None and not context.resilient_parsing:
+        context.obj.output.warn(f"The spelling {deprecated} is deprecated. Write {exact} for the same value.")
 
 
 class TimestampType(click.ParamType[int]):
@@ -184,12 +239,15 @@ class TimestampType(click.ParamType[int]):
 
     name = "time"
 
+    def __init__(self, age_type: DurationType) -> None:
+        self._age_type = age_type
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         if isinstance(value, int):
             return value
 
-        if _DURATION.fullmatch(value):
-            age_seconds = DURATION.convert(value, param, ctx)
+        if _AGE.fullmatch(value):
+            age_seconds = self._age_type.convert(value, param, ctx)
             return max(0, int((datetime.now(UTC).timestamp() - age_seconds) * 1000))
 
         try:
@@ -228,7 +286,7 @@ class StartType(click.ParamType["str | int | Checkpoint"]):
         try:
             return checkpoint_from_text(value)
         except ScalableError:
-            return TIMESTAMP.convert(value, param, ctx)
+            return STABLE_TIMESTAMP.convert(value, param, ctx)
 
 
 TOPIC = TopicType()
@@ -239,10 +297,16 @@ TARGET = ScopeType(tenants=False)
 PAIR = PairType()
 MESSAGE_ID = MessageIdType()
 DURATION = DurationType()
-TIMESTAMP = TimestampType()
+SIZE = SizeLimitType()
+TIMESTAMP = TimestampType(DURATION)
 DAY = DayType()
 START = StartType()
 TIMEOUT = TimeoutType()
+
+# For the stable commands, which still accept the deprecated spellings. See docs/reference/stability.md.
+STABLE_DURATION = StableDurationType()
+STABLE_SIZE = StableSizeLimitType()
+STABLE_TIMESTAMP = TimestampType(STABLE_DURATION)
 
 target_argument = click.argument("target", type=TARGET, metavar="TOPIC|NAMESPACE")
 topic_argument = click.argument("topic", type=TOPIC)

@@ -86,6 +86,7 @@ _TRAILING_OUTPUT = click.Option(
     ["-o", "--output"],
     type=click.Choice(["table", "json"]),
     expose_value=False,
+    is_eager=True,  # The other options may print warnings.
     callback=_set_output,
     help="Output format.",
 )

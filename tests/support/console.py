@@ -103,6 +103,10 @@ class Console:
         response.raise_for_status()
         return response.json() if response.content else None
 
+    def change_setting(self, target: str, setting: str, new: object) -> None:
+        changes = [{"target": target, "setting": setting, "new": new}]
+        assert self.call("POST", "configuration/changes", {"changes": changes})["complete"]
+
     def topic(self, name: str) -> Any:
         """Read a topic's metadata."""
         return self.call("GET", f"scalable/public/default/{name}")

@@ -6,7 +6,6 @@ import random
 from launch.data_directory import RunningServices
 from launch.traffic import POLICY
 from scalable.client import Admin, QueueConsumer
-from scalable.domain.names import NamespaceName
 from tools.company import plan
 
 OLD_TOPIC_SEGMENTS = 24
@@ -21,7 +20,9 @@ def create_tenants(admin: Admin, *, password: str) -> None:
         admin.create_tenant(tenant)
     for namespace in plan.NAMESPACES:
         admin.create_namespace(namespace)
-    admin.set_thresholds(NamespaceName.parse("commerce/checkout-prod"), lag_seconds=LAG_THRESHOLD_SECONDS)
+    admin.apply_changes(
+        [{"target": "commerce/checkout-prod", "setting": "lagThreshold", "new": LAG_THRESHOLD_SECONDS}]
+    )
 
     admin.create_user("maria", password)
     admin.update_tenant("commerce", admin_roles=["user:maria"])

@@ -17,10 +17,9 @@ from scalable.domain.configuration.settings import (
     RETENTION,
     SESSION_GRACE,
 )
-from scalable.domain.errors import InvalidParameter, NamespaceNotFound, PulsarNotConfigured, TopicNotFound
+from scalable.domain.errors import InvalidParameter, NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.quotas import UNLIMITED, QuotaAction
-from scalable.domain.storage import StorageBackend
 from scalable.pulsar.client import is_configured
 from scalable.services import policies
 from scalable.services import quotas as quota_service
@@ -135,36 +134,6 @@ def serialize_storage_policy(report: StorageReport) -> rest.StoragePolicy:
         "postgresBytes": report.postgres_bytes,
         "pulsarBytes": report.pulsar_bytes,
     }
-
-
-class StorageBackendBody(Body):
-    """The backend for new batches. Stored batches stay where they are."""
-
-    backend: StorageBackend
-
-
-@api.post(
-    f"{TOPIC}/storagePolicy",
-    Permission.ADMIN,
-    errors=[TopicNotFound, PulsarNotConfigured],
-    audit="topic.storage",
-    namespace_too=True,
-)
-def set_storage_policy(scope: SettingScope, body: StorageBackendBody) -> None:
-    """Store the new messages of a topic in PostgreSQL or Pulsar."""
-    storage_service.set_policy(scope=scope, backend=body.backend)
-
-
-@api.delete(
-    f"{TOPIC}/storagePolicy",
-    Permission.ADMIN,
-    errors=[TopicNotFound],
-    audit="topic.storage",
-    namespace_too=True,
-)
-def remove_storage_policy(scope: SettingScope) -> None:
-    """Make a topic inherit its storage backend."""
-    storage_service.set_policy(scope=scope, backend=None)
 
 
 # Quotas

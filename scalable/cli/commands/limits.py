@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from scalable.cli.commands.settings import SIZE
 from scalable.cli.invocation import Invocation, with_admin
+from scalable.cli.params import STABLE_SIZE
 from scalable.client import Admin
 from scalable.domain.quotas import UNLIMITED
 
@@ -38,9 +38,10 @@ def get_limits(invocation: Invocation, admin: Admin, scope: str) -> None:
 @click.argument("assignments", metavar="NAME=VALUE...", nargs=-1, required=True)
 @with_admin
 def set_limits(invocation: Invocation, admin: Admin, scope: str, assignments: tuple[str, ...]) -> None:
-    """Change limits, such as topics=100 or publishBytesPerSecond=10M.
+    """Change limits, such as topics=100 or publishBytesPerSecond=10MiB.
 
-    Omitted limits are unchanged, and the value "unlimited" disables one. Size units are powers of 1024.
+    Omitted limits are unchanged, and the value "unlimited" disables one. Write sizes as KiB, MiB, GiB or
+    TiB. The deprecated 10G and 10GB also mean 10GiB here.
     """
     admin.set_limits(scope, dict(map(_parse_assignment, assignments)))
     invocation.output.done(f"Set the limits of {scope}", scope=scope)
@@ -50,11 +51,11 @@ def _parse_assignment(text: str) -> tuple[str, int]:
     name, _, value = text.partition("=")
     if value == "unlimited":
         return name, UNLIMITED
+    if value.isascii() and value.isdigit() and len(value) < 20:
+        return name, int(value)
     if "Bytes" in name:
-        return name, SIZE.convert(value, None, None)
-    if not (value.isascii() and value.isdigit() and len(value) < 20):
-        raise click.UsageError(f"Expected NAME=NUMBER or NAME=unlimited, got {text!r}.")
-    return name, int(value)
+        return name, STABLE_SIZE.convert(value, None, click.get_current_context())
+    raise click.UsageError(f"Expected NAME=NUMBER or NAME=unlimited, got {text!r}.")
 
 
 @limits.command("remove")

@@ -8,12 +8,12 @@ from typing import TextIO
 
 import click
 
-from scalable.cli.commands.settings import SIZE
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
     DURATION,
+    SIZE,
     TARGET,
     Target,
     limit_option,
@@ -151,7 +151,7 @@ def rules(invocation: Invocation, admin: Admin, target: Target | None, limit: in
 @target_argument
 @peer_argument
 @both_ways_option
-@click.option("--backlog-quota", type=SIZE, help="The maximum backlog of each topic. A new rule gets 10G.")
+@click.option("--backlog-quota", type=SIZE, help="The maximum backlog of each topic. A new rule gets 10GiB.")
 @with_admin
 def enable(
     invocation: Invocation,
@@ -163,7 +163,7 @@ def enable(
 ) -> None:
     """Replicate to a peer, or change the backlog quota."""
     if backlog_quota == UNLIMITED:
-        raise click.UsageError("A replication backlog needs a limit. Pass a size such as 500G.")
+        raise click.UsageError("A replication backlog needs a limit. Pass a size such as 500GiB.")
     admin.enable_replication(target, peer, both_ways=both_ways, backlog_quota_bytes=backlog_quota)
     invocation.output.done(f"Enabled replication of {target} to {peer}", peer=peer, **target_field(target))
 

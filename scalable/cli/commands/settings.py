@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
-import re
 from math import ceil
-from typing import Any, get_args
+from typing import Any
 
 import click
 
-from scalable.cli.changes import column_changes, column_removals, disruption_option, review, setting_change
+from scalable.cli.changes import disruption_option, quota_changes, quota_removals, review, setting_change
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import (
-    DURATION,
+    STABLE_DURATION,
+    STABLE_SIZE,
     Target,
     preview_option,
     target_argument,
     target_field,
 )
 from scalable.client import Admin
-from scalable.domain.configuration.settings import RETENTION, SESSION_GRACE, STORAGE_BACKEND
+from scalable.domain.configuration.settings import RETENTION, SESSION_GRACE
 from scalable.domain.names import TopicName
 from scalable.domain.quotas import UNLIMITED
-from scalable.domain.storage import StorageBackend
 
 # Retention and session grace
 
@@ -43,7 +42,9 @@ def get_retention(invocation: Invocation, admin: Admin, target: Target) -> None:
 
 @retention.command("set")
 @target_argument
-@click.option("--time", "duration", type=DURATION, help="How long to keep consumed messages, such as 7d.")
+@click.option(
+    "--time", "duration", type=STABLE_DURATION, help="How long to keep consumed messages, such as 7d."
+)
 @click.option("--forever", is_flag=True, help="Never delete messages.")
 @preview_option
 @disruption_option
@@ -102,7 +103,7 @@ def get_session_grace(invocation: Invocation, admin: Admin, target: Target) -> N
 
 @session_grace.command("set")
 @target_argument
-@click.option("--time", "seconds", type=DURATION, required=True, help="The grace period, such as 30s.")
+@click.option("--time", "seconds", type=STABLE_DURATION, required=True, help="The grace period, such as 30s.")
 @preview_option
 @with_admin
 def set_session_grace(
@@ -127,24 +128,6 @@ def remove_session_grace(invocation: Invocation, admin: Admin, target: Target, p
 
 # Quotas, message TTL and subscription expiry
 
-_SIZE = re.compile(r"(?P<number>\d{1,19}(\.\d+)?)((?P<unit>[KMGT])I?)?B?", re.ASCII)
-_UNIT_BYTES = {"K": 2**10, "M": 2**20, "G": 2**30, "T": 2**40}
-
-
-class SizeLimitType(click.ParamType[int]):
-    """A size such as `500M`, converted to bytes, or `unlimited`."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        if value == "unlimited":
-            return UNLIMITED
-
-        match = _SIZE.fullmatch(str(value).upper())
-        if match is None:
-            self.fail(f"Expected a size such as 500M or 10G, or unlimited, got {value!r}.", param, ctx)
-        return ceil(float(match["number"]) * _UNIT_BYTES.get(match["unit"], 1))
-
 
 class AgeLimitType(click.ParamType[int]):
     """A duration, converted to whole seconds, or `unlimited`."""
@@ -152,10 +135,9 @@ class AgeLimitType(click.ParamType[int]):
     name = "duration"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return UNLIMITED if value == "unlimited" else ceil(DURATION.convert(value, param, ctx))
+        return UNLIMITED if value == "unlimited" else ceil(STABLE_DURATION.convert(value, param, ctx))
 
 
-SIZE = SizeLimitType()
 AGE = AgeLimitType()
 
 
@@ -177,10 +159,16 @@ def get_quota(invocation: Invocation, admin: Admin, target: Target) -> None:
 
 @quotas.command("set")
 @target_argument
-@click.option("--storage", "storage_bytes", type=SIZE, help="The maximum size of each topic, such as 10G.")
-@click.option("--backlog", "backlog_bytes", type=SIZE, help="The maximum backlog of each subscription.")
+@click.option(
+    "--storage", "storage_bytes", type=STABLE_SIZE, help="The maximum size of each topic, such as 10GiB."
+)
+@click.option(
+    "--backlog", "backlog_bytes", type=STABLE_SIZE, help="The maximum backlog of each subscription."
+)
 @click.option("--action", type=click.Choice(["reject", "drop_oldest"]), help="The action at either limit.")
-@click.option("--total-storage", type=SIZE, help="The size of a namespace at which producers are rejected.")
+@click.option(
+    "--total-storage", type=STABLE_SIZE, help="The size of a namespace at which producers are rejected."
+)
 @click.option("--message-ttl", "message_ttl_seconds", type=AGE, help="Delete messages of this age.")
 @click.option(
     "--subscription-expiry",
@@ -203,15 +191,16 @@ def set_quota(
 ) -> None:
     """Change limits of a topic or namespace.
 
-    Omitted limits are unchanged, and the value "unlimited" disables one. Size units are powers of 1024.
+    Omitted limits are unchanged, and the value "unlimited" disables one. Write sizes as KiB, MiB, GiB or
+    TiB. The deprecated 10G and 10GB also mean 10GiB here.
     """
     if total_storage is None and all(value is None for value in limits.values()):
-        raise click.UsageError("Pass at least one limit, such as --storage 10G.")
+        raise click.UsageError("Pass at least one limit, such as --storage 10GiB.")
     if total_storage is not None and isinstance(target, TopicName):
         raise click.UsageError("--total-storage applies to a namespace. Use --storage for a topic.")
 
     limits["total_storage_bytes"] = total_storage
-    review(admin, column_changes(target, "quota", limits), preview=preview, allow_disruption=allow_disruption)
+    review(admin, quota_changes(target, limits), preview=preview, allow_disruption=allow_disruption)
     admin.set_quota(target, **limits)
     invocation.output.done(f"Set the quota of {target}", **target_field(target))
 
@@ -231,7 +220,7 @@ def remove_quota(
     allow_disruption: bool,
 ) -> None:
     """Remove the limits that a topic or namespace sets."""
-    review(admin, column_removals(target, "quota", only), preview=preview, allow_disruption=allow_disruption)
+    review(admin, quota_removals(target, only), preview=preview, allow_disruption=allow_disruption)
     admin.remove_quota(target, only=only or None)
     invocation.output.done(f"Removed {', '.join(only) or 'the quota'} of {target}", **target_field(target))
 
@@ -241,45 +230,15 @@ def remove_quota(
 
 @click.group("storage")
 def storage() -> None:
-    """Store messages in PostgreSQL or Apache Pulsar."""
+    """Show what is stored in PostgreSQL and in Apache Pulsar."""
 
 
 @storage.command("get")
 @target_argument
 @with_admin
 def get_storage(invocation: Invocation, admin: Admin, target: Target) -> None:
-    """Show the backend and size of a topic or namespace."""
-    invocation.output.document(admin.get_storage_policy(target))
+    """Show the backend and size of a topic or namespace.
 
-
-@storage.command("set")
-@target_argument
-@click.option(
-    "--backend",
-    required=True,
-    type=click.Choice(get_args(StorageBackend)),
-    help="Where to store new messages.",
-)
-@preview_option
-@with_admin
-def set_storage(
-    invocation: Invocation, admin: Admin, target: Target, backend: StorageBackend, preview: bool
-) -> None:
-    """Select the backend of a topic or namespace.
-
-    Stored messages stay where they are. Producers and consumers keep running.
+    To change the backend, run "settings set" with the setting storageBackend.
     """
-    review(admin, [setting_change(target, STORAGE_BACKEND, backend)], preview=preview)
-    admin.set_storage_policy(target, backend)
-    invocation.output.done(f"Set the storage backend of {target} to {backend}", **target_field(target))
-
-
-@storage.command("remove")
-@target_argument
-@preview_option
-@with_admin
-def remove_storage(invocation: Invocation, admin: Admin, target: Target, preview: bool) -> None:
-    """Make a topic or namespace inherit its backend."""
-    review(admin, [setting_change(target, STORAGE_BACKEND, None)], preview=preview)
-    admin.remove_storage_policy(target)
-    invocation.output.done(f"Removed the storage policy of {target}", **target_field(target))
+    invocation.output.document(admin.get_storage_policy(target))

@@ -30,7 +30,7 @@ from scalable.wire.frames.base import encode
 @topic_argument
 @click.option("--once", is_flag=True, help="Print the current layout and exit.")
 @click.option("--active", "active_only", is_flag=True, help="Hide sealed segments.")
-@click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10m.")
+@click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10min.")
 @click.pass_obj
 def watch(
     invocation: Invocation, topic: TopicName, once: bool, active_only: bool, seconds: float | None
@@ -113,7 +113,7 @@ def as_json(topology: Topology) -> dict[str, Any]:
 @click.command("watch")
 @click.argument("namespace", type=NAMESPACE)
 @filter_option
-@click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10m.")
+@click.option("--for", "seconds", type=DURATION, help="Exit after this long, such as 10min.")
 @click.pass_obj
 def watch_namespace(
     invocation: Invocation, namespace: str, properties: tuple[tuple[str, str], ...], seconds: float | None

@@ -16,7 +16,6 @@ from scalable.client.admin.http import (
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.domain.quotas import QuotaAction
-from scalable.domain.storage import StorageBackend
 from scalable.wire import rest
 
 
@@ -146,18 +145,6 @@ class SettingsAdmin(RestClient):
     def get_storage_policy(self, scope: SettingScope | str) -> rest.StoragePolicy:
         """Return the storage backend of a topic or namespace, and its retained bytes in each backend."""
         return self._result(rest.StoragePolicy, "GET", scope_path(scope, "storagePolicy"))
-
-    def set_storage_policy(self, scope: SettingScope | str, backend: StorageBackend) -> None:
-        """Store new messages in `postgres` or `pulsar`. Stored messages stay where they are.
-
-        Raises:
-            PulsarNotConfigured: The server has no Pulsar cluster.
-        """
-        self._call("POST", scope_path(scope, "storagePolicy"), json={"backend": backend})
-
-    def remove_storage_policy(self, scope: SettingScope | str) -> None:
-        """Make a topic or namespace inherit its storage backend."""
-        self._call("DELETE", scope_path(scope, "storagePolicy"))
 
     # Autoscale policies
 

@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules, size_violations
+from scalable.domain.configuration.units import DURATION, PERCENT, SIZE
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
@@ -512,24 +513,11 @@ def _option_violations(policy: AutoScalePolicy) -> Iterator[str]:
 
 # Defaults from broker settings (PIP-483, Configuration)
 #
-# A value is a plain number or has a unit: `60s` or `5m` for durations, `50MB` (decimal) for sizes, or `25%`.
-# Schedules are a JSON list.
+# A value is a plain number or has a unit, as in `60s`, `50MB` or `25%`. Schedules are a JSON list.
 
 SETTING_PREFIX = "scalableTopic"
 CHANGE_THRESHOLD_SETTING = f"{SETTING_PREFIX}LoadReportRateChangeThreshold"
-UNITS: Mapping[str, float] = {
-    "ms": 0.001,
-    "s": 1,
-    "m": 60,
-    "h": 3_600,
-    "d": 86_400,
-    "b": 1,
-    "kb": 1e3,
-    "mb": 1e6,
-    "gb": 1e9,
-    "%": 0.01,
-}
-_QUANTITY = re.compile(r"(?P<number>[+-]?[0-9][0-9_]*(?:\.[0-9]+)?)\s*(?P<unit>[a-z%]*)", re.IGNORECASE)
+_NUMBER = re.compile(r"[+-]?[0-9]+(\.[0-9]+)?")
 
 
 def setting_name(field: str) -> str:
@@ -545,7 +533,9 @@ SETTINGS: dict[str, str] = {setting_name(field): field for field in ATTRIBUTES}
 def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
     """Return the configured policy defaults, or raise MalformedPolicy or PolicyInvalid."""
     configured = {
-        field: _parse_value(environment[name]) for name, field in SETTINGS.items() if environment.get(name)
+        field: _parse_value(field, environment[name])
+        for name, field in SETTINGS.items()
+        if environment.get(name)
     }
 
     defaults = parse_override({field: _normalize_number(value) for field, value in configured.items()})
@@ -556,7 +546,7 @@ def policy_defaults(environment: Mapping[str, str]) -> dict[str, Any]:
 def change_threshold(environment: Mapping[str, str]) -> float:
     """Return the relative rate change above which a load report is stored, or raise MalformedPolicy."""
     text = environment.get(CHANGE_THRESHOLD_SETTING)
-    value = _parse_value(text) if text else DEFAULT_CHANGE_THRESHOLD
+    value = _parse_value(CHANGE_THRESHOLD_SETTING, text) if text else DEFAULT_CHANGE_THRESHOLD
     if isinstance(value, bool) or not isinstance(value, int | float) or value < 0:
         raise MalformedPolicy(
             field=CHANGE_THRESHOLD_SETTING,
@@ -566,7 +556,7 @@ def change_threshold(environment: Mapping[str, str]) -> float:
     return float(value)
 
 
-def _parse_value(text: str) -> Any:
+def _parse_value(field: str, text: str) -> Any:
     """Parse a JSON list, a boolean or a number with an optional unit. Return any other text as it is."""
     if text.startswith("["):
         with suppress(ValueError):
@@ -574,15 +564,21 @@ def _parse_value(text: str) -> Any:
     if text.lower() in {"true", "false"}:
         return text.lower() == "true"
 
-    match = _QUANTITY.fullmatch(text.strip())
-    if match is None:
+    try:
+        return _parse_quantity(field, text.strip().replace("_", ""))
+    except ValueError:
         return text
 
-    number = float(match["number"].replace("_", ""))
-    unit = match["unit"].lower()
-    if not unit:
-        return number
-    return number * UNITS[unit] if unit in UNITS else text
+
+def _parse_quantity(field: str, text: str) -> float:
+    if _NUMBER.fullmatch(text):
+        return float(text)
+    if field in DURATION_FIELDS:
+        # PIP-483 writes the defaults of these settings with `m` for minutes.
+        return DURATION.parse(f"{text}in" if text.endswith("m") else text)
+    if "Bytes" in field:
+        return SIZE.parse(text)
+    return PERCENT.parse(text) / 100
 
 
 def _normalize_number(value: Any) -> Any:

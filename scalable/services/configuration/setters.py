@@ -1,4 +1,4 @@
-"""Make one change with the service that the setting's own endpoint calls."""
+"""Make one change with the service that owns the setting."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import astuple
@@ -103,8 +103,8 @@ _SETTERS: Mapping[str, Callable[[Change, Subject], None]] = {
         scope=change.scope, strategy=Strategy(change.new or Strategy.UNDEFINED)
     ),
     "storage_backend": lambda change, _: storage.set_policy(scope=change.scope, backend=change.new),
-    "thresholds": lambda change, _: thresholds.set_thresholds(
-        scope=change.scope, changes={change.setting.key: change.new}
+    "thresholds": lambda change, _: thresholds.set_threshold(
+        scope=change.scope, key=change.setting.key, value=change.new
     ),
 }
 """The columns that have a service of their own."""

@@ -39,7 +39,7 @@ def test_inspect_split_and_consume(transactional_db: None, command: Command) -> 
 
     initialize = AsyncStreamConsumer.__init__
     with patch.object(AsyncStreamConsumer, "__init__", autospec=True, side_effect=initialize) as spy:
-        assert "order-0" in run("consume busy -s s -n 1 --max-poll-interval 7m").out
+        assert "order-0" in run("consume busy -s s -n 1 --max-poll-interval 7min").out
     assert spy.call_args.kwargs["max_poll_interval_seconds"] == 420
     assert "between 0.1s and 7d" in command("consume", "busy", "-s", "s", "--max-poll-interval", "8d").err
 
@@ -49,7 +49,7 @@ def test_inspect_split_and_consume(transactional_db: None, command: Command) -> 
 
     record_history("busy", [5_000], busy_parts=8)
     assert "50%" in run("segments load-map busy").out
-    assert run("-o json segments load-map busy --window 10m").body["rows"]
+    assert run("-o json segments load-map busy --window 10min").body["rows"]
 
     # All load is in the first quarter of the hash range, so the boundary is at one eighth.
     operation = run("-o json segments split busy -s 0 --by-load 2 --no-wait").body

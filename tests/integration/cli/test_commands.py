@@ -359,7 +359,7 @@ def test_each_consumer_type_reads_messages_once(command: Command, topic: str, ki
     command("produce", topic, "-m", "c", "-k", "k")
     again = command("consume", topic, "-s", "group", "--type", kind, "-n", "1")
     assert [line.split("\t")[2] for line in again.out.splitlines()] == ["c"]
-    idle = command("consume", topic, "-s", "group", "--type", kind, "--idle", "0.05")
+    idle = command("consume", topic, "-s", "group", "--type", kind, "--idle", "0.05s")
     assert (idle.status, idle.out) == (0, "")
 
 

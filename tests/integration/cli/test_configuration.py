@@ -9,13 +9,10 @@ from scalable.client import Admin
 from tests.support.cli import Command
 
 PREVIEWS = {
-    "retention set orders --time 6m": "Retention: 0 seconds (default) -> 6 minutes",
-    "quotas set public/default --total-storage 1G": "Namespace storage: no limit (default) -> 1 GiB",
+    "retention set orders --time 6min": "Retention: 0 seconds (default) -> 6 minutes",
+    "quotas set public/default --total-storage 1GiB": "Namespace storage: no limit (default) -> 1 GiB",
     "quotas remove orders --only backlogBytes": "Backlog: 5 MB -> no limit (default)",
-    "session-grace set orders --time 1.5": "-> 1.5 seconds",
-    "storage set orders --backend postgres": "-> PostgreSQL",
-    "thresholds set orders --lag off": "-> off",
-    "thresholds remove orders": "Nothing changes.",
+    "session-grace set orders --time 1.5s": "-> 1.5 seconds",
     "schemas strategy orders --set forward": "-> Forward",
     "namespaces deduplication public/default on": "off (default) -> on",
     "autoscale set-policy orders maxSegments=8": "none -> maxSegments: 8",
@@ -50,11 +47,11 @@ def test_only_a_terminal_is_asked_before_harm(command: Command, monkeypatch: pyt
     with Admin() as admin:
         admin.create_subscription("orders", "billing")
         admin.publish_messages("orders", [{"value": "invoice"}])
-    harmful = ("quotas", "set", "orders", "--backlog", "1")
+    harmful = ("quotas", "set", "orders", "--backlog", "1B")
 
     with monkeypatch.context() as terminal:
         terminal.setattr(changes, "is_interactive", lambda: True)
-        assert command("quotas", "set", "orders", "--backlog", "1G").status == 0
+        assert command("quotas", "set", "orders", "--backlog", "1GiB").status == 0
         declined = command(*harmful)
     assert declined.status == 130
     assert "! rejects producers" in declined.err

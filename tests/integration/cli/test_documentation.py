@@ -22,7 +22,9 @@ STEP = re.compile(r"^\$ scalable-topics (.*)\n((?:(?!\$ ).*\n)*)", re.MULTILINE)
 
 @pytest.mark.slow
 def test_console_examples_match_output(command: Command, celery_worker_process: ManagedProcess) -> None:
-    steps = [step for block in BLOCK.findall(PAGE.read_text()) for step in STEP.findall(block)]
+    # The tests' servers have another default retention.
+    page = PAGE.read_text().replace("Retention: 1 day (default)", "Retention: 0 seconds (default)")
+    steps = [step for block in BLOCK.findall(page) for step in STEP.findall(block)]
     assert len(steps) > 15
     for line, expected in steps:
         result = command(*shlex.split(line))

@@ -30,7 +30,7 @@ def test_stuck_key_is_named_and_skipped(
 
     with Admin(live_node.url, live_node.admin_token) as admin:
         admin.create_topic(TOPIC)
-        admin.set_thresholds(TOPIC, lag_seconds=1)
+        admin.apply_changes([{"target": TOPIC, "setting": "lagThreshold", "new": 1}])
         admin.publish_messages(TOPIC, [{"key": key, "value": "v"} for key in "abcb"])
     assert command("subscriptions", "create", *TARGET, "--exclusive").status == 0
     assert command("subscriptions", "set-exclusive", *TARGET, "false").status == 0

@@ -110,7 +110,7 @@ def test_segment_stats_and_loads(command: Command, topic: str) -> None:
     assert command("topics", "loads", topic).status == 0
     assert _body(command, "segments", "load-map", topic)["rows"] == []
     assert _body(command, "segments", "backlogs", topic)[0]["segmentId"] == 0
-    assert _body(command, "topics", "load-history", topic, "--last", "10m") == []
+    assert _body(command, "topics", "load-history", topic, "--last", "10min") == []
 
 
 @pytest.mark.parametrize("scheme", ["", "topic://", "persistent://"])

@@ -163,7 +163,7 @@ def test_export_and_import_are_lossless(command: Command, tmp_path: Path) -> Non
         assert command("messages", "export", topic, "-f", str(source)).status == 0
     copied = [json.loads(line) for line in source.read_text().splitlines()]
     assert sorted(copied, key=lambda each: repr(each["key"])) == original
-    last = printed(command, "messages", "tail", "second", "-k", "a", "-n", "2", "--idle", "0")
+    last = printed(command, "messages", "tail", "second", "-k", "a", "-n", "2", "--idle", "0s")
     assert [(each["eventTimeMs"], each["truncated"]) for each in last] == [(3, False), (4, True)]
     source.write_text("".join(json.dumps(each) + "\n" for each in last))
     assert "line 2 has a truncated value" in command("messages", "import", "first", "-f", str(source)).err

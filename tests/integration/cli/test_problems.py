@@ -14,7 +14,7 @@ TOPIC = "public/default/orders"
 def test_silence_a_problem_and_look_back_at_it(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = Runs(monkeypatch)
     command("topics", "create", TOPIC)
-    command("thresholds", "set", TOPIC, "--lag", "5s")
+    command("settings", "set", TOPIC, "lagThreshold", "5s")
     runs.find(finding(TOPIC))
 
     options = ("--kind", "lag", "--subscription", "billing", "--for", "1d", "--note", "Retired")

@@ -12,7 +12,7 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
     collect_stats()
     for target in ([TOPIC], ["public/default"], []):
         assert command("-o", "json", "stats", "summary", *target).body["activeSegments"] == 3
-        assert command("stats", "history", "--window", "5m", *target).out.split()[-1] == "3"
+        assert command("stats", "history", "--window", "5min", *target).out.split()[-1] == "3"
     assert "billing" in command("stats", "subscriptions", "--sort", "lag").out
     assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
     assert command("-o", "json", "stats", "subscriptions", "--name", "bill").body == []
@@ -29,7 +29,7 @@ def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, c
     command("quotas", "set", TOPIC, "--message-ttl", "1h")
 
     assert "messages_expire" in command("subscriptions", "pause", *billing, "--preview").out
-    assert "TTL" not in command("subscriptions", "pause", *billing, "--for", "30m").err
+    assert "TTL" not in command("subscriptions", "pause", *billing, "--for", "30min").err
     assert "TTL deletes unread messages" in command("subscriptions", "pause", *billing).err
     assert "without an end" in command("stats", "subscriptions").err
 
@@ -39,11 +39,12 @@ def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, c
 
 def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
-    command("thresholds", "set", "public/default", "--lag", "5m", "--dead-letters", "10")
-    command("thresholds", "set", TOPIC, "--lag", "off", "--quota-percent", "80")
-    command("thresholds", "remove", TOPIC, "--only", "quotaPercent")
+    command("settings", "set", "public/default", "lagThreshold", "5min")
+    command("settings", "set", "public/default", "deadLetterThreshold", "10")
+    command("settings", "set", TOPIC, "lagThreshold", "off")
+    command("settings", "set", TOPIC, "quotaThreshold", "80%")
+    command("settings", "remove", TOPIC, "quotaThreshold")
+
     found = command("-o", "json", "thresholds", "get", TOPIC).body
     assert (found["thresholds"], found["effective"]["deadLetters"]) == ({"lagSeconds": -1}, 10)
     assert found["inherited"] == {"lagSeconds": 300, "deadLetters": 10}
-    command("thresholds", "remove", "public/default")
-    assert command("-o", "json", "thresholds", "get", "public/default").body["thresholds"] == {}

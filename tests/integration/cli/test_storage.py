@@ -1,4 +1,4 @@
-"""The `storage` commands."""
+"""The `storage` command."""
 
 from tests.support.cli import Command
 
@@ -7,10 +7,10 @@ def test_most_specific_policy_applies(command: Command) -> None:
     topic = "public/default/stored"
     command("topics", "create", topic)
     for arguments, source in (
-        (["set", "public/default", "--backend", "postgres"], "namespace"),
-        (["set", topic, "--backend", "postgres"], "topic"),
-        (["remove", "public/default"], "topic"),
-        (["remove", topic], "server"),
+        (["set", "public/default", "storageBackend", "postgres"], "namespace"),
+        (["set", topic, "storageBackend", "postgres"], "topic"),
+        (["remove", "public/default", "storageBackend"], "topic"),
+        (["remove", topic, "storageBackend"], "server"),
     ):
-        assert command("storage", *arguments).status == 0
+        assert command("settings", *arguments).status == 0
         assert command("-o", "json", "storage", "get", topic).body["source"] == source

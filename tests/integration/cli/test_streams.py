@@ -87,7 +87,7 @@ def test_watch_exits_when_stdout_is_full(live_node: LiveNode, what: str) -> None
     with Admin(live_node.url, live_node.admin_token) as admin:
         admin.create_topic("topic://public/default/full")
         done = subprocess.run(
-            f"{sys.executable} -m scalable.cli -o json {what} --for 5m >/dev/full",
+            f"{sys.executable} -m scalable.cli -o json {what} --for 5min >/dev/full",
             shell=True,
             env=_as_superuser(live_node),
             cwd=ROOT,

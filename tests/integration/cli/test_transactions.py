@@ -7,7 +7,7 @@ from tests.support.cli import Command
 
 def test_begin_inspect_and_end(command: Command) -> None:
     run = partial(command, "-o", "json", "transactions")
-    first, second = (run("begin", "--timeout", "10m").body["transactionId"] for _ in range(2))
+    first, second = (run("begin", "--timeout", "10min").body["transactionId"] for _ in range(2))
     assert [row["transactionId"] for row in run("list").body] == [first, second]
     assert run("commit", first).body["state"] == "COMMITTED"
     assert run("abort", second).body == run("get", second).body

@@ -32,7 +32,7 @@ def test_manage_a_webhook_that_reports_a_problem(command: Command, tmp_path: Pat
 
         command("topics", "create", TOPIC)
         command("produce", TOPIC, "--key", "secret-key", "--message", "one")
-        for count, limit in enumerate(("1", "unlimited"), start=2):
+        for count, limit in enumerate(("1B", "unlimited"), start=2):
             assert command("quotas", "set", TOPIC, "--storage", limit).status == 0
             TopicStats.objects.update(due_at_ms=0)
             collect_stats()

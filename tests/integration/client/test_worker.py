@@ -362,7 +362,7 @@ def test_command_finishes_the_running_handler_on_sigterm(
     publish(live_node, topic, *[("k", f'{{"job": {number}}}') for number in range(3)])
     (tmp_path / "jobs.py").write_text(HANDLER)
     arguments = (
-        f"worker {topic} jobs:handle -s tasks --serializer json --time-limit 10m --shutdown-timeout 10m"
+        f"worker {topic} jobs:handle -s tasks --serializer json --time-limit 10min --shutdown-timeout 10min"
     )
     settings = {"SCALABLE_URL": live_node.url, "SCALABLE_TOKEN": live_node.admin_token}
     with subprocess.Popen(

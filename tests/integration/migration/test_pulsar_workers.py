@@ -14,7 +14,6 @@ from launch.processes.process import ManagedProcess
 from scalable.cli.root import run
 from scalable.client import Admin, Producer, StreamConsumer
 from scalable.domain.migration import Position, parse_source
-from scalable.domain.names import NamespaceName
 from scalable.metadata import migration
 from scalable.pulsar.source import Partition
 from scalable.services.topics.namespaces import create_namespace
@@ -80,7 +79,7 @@ def test_migration_killed_twice_delivers_each_message_once_in_key_order(
     source.request("PUT", "/subscription/billing", {"ledgerId": -1, "entryId": -1})
     source.send(range(MESSAGES - 1_000), batch_size=300)
     with Admin(url, token) as admin:
-        admin.set_storage_policy(NamespaceName.parse("public/default"), "pulsar")
+        admin.apply_changes([{"target": "public/default", "setting": "storageBackend", "new": "pulsar"}])
     assert command("start", "orders", "--source", source.name, "--dry-run")["partitions"] == 4
     command("start", "orders", "--source", source.name, "--segments", "3", "--no-wait")
     processes.beat()

@@ -31,6 +31,7 @@ from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.replication import KEYS, PEER_ROLE, TOPIC, Link, Message, Site, by_key
+from tests.support.rest.changes import CHANGES, change
 from tests.support.rest.client import NAMESPACE, ROOT, Rest, complete_operation, drive
 from tests.support.scaling import evaluate_at_rate
 from tests.support.services.aged_topics import set_retention
@@ -190,10 +191,10 @@ def test_stuck_message_is_tolerated_or_skipped(operator: Operator) -> None:
     start_consumer(operator).acknowledge(0, 3, ranges=[(4, 2 * KEYS)])
     operator.diagnose("lag")
     operator.expect("lag", "stuck_message", "raise the lag threshold")
-    operator.call("POST", f"{ORDERS}/thresholds", {"lagSeconds": 7_200})
+    operator.call("POST", CHANGES, {"changes": [change("orders", "lagThreshold", "2 hours")]})
     assert operator.diagnose("lag") == []
 
-    operator.call("DELETE", f"{ORDERS}/thresholds")
+    operator.call("POST", CHANGES, {"changes": [change("orders", "lagThreshold", None)]})
     operator.diagnose("lag")
     operator.expect("lag", "stuck_message", "skip the message")
     operator.call("POST", f"{SUBSCRIPTION}/skip?segmentId=0&offset=3")

@@ -582,7 +582,7 @@ def test_command_fails_unless_all_confirmed_messages_arrive(
     assert run().status == 1
     east.produce(1)
     link.drain()
-    assert (run().status, run("--wait", "0").status) == (0, 1)
+    assert (run().status, run("--wait", "0s").status) == (0, 1)
     assert all(omission in run().err for omission in NOT_CHECKED)
 
     let_time_pass(west, 60)

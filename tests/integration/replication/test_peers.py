@@ -125,7 +125,7 @@ def test_commands(
     east.create_topic()
     for line, expected in [
         (f"peers set west {west.url} --peer-token-file {tmp_path}/token", "Saved"),
-        ("replication enable public/default west --backlog-quota 500", "Enabled"),
+        ("replication enable public/default west --backlog-quota 500B", "Enabled"),
         ("replication rules", "500"),
         ("replication pause public/default/orders west", "Paused"),
         ("replication status public/default", "paused"),

@@ -233,7 +233,7 @@ async def test_configure_and_force_delete_topic(console: Console) -> None:
     await submit(page)
     await expect(page.locator("[data-key=storageBackend]")).to_contain_text("PostgreSQLSet here")
     await click(page, "Edit Storage backend")
-    console.call("DELETE", f"{ORDERS}/storagePolicy")
+    console.change_setting("public/default/orders", "storageBackend", None)
     await submit(page)
     await expect(page.locator("[data-key=storageBackend]")).to_contain_text("PostgreSQLDefault")
     await click(page, "Edit properties")

@@ -50,7 +50,8 @@ def report_load(console: Console, topic: str, rate: float) -> None:
 
 
 async def provoke_problems(console: Console) -> None:
-    console.call("POST", "namespaces/public/default/thresholds", {"lagSeconds": -1, "blockedSeconds": 1})
+    console.change_setting("public/default", "blockedThreshold", 1)
+    console.change_setting("public/default", "lagThreshold", "off")
     for name in (*(each[0] for each in TOPICS.values()), "jobs"):
         console.call("PUT", f"{ROOT}/{name}")
     for path in ("orders/subscriptions/billing", "payments/subscriptions/audit"):

@@ -98,7 +98,7 @@ async def application(console: Console) -> AsyncIterator[Application]:
             await asyncio.sleep(1)
 
     console.call("PUT", ORDERS)
-    console.call("POST", f"{ORDERS}/thresholds", {"lagSeconds": 2})
+    console.change_setting("public/default/orders", "lagThreshold", 2)
     finished = asyncio.Event()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(asyncio.gather, asyncio.create_task(repeat()))

@@ -35,7 +35,7 @@ async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: P
 
     def lose_a_batch() -> None:
         console.call("PUT", f"{TOPIC}?numInitialSegments=1")
-        console.call("POST", f"{TOPIC}/storagePolicy", {"backend": "pulsar"})
+        console.change_setting("public/default/orders", "storageBackend", "pulsar")
         wait_until(is_uploaded)
 
         stored = catalog.list_segment_topics(console.call("GET", TOPIC)["incarnation"], 0, limit=1)[0]

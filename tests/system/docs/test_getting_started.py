@@ -38,7 +38,9 @@ def test_shell_examples_split_schedule_and_watch(live_node: LiveNode, tmp_path: 
     (tmp_path / ".venv").symlink_to(sys.prefix)
     (tmp_path / ".data").mkdir()
     (tmp_path / ".data" / "admin-token").write_text(live_node.admin_token)
-    script = join_blocks("bash").replace("http://127.0.0.1:8080", live_node.url).replace("--for 1m", "--once")
+    script = (
+        join_blocks("bash").replace("http://127.0.0.1:8080", live_node.url).replace("--for 1min", "--once")
+    )
 
     environment = {**os.environ, "SCALABLE_URL": live_node.url}
     output = subprocess.check_output(

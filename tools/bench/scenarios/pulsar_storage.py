@@ -19,6 +19,7 @@ from django.db import connection
 
 from launch.embedded.pulsar import embedded_pulsar
 from scalable.client import Admin, BatchLimits, Producer, StreamConsumer
+from scalable.domain.names import TopicName
 from scalable.metadata import attached
 from scalable.services.attached.clusters import attach_cluster
 from scalable.services.attached.poller import poll_cluster
@@ -94,7 +95,8 @@ class Backend:
         self._meter = CostMeter(node=node.process.pid)
         self._url, self._topic, self._token = target = stack.enter_context(temporary_topic(node))
         self._admin = stack.enter_context(Admin(self._url, self._token))
-        self._admin.set_storage_policy(self._topic, backend)
+        path = TopicName.resolve(self._topic).path
+        self._admin.apply_changes([{"target": path, "setting": "storageBackend", "new": backend}])
         limits = BatchLimits(max_records=self._batch_messages, max_bytes=2 * BATCH_BYTES)
         self._producer = stack.enter_context(Producer(*target, limits=limits))
         if backend == "pulsar":

@@ -1,16 +1,12 @@
 """The problems of the cluster and its topics, and the thresholds at which they start."""
 
 from dataclasses import asdict
-from typing import Annotated, cast
+from typing import cast
 
-from msgspec import UNSET, Meta, UnsetType, structs
-
-from scalable.api.core.parsing import Body
 from scalable.api.rest.common import TOPIC, TopicSelectorQuery
-from scalable.api.rest.router import Options, Router
+from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.configuration.settings import MAX_THRESHOLD
-from scalable.domain.diagnosis.problems import KINDS, OFF, Problem, ProblemKind
+from scalable.domain.diagnosis.problems import KINDS, Problem, ProblemKind
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.services import losses
@@ -22,10 +18,6 @@ from scalable.wire import rest
 api = Router("Problems")
 
 PROBLEMS = "admin/v2/scalable-problems"
-THRESHOLDS = f"{TOPIC}/thresholds"
-_CHANGE: Options = {"errors": [TopicNotFound], "audit": "topic.thresholds", "namespace_too": True}
-
-Threshold = Annotated[int, Meta(ge=OFF, le=MAX_THRESHOLD)]
 
 
 class ProblemsQuery(TopicSelectorQuery):
@@ -76,7 +68,7 @@ def acknowledge_loss(topic: TopicName) -> None:
     losses.acknowledge(name=topic)
 
 
-@api.get(THRESHOLDS, Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
+@api.get(f"{TOPIC}/thresholds", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)
 def get_thresholds(scope: SettingScope) -> rest.ThresholdSettings:
     """Get the problem thresholds of a topic."""
     overrides, inherited, effective = thresholds.get_thresholds(scope=scope)
@@ -85,27 +77,3 @@ def get_thresholds(scope: SettingScope) -> rest.ThresholdSettings:
         "inherited": cast("rest.Thresholds", to_json(inherited)),
         "effective": cast("rest.Thresholds", to_json(asdict(effective))),
     }
-
-
-class ThresholdsBody(Body):
-    """The values at which problems start. An omitted field is unchanged, null inherits, and -1 means off."""
-
-    lag_seconds: Threshold | UnsetType | None = UNSET
-    blocked_seconds: Threshold | UnsetType | None = UNSET
-    overload_seconds: Threshold | UnsetType | None = UNSET
-    dead_letters: Threshold | UnsetType | None = UNSET
-    quota_percent: Annotated[int, Meta(ge=OFF, le=100)] | UnsetType | None = UNSET
-    replication_lag_seconds: Threshold | UnsetType | None = UNSET
-
-
-@api.post(THRESHOLDS, Permission.ADMIN, **_CHANGE)
-def set_thresholds(scope: SettingScope, body: ThresholdsBody) -> None:
-    """Set problem thresholds of a topic."""
-    changes = {name: value for name, value in structs.asdict(body).items() if value is not UNSET}
-    thresholds.set_thresholds(scope=scope, changes=changes)
-
-
-@api.delete(THRESHOLDS, Permission.ADMIN, **_CHANGE)
-def remove_thresholds(scope: SettingScope) -> None:
-    """Remove all problem thresholds of a topic."""
-    thresholds.set_thresholds(scope=scope, changes=None)

@@ -2,27 +2,22 @@
 
 from __future__ import annotations
 
-from math import ceil
 from typing import Any
 
 import click
 
-from scalable.cli.changes import column_changes, column_removals, review
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
-    DURATION,
     TARGET,
     Target,
     limit_option,
-    preview_option,
     target_argument,
-    target_field,
 )
 from scalable.client import Admin
 from scalable.domain.autoscale.decision import GuardCode
-from scalable.domain.diagnosis.problems import KINDS, OFF, ProblemKind
+from scalable.domain.diagnosis.problems import KINDS, ProblemKind
 from scalable.domain.errors import ScalableError
 from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
@@ -118,69 +113,17 @@ def _name_hot_key(admin: Admin, topic: str, segment_id: int) -> str:
     return " Most messages have no key." if key is None else f" The key is {abbreviate_key(key)!r}."
 
 
-class ThresholdType(click.ParamType[int]):
-    """A duration or a whole number, or "off"."""
-
-    def __init__(self, base: click.ParamType[Any]) -> None:
-        self.name = base.name
-        self._base = base
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        return OFF if value == "off" else ceil(self._base.convert(value, param, ctx))
-
-
-AGE = ThresholdType(DURATION)
-NUMBER = ThresholdType(click.INT)
-
-
 @click.group()
 def thresholds() -> None:
-    """Manage when problems start."""
+    """Show when problems start."""
 
 
 @thresholds.command("get")
 @target_argument
 @with_admin
 def get_thresholds(invocation: Invocation, admin: Admin, target: Target) -> None:
-    """Show the thresholds of a topic or namespace."""
-    invocation.output.document(admin.get_thresholds(target))
+    """Show the thresholds of a topic or namespace.
 
-
-@thresholds.command("set")
-@target_argument
-@click.option("--lag", "lag_seconds", type=AGE, help="The age of the oldest unacknowledged message.")
-@click.option("--blocked", "blocked_seconds", type=AGE, help="How long a transaction blocks consumers.")
-@click.option("--overload", "overload_seconds", type=AGE, help="How long a segment cannot be split.")
-@click.option("--dead-letters", type=NUMBER, help="The number of unhandled dead letters.")
-@click.option("--quota-percent", type=NUMBER, help="The used share of a storage or backlog quota.")
-@click.option("--replication-lag", "replication_lag_seconds", type=AGE, help="How far a peer is behind.")
-@preview_option
-@with_admin
-def set_thresholds(
-    invocation: Invocation, admin: Admin, /, target: Target, preview: bool, **values: int | None
-) -> None:
-    """Change thresholds of a topic or namespace.
-
-    Omitted thresholds are unchanged, and the value "off" disables one.
+    To change one, run "settings set" with a setting such as lagThreshold.
     """
-    if all(value is None for value in values.values()):
-        raise click.UsageError("Pass at least one threshold, such as --lag 5m.")
-    review(admin, column_changes(target, "thresholds", values), preview=preview)
-    admin.set_thresholds(target, **values)
-    invocation.output.done(f"Set the thresholds of {target}", **target_field(target))
-
-
-@thresholds.command("remove")
-@target_argument
-@click.option("--only", multiple=True, help="Remove only this threshold, such as lagSeconds. Repeatable.")
-@preview_option
-@with_admin
-def remove_thresholds(
-    invocation: Invocation, admin: Admin, target: Target, only: tuple[str, ...], preview: bool
-) -> None:
-    """Make a topic or namespace inherit its thresholds."""
-    review(admin, column_removals(target, "thresholds", only), preview=preview)
-    admin.remove_thresholds(target, only=only or None)
-    invocation.output.done(
-        f"Removed {', '.join(only) or 'the thresholds'} of {target}", **target_field(target)
-    )
+    invocation.output.document(admin.get_thresholds(target))

@@ -35,7 +35,6 @@ STEPS: list[tuple[str, str, object, str, str]] = [
     ("DELETE", f"{TOPIC}/autoScalePolicy", None, "topic.policy", NAME),
     ("POST", f"{TOPIC}/retentionPolicy", {"retentionSeconds": 60}, "topic.retention", NAME),
     ("POST", f"{TOPIC}/quota", {"messageTtlSeconds": 5}, "topic.quota", NAME),
-    ("POST", f"{TOPIC}/storagePolicy", {"backend": "postgres"}, "topic.storage", NAME),
     ("PUT", f"{TOPIC}/schemaCompatibilityStrategy", "FULL", "topic.schema_strategy", NAME),
     ("POST", f"{TOPIC}/sessionGrace", {"sessionGraceSeconds": 5}, "topic.session_grace", NAME),
     ("PUT", f"{TOPIC}/subscriptions/s?type=QUEUE", None, "subscription.create", f"{NAME}/subscriptions/s"),

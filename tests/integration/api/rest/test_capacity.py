@@ -15,6 +15,7 @@ from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from tests.support.capacity import list_days, running_out, store_capacity
 from tests.support.reports import create_topic
+from tests.support.rest.changes import apply
 from tests.support.rest.client import ROOT, Rest
 from tools.usage_history import build_topic_usage
 
@@ -222,7 +223,7 @@ def test_resource_that_runs_out_in_under_two_weeks_is_a_problem(rest: Rest) -> N
 
     # The remedy ends the problem before the next report.
     call(rest, "POST", f"{SHOP}/quota", {"totalStorageBytes": 2_000_000})
-    call(rest, "POST", f"{ROOT}/{ORDERS}/thresholds", {"quotaPercent": -1})
+    apply({"target": ORDERS, "setting": "quotaThreshold", "new": "off"})
     assert diagnose(rest) == ["disk", "tenant_storage"]
 
     CapacityReport.objects.update(day=list_days(1, age_days=3)[0])

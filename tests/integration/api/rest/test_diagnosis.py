@@ -38,6 +38,7 @@ from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
+from tests.support.rest.changes import CHANGES, apply, change
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate
 from tests.support.services.aged_topics import set_retention, subscribe
@@ -188,15 +189,16 @@ def test_lag_follows_the_inherited_threshold(rest: Rest, announced: Announced) -
     assert (later["id"], later["startedAtMs"]) == (problem["id"], problem["startedAtMs"])
     assert later["summary"] != problem["summary"]
 
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": 86_400})
+    apply(change("", "lagThreshold", 86_400))
     assert (diagnose(rest), subscription_row(rest)) == ([], ("healthy", False))
     assert announced() == [("started", problem["id"]), ("ended", problem["id"])]
     for seconds, expected in ((60, ["no_consumers"]), (-1, []), (None, [])):
-        call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": seconds})
+        apply(change("orders", "lagThreshold", seconds))
         assert causes(rest) == expected
     assert rest.json(f"{ORDERS}/thresholds")["effective"]["lagSeconds"] == 86_400
-    assert rest.error("POST", f"{ORDERS}/thresholds", {"lagSeconds": 0}) == (400, "invalid_parameter")
-    call(rest, "DELETE", f"{SETTINGS}/thresholds")
+    zero = {"changes": [change("orders", "lagThreshold", 0)]}
+    assert rest.error("POST", CHANGES, zero) == (400, "invalid_parameter")
+    apply(change("", "lagThreshold", None))
     assert causes(rest) == ["no_consumers"]
 
 
@@ -239,7 +241,7 @@ def test_queue_at_a_limit_names_it(
 
 def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announced: Announced) -> None:
     fill(rest, ORDERS, 5, subscription="billing")
-    call(rest, "POST", f"{ORDERS}/thresholds", {"lagSeconds": 600})
+    apply(change("orders", "lagThreshold", 600))
     assert diagnose(rest) == []
     TopicStats.objects.update(due_at_ms=F("due_at_ms") + 1_800_000)
     age_messages(3_600)
@@ -257,7 +259,7 @@ def test_idle_backlog_is_watched_until_its_topic_is_deleted(rest: Rest, announce
 def test_transaction_blocks_only_what_waits_behind_it(rest: Rest, is_split: bool) -> None:
     call(rest, "PUT", ORDERS)
     call(rest, "PUT", f"{ORDERS}/subscriptions/billing")
-    call(rest, "POST", f"{ORDERS}/thresholds", {"blockedSeconds": 0, "lagSeconds": -1})
+    apply(change("orders", "blockedThreshold", 0), change("orders", "lagThreshold", -1))
     key = call(rest, "POST", "/admin/v2/transactions", {"timeoutSeconds": 300})["transactionId"]
     call(rest, "POST", f"{ORDERS}/messages?transactionId={key}", {"key": "k", "value": "uncommitted"})
     assert diagnose(rest) == []
@@ -278,7 +280,7 @@ def test_overload_is_a_problem_only_if_it_cannot_be_split(rest: Rest) -> None:
     name = f"{PATH}/orders"
     call(rest, "PUT", ORDERS)
     call(rest, "POST", f"{ORDERS}/autoScalePolicy", {"maxSegments": 1})
-    call(rest, "POST", f"{ORDERS}/thresholds", {"overloadSeconds": 600})
+    apply(change("orders", "overloadThreshold", 600))
     evaluate_at_rate(name, 1_000_000)
     assert diagnose(rest) == []
     ProblemRow.objects.update(found_at_ms=F("found_at_ms") - 600_000)
@@ -297,21 +299,21 @@ def test_dead_letters_count_until_a_subscription_has_handled_them(rest: Rest) ->
     letters = f"{ORDERS}-mail-DLQ"
     call(rest, "PUT", ORDERS)
     call(rest, "PUT", f"{ORDERS}/subscriptions/mail?type=QUEUE")
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    apply(change("", "lagThreshold", -1))
     fill(rest, letters, 3)
     assert [each["details"]["messages"] for each in diagnose(rest)] == [3]
     call(rest, "POST", f"{ORDERS}/subscriptions/mail/redrive")
     assert diagnose(rest) == []
     fill(rest, letters, 2)
     assert [each["details"]["messages"] for each in diagnose(rest)] == [2]
-    call(rest, "POST", f"{letters}/thresholds", {"deadLetters": 3})
+    apply(change(letters.removeprefix(f"{NAMESPACE}/"), "deadLetterThreshold", 3))
     assert diagnose(rest) == []
 
 
 @pytest.mark.parametrize("ending", ["redrive", "acknowledge"])
 def test_skipped_dead_letters_count_until_they_are_handled(rest: Rest, ending: str) -> None:
     letters, query = f"{NAMESPACE}/shared-DLQ", f"?deadLetterTopic={PATH}/shared-DLQ"
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    apply(change("", "lagThreshold", -1))
     for path in (letters, ORDERS, *(f"{ORDERS}/subscriptions/{name}?type=QUEUE" for name in "ab")):
         call(rest, "PUT", path)
 
@@ -367,7 +369,7 @@ def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
 def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
     rest: Rest, scope: str, limit: str, cause: str
 ) -> None:
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1, "quotaPercent": 40})
+    apply(change("", "lagThreshold", -1), change("", "quotaThreshold", 40))
     fill(rest, ORDERS, 10, subscription="billing")
     size_bytes = rest.json(f"{ORDERS}/quota")["usage"]["storageBytes"]
     for factor, expected in ((1, ["critical"]), (2, ["warning"]), (3, [])):
@@ -381,7 +383,7 @@ def test_quota_warns_at_its_threshold_and_is_critical_when_it_rejects(
 
 @pytest.mark.slow
 def test_dropping_unacknowledged_messages_is_a_problem_below_the_limit(rest: Rest) -> None:
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    apply(change("", "lagThreshold", -1))
     for number in range(20):
         fill(rest, ORDERS, 1, subscription="" if number else "billing")
     size_bytes = rest.json(f"{ORDERS}/quota")["usage"]["storageBytes"]
@@ -415,7 +417,7 @@ def test_limit_warns_before_it_refuses_a_split_and_names_what_keeps_segments(res
         found = [each["details"] for each in diagnose(rest) if each["topic"]]
         return [(each["keptBy"], each["subscription"]) for each in found]
 
-    call(rest, "POST", f"{SETTINGS}/thresholds", {"lagSeconds": -1})
+    apply(change("", "lagThreshold", -1))
     fill(rest, ORDERS, 1, subscription="billing")
     topic = topics.read(TopicName.resolve(f"{PATH}/orders"))
     set_retention(topic, 3_600)

@@ -149,8 +149,6 @@ ON_A_TOPIC: list[ErrorCase] = [
     ("POST", "/retentionPolicy", {"retentionSeconds": -2}, 400, "malformed_body"),
     ("POST", "/retentionPolicy", {"retentionSeconds": 1.5}, 400, "malformed_body"),
     ("POST", "/retentionPolicy", {"retentionSeconds": "1h"}, 400, "malformed_body"),
-    ("POST", "/storagePolicy", {"backend": "tape"}, 400, "malformed_body"),
-    ("POST", "/storagePolicy", {"backend": "pulsar"}, 412, "pulsar_not_configured"),
     ("POST", "/quota", {"storageBytes": 0}, 400, "invalid_parameter"),
     ("POST", "/quota", {"messageTtlSeconds": -2}, 400, "malformed_body"),
     ("POST", "/sessionGrace", {"sessionGraceSeconds": -1}, 400, "malformed_body"),

@@ -10,6 +10,7 @@ from scalable.domain.diagnosis.history import RETENTION_MS
 from scalable.models import EndedProblem, Namespace, Tenant
 from scalable.services.diagnosis import history
 from tests.support.problems import PROBLEMS, Runs, finding
+from tests.support.rest.changes import CHANGES, apply
 from tests.support.rest.client import ROOT, Rest, complete_operation
 
 SHOP = "acme/shop"
@@ -180,11 +181,12 @@ def test_changes_have_the_words_of_the_forms(rest: Rest) -> None:
 def test_changes_reveal_no_more_than_a_role_can_read(rest: Rest) -> None:
     create_shop(rest)
     call(rest, "POST", f"{ROOT}/{ORDERS}/autoScalePolicy", {"maxSegments": 7})
-    call(rest, "POST", f"/admin/v2/namespaces/{SHOP}/thresholds", {"lagSeconds": 77})
+    apply({"target": SHOP, "setting": "lagThreshold", "new": 77})
     call(rest, "PUT", f"{ROOT}/{CARTS}/subscriptions/billing")
     call(rest, "POST", f"{ROOT}/{CARTS}/subscriptions/billing/skip-all")
     complete_operation(rest, f"{ROOT}/{ORDERS}/split/0")
-    assert Rest("vera").call("POST", f"{ROOT}/{ORDERS}/thresholds", {"lagSeconds": 1}).status_code == 403
+    denied = {"changes": [{"target": ORDERS, "setting": "lagThreshold", "new": 1}]}
+    assert Rest("vera").call("POST", CHANGES, denied).status_code == 403
 
     split = (ORDERS, "Split #0 into #1 and #2", "admin")
     assert list_changes(rest, f"namespace={SHOP}") == [

@@ -75,7 +75,7 @@ def open_topic(admin: Admin, topic: str) -> None:
 
 def create_topic(admin: Admin, topic: str) -> None:
     admin.create_topic(topic)
-    admin.set_storage_policy(topic, "pulsar")
+    admin.apply_changes([{"target": topic, "setting": "storageBackend", "new": "pulsar"}])
     open_topic(admin, topic)
     admin.create_subscription(topic, "stream", initial_position="latest")
     admin.create_subscription(topic, "queue", kind="QUEUE", initial_position="latest")
@@ -113,7 +113,7 @@ def test_every_append_path_and_a_lost_payload(start_node: StartNode) -> None:
             admin.publish_messages(f"{TOPIC}-queue-DLQ", [{"key": "k", "value": "redriven"}])
             admin.redrive(TOPIC, "queue", all_subscriptions=True)
             assert admin.get_storage_policy(TOPIC)["postgresBytes"] == inline_bytes
-            admin.remove_storage_policy(TOPIC)
+            admin.apply_changes([{"target": TOPIC, "setting": "storageBackend", "new": None}])
             producer.send("k", b"inline")
             assert admin.get_storage_policy(TOPIC)["postgresBytes"] > inline_bytes
 
@@ -163,7 +163,7 @@ def test_classic_client_writes_and_reads_across_a_split(start_node: StartNode) -
         wait_until(is_uploaded)
 
     with Admin(writer.url, writer.admin_token) as admin, classic.connect(writer) as client:
-        admin.set_storage_policy(TOPIC, "pulsar")
+        admin.apply_changes([{"target": TOPIC, "setting": "storageBackend", "new": "pulsar"}])
         send_until_uploaded(batch_messages=1)
         split(topic, 0)
         send_until_uploaded(batch_messages=10)

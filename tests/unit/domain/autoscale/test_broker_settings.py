@@ -58,7 +58,7 @@ def test_settings_rank_between_overrides_and_the_profile() -> None:
     assert effective.policy.merge_cooldown_seconds == RECOMMENDED["mergeCooldownSeconds"]
 
 
-@pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "nan", "true"])
+@pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "2m", "5MB", "nan", "true"])
 def test_malformed_setting_is_rejected(text: str) -> None:
     with pytest.raises(MalformedPolicy, match="maxSegments"):
         policy_defaults({"scalableTopicMaxSegments": text})

@@ -161,7 +161,7 @@ export function openMute({ name }) {
       },
     ],
     request: ({ seconds }) => muteRequest(name, seconds),
-    cli: ({ seconds }) => ["webhooks", "mute", name, seconds],
+    cli: ({ seconds }) => ["webhooks", "mute", name, `${seconds}s`],
     successMessage: `Muted ${name}.`,
   });
 }

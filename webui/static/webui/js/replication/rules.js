@@ -117,7 +117,7 @@ export function openEnable(peerNames, rule) {
         "enable",
         values,
         "--backlog-quota",
-        values.backlogQuotaBytes,
+        SIZE.format(values.backlogQuotaBytes),
         values.bothWays && "--both-ways",
       ),
     successMessage: "Saved the rule.",

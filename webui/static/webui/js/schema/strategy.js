@@ -55,7 +55,10 @@ export function openStrategy({ own }) {
     changes: ({ strategy }) => [
       { target: topic.name, setting: "schemaStrategy", old: toValue(own), new: toValue(strategy) },
     ],
-    cli: ({ strategy }) => ["schemas", "strategy", topic.name, "--set", strategy],
+    cli: ({ strategy }) =>
+      strategy === INHERIT
+        ? ["settings", "remove", topic.name, "schemaStrategy"]
+        : ["settings", "set", topic.name, "schemaStrategy", strategy],
     isUnchanged: ({ strategy }) => strategy === own,
     successMessage: "Saved the strategy.",
   });

@@ -84,7 +84,7 @@ function openPause(subscription) {
     const command = ["subscriptions", "pause", topic, "--subscription", name];
     if (values.end === "resume") return command;
     if (values.end === "time") return [...command, "--until", new Date(values.untilMs).toISOString()];
-    return [...command, "--for", `${values.end}m`];
+    return [...command, "--for", `${values.end}min`];
   }
 
   async function preview(values) {
