@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from scalable.client.names import resolve_topic
-from scalable.domain.configuration import units
+from scalable.domain import units
 from scalable.domain.errors import ScalableError
 from scalable.domain.jobs import FIRST_DAY, parse_day
 from scalable.domain.migration import PERSISTENT_SCHEME

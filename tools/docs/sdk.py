@@ -95,7 +95,7 @@ def _describe_members(owner: type[Any]) -> Iterator[str]:
         yield "\n".join(lines)
 
 
-def _list_members(base: type[Any]) -> Iterator[tuple[str, str]]:
+def _list_members(base: type) -> Iterator[tuple[str, str]]:
     for name, docstring in read_attributes(base).items():
         if docstring:
             yield name, f"`{name}`: {_summarize(docstring)}"

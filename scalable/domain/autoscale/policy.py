@@ -20,10 +20,10 @@ from typing import Any
 import msgspec
 
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules, size_violations
-from scalable.domain.configuration.units import DURATION, PERCENT, SIZE
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
+from scalable.domain.units import DURATION, PERCENT, SIZE
 
 # Policies
 

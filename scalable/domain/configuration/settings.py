@@ -15,7 +15,6 @@ from scalable.domain.access import (
     validate_role,
 )
 from scalable.domain.autoscale.policy import parse_override
-from scalable.domain.configuration.units import COUNT, DURATION, PERCENT, SIZE
 from scalable.domain.configuration.values import Choice, Fields, Names, Quantity, Switch, ValueType, convert
 from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.errors import InvalidParameter, UnknownField
@@ -24,6 +23,7 @@ from scalable.domain.properties import SERVER_PROPERTIES, Properties
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.units import COUNT, DURATION, PERCENT, SIZE
 
 MAX_SECONDS = 100 * 366 * 24 * 3600
 MAX_BYTES = 2**63 - 1

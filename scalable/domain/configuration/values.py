@@ -12,8 +12,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from scalable.domain.configuration.units import Units
 from scalable.domain.quotas import UNLIMITED
+from scalable.domain.units import Units
 
 Kind = Literal["duration", "size", "count", "percent", "choice", "switch", "names", "object"]
 
