@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from launch.processes.process import ROOT
+from launch.subjects import SUBJECTS
 
 COSTLY_MARKERS = ("slow", "spark", "browser", "pulsar")
 DEFAULT = f"essential or (core and not ({' or '.join(COSTLY_MARKERS)}))"
@@ -17,7 +18,7 @@ TIERS = {
     "all": "",
 }
 """The marker expression of each tier."""
-DURATIONS = {"default": "about 5 minutes", "extended": "about an hour", "all": "over an hour"}
+DURATIONS = {"default": "about 5 minutes", "extended": "about 35 minutes", "all": "about two hours"}
 MAX_WORKERS = 8
 
 
@@ -30,13 +31,16 @@ def prepare_run(argv: Sequence[str]) -> list[str]:
     tiers = parser.add_mutually_exclusive_group()
     for name in ("extended", "nightly", "all"):
         tiers.add_argument(f"--{name}", dest="tier", action="store_const", const=name)
+    parser.add_argument("--subject", choices=SUBJECTS)
     options, others = parser.parse_known_args(argv)
     has_paths = any(os.path.relpath(ROOT / argument, ROOT).startswith("tests") for argument in others)
 
     tier = options.tier or ("all" if has_paths else "default")
     arguments = ["-m", TIERS[tier]]
+    if options.subject:
+        arguments.append(f"--subject={options.subject}")
     if not has_paths:
-        if tier in DURATIONS:
+        if tier in DURATIONS and not options.subject:
             print(f"On two cores, a full run of these tests takes {DURATIONS[tier]}.", flush=True)
         # Most tests wait for other processes, so one worker per core would leave the cores idle.
         workers = min((os.cpu_count() or 1) + 1, MAX_WORKERS)

@@ -21,6 +21,7 @@ from pytest_timeout import Settings as TimeoutSettings
 from xdist.remote import Producer
 
 from launch.processes.process import ManagedProcess
+from launch.subjects import SUBJECTS
 from tests.support import migrations, tiers
 from tests.support.chromium import NO_CHROMIUM
 from tests.support.databases import insert_seeded_rows
@@ -48,6 +49,10 @@ hypothesis.settings.register_profile(
     "product", hypothesis.settings.get_profile("random"), derandomize=True, database=None
 )
 hypothesis.settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "product"))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--subject", choices=list(SUBJECTS), help="run only the tests of this subject")
 
 
 def pytest_configure(config: pytest.Config) -> None:

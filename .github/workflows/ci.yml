@@ -12,34 +12,67 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  subjects:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+      - id: list
+        run: |
+          python3 -c 'import json, launch.subjects as s; print("names=" + json.dumps(list(s.SUBJECTS)))' >> "$GITHUB_OUTPUT"
+
+  default:
     if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        part: [default, spark, pulsar, other]
-        python: ["3.13"] # The image's version
-        include:
-          - {part: default, python: "3.11"}
-          - {part: default, python: "3.14"}
+        python: ["3.11", "3.13", "3.14"]
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: .ci/run ${{ matrix.part }}
+      - run: .ci/run default
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: tests-${{ matrix.part }}-${{ matrix.python }}
+          name: tests-default-${{ matrix.python }}
+          path: build/tests/
+
+  extended:
+    if: github.event_name != 'schedule'
+    needs: subjects
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        subject: ${{ fromJSON(needs.subjects.outputs.names) }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13" # The image's version
+      - run: .ci/run extended ${{ matrix.subject }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: tests-extended-${{ matrix.subject }}
           path: build/tests/
 
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    needs: subjects
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        subject: ${{ fromJSON(needs.subjects.outputs.names) }}
     steps:
       - uses: actions/checkout@v4
         with:
@@ -47,11 +80,11 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.13"
-      - run: .ci/run nightly
+      - run: .ci/run nightly ${{ matrix.subject }}
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: tests-nightly
+          name: tests-nightly-${{ matrix.subject }}
           path: build/tests/
 
   image:

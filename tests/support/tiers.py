@@ -1,4 +1,4 @@
-"""Add the markers that decide a test's tier, and let the default tier import only its own modules."""
+"""Select the tests of a tier and a subject. The default tier imports only its own modules."""
 
 import itertools
 import re
@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from launch.subjects import find_subject
 from launch.testing import TIERS
 from tests.support.paths import ROOT
 from tests.support.shared_servers import shared_fixtures
@@ -39,6 +40,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     marker = item.get_closest_marker("core") or item.get_closest_marker("essential")
     if marker and not _can_have_default_tests(item.path):
         raise pytest.UsageError(f"No tier runs {item.nodeid}. Write pytest.mark.{marker.name} in its module.")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if subject := config.getoption("subject"):
+        config.hook.pytest_deselected(items=[item for item in items if find_subject(item.nodeid) != subject])
+        items[:] = [item for item in items if find_subject(item.nodeid) == subject]
 
 
 @cache
