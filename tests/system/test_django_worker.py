@@ -36,6 +36,7 @@ def configure_shop(node: LiveNode, database_url: str, directory: Path) -> dict[s
     }
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_healthy_jobs_finish_once_among_hangs_failures_and_restarts(
     live_node: LiveNode, empty_database_url: str, tmp_path: Path

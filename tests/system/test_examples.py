@@ -81,6 +81,7 @@ def test_transfer_is_posted_and_acknowledged(live_node: LiveNode) -> None:
         assert not admin.peek("transfers", "posting")
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 @pytest.mark.slow
 def test_totals_stay_exact_while_keys_move(live_node: LiveNode, tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.topology import make_topic
 from tests.support.waiting import TIMEOUT_SECONDS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 CONSUMERS = 40
 MESSAGE_BYTES = 4 * 2**20

@@ -280,6 +280,7 @@ def test_consume_namespace(command: Command, kind: str) -> None:
     assert (rejected.status, rejected.out) == (0, "")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", ["stream", "queue"])
 def test_consume_fails_if_no_topic_is_readable(
     command: Command, kind: str, processes: ProcessFactory

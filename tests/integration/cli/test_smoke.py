@@ -27,6 +27,7 @@ def test_working_deployment_passes(owner: Command) -> None:
     assert "ok  consume in order" in result.out
 
 
+@pytest.mark.nightly
 def test_missing_load_reporter_is_named(owner: Command) -> None:
     result = owner("--step-timeout", "8")
     assert result.status == 1

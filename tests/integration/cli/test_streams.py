@@ -41,6 +41,7 @@ def test_closed_stdin_aborts_confirmation(what: str) -> None:
     assert (done.returncode, "Traceback" in done.stderr) == (130, False)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("redirection", ["2>&-", "2>/dev/full"])
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
 def test_unwritable_stderr_keeps_exit_status(redirection: str, encoding: str) -> None:

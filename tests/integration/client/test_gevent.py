@@ -55,6 +55,7 @@ def exercise(application: ManagedProcess, begin: Callable[[str], object]) -> Non
     assert application.wait(TIMEOUT_SECONDS) == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["patched first", "imported first"])
 def test_gunicorn_with_gevent(start: Start, options: list[str]) -> None:
     address = f"127.0.0.1:{free_port()}"
@@ -67,6 +68,7 @@ def test_gunicorn_with_gevent(start: Start, options: list[str]) -> None:
         )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("pool", ["gevent", "prefork"])
 def test_celery(start: Start, service_environment: dict[str, str], pool: str) -> None:
     queue = uuid4().hex

@@ -125,6 +125,7 @@ async def test_stop_starts_nothing_and_repeats_nothing(
     assert journal.numbers == filled(30, 3)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("is_multi_topic", [False, True])
 async def test_idle_worker_takes_the_keys_behind_a_long_job(
@@ -310,6 +311,7 @@ async def test_failures_fill_no_memory_on_an_exclusive_subscription(
     assert sorted(journal.numbers[key]) == list(range(400))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_stuck_key_blocks_only_itself_across_a_split_a_merge_and_a_join(
     live_node: LiveNode, admin: Admin, topic: str, worker: ManagedProcess

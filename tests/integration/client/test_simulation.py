@@ -51,6 +51,7 @@ def test_seed_replays_exactly(seed: int) -> None:
     assert list_steps() == list_steps()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("style", ["each", "worker"])
 def test_ranges_without_keys_do_not_divide_all_of_a_deep_backlog(style: Style) -> None:
@@ -60,6 +61,7 @@ def test_ranges_without_keys_do_not_divide_all_of_a_deep_backlog(style: Style) -
     assert simulate(scenario).most_divided_segments <= 16  # Of 31.
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_healthy_keys_keep_up_while_others_fail_slowly_and_recover(concurrency: int) -> None:

@@ -102,6 +102,7 @@ def test_job_that_crashes_a_queue_worker_spares_its_slow_neighbours(
     assert (statuses, dead_letters(admin, topic)) == ([9, 9, 0], {("crash", None)})
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "arguments",
     ["AsyncQueueConsumer(**source, max_deliveries=2)", "AsyncStreamConsumer(**source), max_deliveries=2"],

@@ -325,6 +325,7 @@ def run_application(node: LiveNode, topic: str, directory: Path, code: str) -> t
     return result.returncode, result.stderr
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("handler", "run"),
@@ -343,6 +344,7 @@ def test_broken_database_connection_is_replaced(
     assert (status, backlog(admin, topic)) == (0, 0), log
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "call", ["block_loop()", "sync_to_async(hang)()", "ThreadPoolExecutor().submit(hang).result()"]

@@ -62,6 +62,7 @@ def publish(node: LiveNode, old: OldTopic) -> SegmentKey:
     return SegmentKey(old.topic.incarnation, segment.segment_id)
 
 
+@pytest.mark.nightly
 def test_commit_order_consumers_examine_only_nearby_logs(live_node: LiveNode, client: Any) -> None:
     both = make_young_and_old()
     readers = {
@@ -123,6 +124,7 @@ def test_producer_gets_no_wrapped_id(client: Any) -> None:
     assert get_storage().count_messages(incarnations=[incarnation]) == {incarnation: 2}
 
 
+@pytest.mark.nightly
 def test_shared_consumer_reads_more_segments_than_a_socket_may_attach(client: Any) -> None:
     old = make_old_topic(segments=MAX_ATTACHED + 50, messages_per_segment=1)
     consumer = client.subscribe(
@@ -162,6 +164,7 @@ def test_v5_queue_consumer_subscribes_to_all_segments_at_once(live_node: LiveNod
         assert client.take(commands.Deliver).consumer_id == 7
 
 
+@pytest.mark.nightly
 def test_queue_consumer_visits_neither_drained_nor_waiting_segments(live_node: LiveNode) -> None:
     _, old = both = make_young_and_old()
     consumers: dict[TopicName, AsyncQueueConsumer[Any]] = {}

@@ -73,6 +73,7 @@ def test_publishing_ignores_history() -> None:
     assert_flat(make_young_and_old(), send)
 
 
+@pytest.mark.nightly
 def test_job_at_the_tail_loads_no_finished_segments(admin: Admin) -> None:
     def poll(job: Job) -> None:
         publish(name=job.name, messages=[NewMessage(Record("key", b"value"))])

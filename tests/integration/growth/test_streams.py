@@ -118,6 +118,7 @@ def test_work_at_the_tail_ignores_history() -> None:
     )
 
 
+@pytest.mark.nightly
 def test_step_of_a_replay_ignores_the_segments_ahead() -> None:
     groups = join_both("latest")
     assert_flat(groups, partial(seek_to, start="earliest"), counts=["statements"], rounds=1)
@@ -133,6 +134,7 @@ def test_step_of_a_replay_ignores_the_segments_ahead() -> None:
     assert_flat(groups, finish_segment)
 
 
+@pytest.mark.nightly
 def test_work_on_all_segments_is_at_most_linear() -> None:
     def skip_and_list_waits(group: Group) -> None:
         seek.skip(name=group.topic.name, subscription="s", count=len(group.topic.layout.segments) // 2)

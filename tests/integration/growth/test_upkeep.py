@@ -98,6 +98,7 @@ def test_usage_takes_no_statement_per_topic_or_segment() -> None:
     assert count_statements() <= few + 2
 
 
+@pytest.mark.nightly
 def test_stats_and_metrics_cover_thousands_of_segments() -> None:
     old = make_behind("old", 4_100)
 
@@ -118,6 +119,7 @@ def test_stats_and_metrics_cover_thousands_of_segments() -> None:
     assert (measured.backlog_messages, measured.assignable_segments) == (len(old.records), ACTIVE_SEGMENTS)
 
 
+@pytest.mark.nightly
 @pytest.mark.django_db(transaction=True)
 def test_sweep_prunes_a_long_history_in_linear_work(rest: Rest, pair: list[OldTopic]) -> None:
     def sweep(old: OldTopic) -> None:

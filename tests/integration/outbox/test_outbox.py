@@ -469,6 +469,7 @@ def test_limited_and_missing_topics_hold_up_no_other(admin: Admin, limit: Any, v
     assert all([value for value in published(topic) if value[0] != "\0"] == values for topic in topics)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("once", [False, True], ids=["relay", "drain"])
 def test_large_messages_that_are_throttled_within_a_turn_hold_up_no_other_topic(

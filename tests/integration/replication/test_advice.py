@@ -157,6 +157,7 @@ def start_consumer(operator: Operator, *, replicated: bool = False, exclusive: b
     return group
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("advice", "method", "path"),
     [
@@ -175,6 +176,7 @@ def test_abandoned_subscription_is_released(operator: Operator, advice: str, met
     assert operator.diagnose("lag") == []
 
 
+@pytest.mark.nightly
 def test_subscription_of_a_retired_job_is_deleted(operator: Operator) -> None:
     hold = {"incarnation": operator.east.topic.incarnation, "positions": {}, "engine": "spark"}
     operator.call("PUT", f"{SUBSCRIPTION}/checkpoint", hold)
@@ -216,6 +218,7 @@ def test_skip_of_a_failing_message_reaches_the_peers_copy(operator: Operator) ->
     assert operator.diagnose("lag") == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cause", ["failing_keys", "blocked_limit"])
 def test_failing_keys_are_retried(operator: Operator, monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     if cause == "blocked_limit":
@@ -236,6 +239,7 @@ def test_failing_keys_are_retried(operator: Operator, monkeypatch: pytest.Monkey
     assert operator.diagnose("lag") == []
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("obstacle", ["exclusive", "range_limit"])
 def test_idle_consumer_gets_work(operator: Operator, obstacle: str) -> None:
     group = start_consumer(operator, exclusive=obstacle == "exclusive")
@@ -259,6 +263,7 @@ def test_idle_consumer_gets_work(operator: Operator, obstacle: str) -> None:
     assert by_key(peek(operator.east, "s")) == by_key(operator.sent[1:])
 
 
+@pytest.mark.nightly
 def test_consumers_on_both_installations_are_stopped_on_one(
     operator: Operator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,6 +296,7 @@ def write_in_transaction(operator: Operator) -> str:
     return f"/admin/v2/transactions/{transaction_id}"
 
 
+@pytest.mark.nightly
 def test_blocking_transaction_is_aborted(operator: Operator) -> None:
     transaction = write_in_transaction(operator)
     operator.produce()
@@ -338,6 +344,7 @@ LIMITS = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cause", LIMITS)
 def test_quota_that_a_link_fills_is_raised_or_the_link_catches_up(operator: Operator, cause: str) -> None:
     scope, limit = LIMITS[cause]
@@ -356,6 +363,7 @@ def test_quota_that_a_link_fills_is_raised_or_the_link_catches_up(operator: Oper
     expect_room(operator)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("cause", ["storage", "backlog"])
 def test_abandoned_backlog_that_fills_a_quota_is_cleared(operator: Operator, cause: str) -> None:
     subscribe(operator)
@@ -369,6 +377,7 @@ def test_abandoned_backlog_that_fills_a_quota_is_cleared(operator: Operator, cau
     expect_room(operator)
 
 
+@pytest.mark.nightly
 def test_replicated_backlog_that_fills_a_quota_is_consumed_on_the_peer(operator: Operator) -> None:
     subscribe(operator, replicated=True)
     fill_quota(operator, "backlogBytes")
@@ -382,6 +391,7 @@ def test_replicated_backlog_that_fills_a_quota_is_consumed_on_the_peer(operator:
     expect_room(operator)
 
 
+@pytest.mark.nightly
 def test_quota_that_drops_a_backlog_is_raised(operator: Operator) -> None:
     subscribe(operator)
     size_bytes = fill_quota(operator, "backlogBytes", action="drop_oldest")
@@ -394,6 +404,7 @@ def test_quota_that_drops_a_backlog_is_raised(operator: Operator) -> None:
     expect_room(operator)
 
 
+@pytest.mark.nightly
 def test_quota_that_history_fills_needs_a_retention_period(operator: Operator) -> None:
     set_retention(operator.east.topic, -1)
     fill_quota(operator, "storageBytes")
@@ -407,6 +418,7 @@ def test_quota_that_history_fills_needs_a_retention_period(operator: Operator) -
     expect_room(operator)
 
 
+@pytest.mark.nightly
 def test_quota_of_a_topic_without_subscriptions_needs_a_consumer(operator: Operator) -> None:
     inbox = f"{ROOT}/public/local/inbox"
     operator.call("PUT", "/admin/v2/namespaces/public/local")
@@ -420,6 +432,7 @@ def test_quota_of_a_topic_without_subscriptions_needs_a_consumer(operator: Opera
     expect_room(operator)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("limit", "value"), [("segments", 3), ("cursors", 9)])
 def test_each_keeper_of_a_sealed_segment_is_released(operator: Operator, limit: str, value: int) -> None:
     subscribe(operator)
@@ -447,6 +460,7 @@ def test_each_keeper_of_a_sealed_segment_is_released(operator: Operator, limit: 
     expect_room(operator)
 
 
+@pytest.mark.nightly
 def test_finished_job_releases_its_sealed_segment(operator: Operator) -> None:
     operator.call("PUT", f"{SUBSCRIPTION}?type=QUEUE")
     operator.produce()
@@ -465,6 +479,7 @@ def test_finished_job_releases_its_sealed_segment(operator: Operator) -> None:
 # Replication links
 
 
+@pytest.mark.nightly
 def test_stopped_link_resumes_once_its_reason_is_corrected(operator: Operator) -> None:
     operator.produce()
     operator.replicate()
@@ -480,6 +495,7 @@ def test_stopped_link_resumes_once_its_reason_is_corrected(operator: Operator) -
     assert operator.diagnose("replication") == []
 
 
+@pytest.mark.nightly
 def test_expired_token_is_critical_from_its_refusal_until_it_is_replaced(operator: Operator) -> None:
     Peer.objects.update(token=Credential.encrypt(mint_token(role=PEER_ROLE, ttl_seconds=-3_600)))
     assert operator.diagnose("credential") == []
@@ -513,6 +529,7 @@ def expect_split(operator: Operator, segment_id: int = 0) -> None:
     operator.produce()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("cause", "policy", "advice"),
     [
@@ -535,6 +552,7 @@ def test_policy_that_forbids_a_split_is_changed(
     expect_split(operator)
 
 
+@pytest.mark.nightly
 def test_limit_that_rejects_a_split_is_raised(operator: Operator) -> None:
     operator.call("POST", f"{SETTINGS}/limits", {"segments": 1})
     overload(operator)
@@ -545,6 +563,7 @@ def test_limit_that_rejects_a_split_is_raised(operator: Operator) -> None:
     expect_split(operator)
 
 
+@pytest.mark.nightly
 def test_failed_split_is_retried(operator: Operator) -> None:
     overload(operator)
     operation_id = find_unfinished_operation()
@@ -558,6 +577,7 @@ def test_failed_split_is_retried(operator: Operator) -> None:
     expect_split(operator)
 
 
+@pytest.mark.nightly
 def test_aborted_split_is_made_by_hand(operator: Operator) -> None:
     overload(operator)
     operator.call("POST", f"{ORDERS}/operations/{find_unfinished_operation()}/abort")
@@ -568,6 +588,7 @@ def test_aborted_split_is_made_by_hand(operator: Operator) -> None:
     expect_split(operator)
 
 
+@pytest.mark.nightly
 def test_long_cooldown_is_shortened(operator: Operator) -> None:
     complete_operation(Rest(), f"{ORDERS}/split/0")
     overload(operator, profile="pip-483", splitCooldownSeconds=3_600)
@@ -577,6 +598,7 @@ def test_long_cooldown_is_shortened(operator: Operator) -> None:
     expect_split(operator, problem["details"]["segmentId"])
 
 
+@pytest.mark.nightly
 def test_threshold_of_a_single_key_is_raised(operator: Operator) -> None:
     complete_operation(Rest(), f"{ORDERS}/split/0", {"boundaries": [1]})
     overload(operator, enabled=False)
@@ -586,6 +608,7 @@ def test_threshold_of_a_single_key_is_raised(operator: Operator) -> None:
     assert operator.diagnose("overload") == []
 
 
+@pytest.mark.nightly
 def test_invalid_policy_is_corrected(operator: Operator) -> None:
     operator.produce()
     operator.call("POST", f"{ORDERS}/autoScalePolicy", {"minSegments": 4})

@@ -41,6 +41,7 @@ def consume_all(kinds: Iterable[str], node: LiveNode, topic: TopicRecord) -> dic
     return {kind: read.result() for kind, read in reads.items()}
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kind", KINDS)
 def test_deliveries_are_counted(live_node: LiveNode, kind: str) -> None:
     def measure() -> list[float]:
@@ -90,6 +91,7 @@ def test_redrive_reaches_only_its_subscription_and_readers(live_node: LiveNode) 
     assert backlogs == dict.fromkeys(kinds, 0)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "limit", ["deliveryMessagesPerSecond", pytest.param("deliveryBytesPerSecond", marks=pytest.mark.slow)]
 )

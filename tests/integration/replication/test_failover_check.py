@@ -241,6 +241,7 @@ def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
 # Settings
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("retention_seconds", "is_set_on_namespace", "expected", "differences"),
     [
@@ -316,6 +317,7 @@ def test_late_first_shipment_cannot_expire_local_messages(
 # Subscriptions
 
 
+@pytest.mark.nightly
 def test_missing_and_conflicting_subscriptions_are_risks(link: Link, primary: Admin, standby: Admin) -> None:
     primary.create_subscription(TOPIC, "billing")
     primary.create_subscription(TOPIC, "export", kind="CHECKPOINT")

@@ -91,6 +91,7 @@ def simulation(east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPat
     return Simulation(east, west, monkeypatch)
 
 
+@pytest.mark.nightly
 def test_idle_topic_costs_one_shipment_per_check(east: Site, west: Site, simulation: Simulation) -> None:
     subscribe(east)
     east.produce(3)  # A backlog that nobody consumes is idle too.
@@ -116,6 +117,7 @@ def test_idle_topic_costs_one_shipment_per_check(east: Site, west: Site, simulat
     assert admin(west).check_failover()["status"] == "ready"
 
 
+@pytest.mark.nightly
 def test_quiet_link_notices_changes_on_either_side(east: Site, west: Site, simulation: Simulation) -> None:
     simulation.run(4)
     east.produce(1)

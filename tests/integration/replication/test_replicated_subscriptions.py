@@ -751,6 +751,7 @@ def test_export_beyond_its_budget_repeats_messages_and_skips_none(
     assert unacknowledged(east) == by_key(sent[back.positions[0] :])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_work_at_the_tail_ignores_the_history_of_both_sides(east: Site, west: Site) -> None:
     def replicate() -> None:

@@ -194,6 +194,7 @@ def test_messages_that_expired_only_on_the_peer_are_reported(east: Site, west: S
     assert unacknowledged(east) == unacknowledged(west) == by_key(sent[15:])
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("kept", ["east", "west"])
 def test_conflict_ends_when_the_idle_subscription_is_replaced(
     east: Site, west: Site, link: Link, kept: str

@@ -175,6 +175,7 @@ def _analyze() -> None:
         cursor.execute("ANALYZE " + ", ".join(f"segment_{name}" for name in TABLES))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_query_cost_does_not_grow_with_dead_rows(storage: SegmentStorage, old_snapshot: None) -> None:
     load = Load(storage)

@@ -186,6 +186,7 @@ def test_beat_triggers_autoscaling(
     wait_until(partial(_decided, topic), what="a decision")
 
 
+@pytest.mark.nightly
 def test_beat_triggers_pruning_and_namespace_deletion(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:

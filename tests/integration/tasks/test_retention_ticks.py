@@ -22,6 +22,7 @@ print(*worked, app.conf.beat_schedule["sweep-retention"]["schedule"])
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("sweep_seconds", [0.01, 0.5, 4.5, 30.0])
 def test_time_budget_is_shorter_than_tick_interval(sweep_seconds: float) -> None:

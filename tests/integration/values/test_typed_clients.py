@@ -199,6 +199,7 @@ def test_apaches_dead_letter_is_redriven_with_its_writers_schema(
     assert (copy["offset"], list(copy["properties"])) == (1, ["redrive-of"])
 
 
+@pytest.mark.nightly
 @pytest.mark.pulsar
 def test_pulsar_java_client_interoperates(
     admin: Admin, command: Command, live_node: LiveNode, tmp_path: Path

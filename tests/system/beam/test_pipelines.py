@@ -117,6 +117,7 @@ def scenario(live_node: LiveNode, celery_worker_process: ManagedProcess) -> Iter
         yield flights
 
 
+@pytest.mark.nightly
 def test_guide_counts_flights_while_the_topic_scales(
     runner: Runner, scenario: FlightWindows, live_node: LiveNode
 ) -> None:
@@ -141,6 +142,7 @@ def test_guide_counts_flights_while_the_topic_scales(
     assert "Forbidden" in runner.failure()
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("celery_worker_process")
 def test_bounded_read_counts_flights_by_the_time_in_their_values(runner: Runner, live_node: LiveNode) -> None:
     with FlightWindows(live_node.url, live_node.admin_token, event_times=False) as scenario:

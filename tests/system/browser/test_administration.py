@@ -38,6 +38,7 @@ def field_error(page: Page, name: str) -> Locator:
     return page.locator(f"dialog [name={name}] ~ .field-error")
 
 
+@pytest.mark.nightly
 async def test_create_configure_and_delete_tenant_and_namespace(console: Console) -> None:
     page = console.page
     await console.open("/tenants")
@@ -190,6 +191,7 @@ async def test_add_user_with_grant_and_mint_token(console: Console) -> None:
     await expect(page.get_by_role("button", name="Edit Retention")).to_be_disabled()
 
 
+@pytest.mark.nightly
 async def test_audit_log_names_and_filters_events(console: Console) -> None:
     page, actions = console.page, console.page.locator("tbody td:nth-child(3)")
     console.call("PUT", "tenants/acme")
@@ -318,6 +320,7 @@ async def test_edits_conflict_and_harm_needs_the_full_name(console: Console) -> 
     await expect(page.get_by_text("No grants on this topic")).to_be_visible()
 
 
+@pytest.mark.nightly
 async def test_user_changes_own_password(console: Console) -> None:
     page, new = console.page, "another password for one test"
     await console.log_in("bob", password=PASSWORD)

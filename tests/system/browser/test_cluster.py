@@ -44,6 +44,7 @@ def age_heartbeats() -> None:
         Schedule.objects.update(last_run_at=F("last_run_at") - elapsed)
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(PAUSED_CLIENT, DATABASE_OUTAGE)
 async def test_see_autoscale_schedule_and_stalled_components(
     console: Console, processes: ProcessFactory, repeat: Repeat
@@ -99,6 +100,7 @@ async def test_see_autoscale_schedule_and_stalled_components(
             process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.nightly
 @pytest.mark.fresh_servers
 async def test_see_a_saturated_node_and_move_a_topic(console: Console, repeat: Repeat) -> None:
     page, url = console.page, "https://node-2.example:8443"
@@ -187,6 +189,7 @@ def finish_jobs() -> None:
         jobs.end_job(job_id=job_id, runner=RUNNER, state=JobState.SUCCEEDED, result=result)
 
 
+@pytest.mark.nightly
 async def test_start_follow_and_cancel_job_and_read_results(console: Console) -> None:
     page, table = console.page, console.page.locator("#jobs")
     await run_sync(finish_jobs)

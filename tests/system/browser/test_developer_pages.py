@@ -34,6 +34,7 @@ async def test_connect_names_the_role_of_a_producer_that_has_written(console: Co
         await expect(console.page.locator("#producers")).to_contain_text("Role admin")
 
 
+@pytest.mark.nightly
 async def test_connect_lists_producers_and_its_snippets_run(console: Console) -> None:
     page, url, token = console.page, console.node.url, console.node.admin_token
     console.call("PUT", TOPIC)
@@ -85,6 +86,7 @@ async def test_connect_lists_producers_and_its_snippets_run(console: Console) ->
     assert b"{'item': 'pear'}" in result.stdout, result.stderr
 
 
+@pytest.mark.nightly
 async def test_try_the_api_and_watch_a_split(working: Console) -> None:
     page = working.page
     await working.open("/docs")

@@ -19,7 +19,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.services.replication import add_link
 from tests.support.ws.peers import run_sync
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 ROOT = "scalable/public/default"
 TOPICS = {

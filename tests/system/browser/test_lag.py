@@ -125,6 +125,7 @@ async def test_failing_message_is_skipped(console: Console, application: Applica
     await expect(page.locator("#leader")).to_contain_text("1 message skipped")
 
 
+@pytest.mark.nightly
 async def test_failing_keys_are_listed_and_retried(console: Console, application: Application) -> None:
     page = console.page
     application.handler_seconds, application.unreachable = 0, {f"customer-{n}" for n in range(12)}
@@ -144,6 +145,7 @@ async def test_failing_keys_are_listed_and_retried(console: Console, application
     await expect(page.locator("#blocked-keys")).to_be_hidden()
 
 
+@pytest.mark.nightly
 async def test_hot_key_is_named(console: Console, application: Application) -> None:
     await application.send(["wholesaler" if number % 20 else f"k{number}" for number in range(1_000)])
     application.add_workers(2)
@@ -154,6 +156,7 @@ async def test_hot_key_is_named(console: Console, application: Application) -> N
     await application.expect_recovery()
 
 
+@pytest.mark.nightly
 async def test_idle_consumers_get_work(console: Console, application: Application) -> None:
     console.call("PUT", f"{BILLING}?exclusive=true")
     application.handler_seconds = 0.3
@@ -167,6 +170,7 @@ async def test_idle_consumers_get_work(console: Console, application: Applicatio
     await application.expect_recovery()
 
 
+@pytest.mark.nightly
 async def test_needed_consumers_catch_up(console: Console, application: Application) -> None:
     application.handler_seconds = 0.7
     await application.send([f"k{number % 100}" for number in range(1_000)])

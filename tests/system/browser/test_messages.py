@@ -162,6 +162,7 @@ async def test_send_browse_and_tail_messages(console: Console) -> None:
     await expect(rows).to_have_count(100)
 
 
+@pytest.mark.nightly
 async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", TOPIC)
@@ -250,6 +251,7 @@ async def test_encrypted_message_is_labelled(console: Console) -> None:
     await console.screenshot("encrypted-message")
 
 
+@pytest.mark.nightly
 async def test_avro_value_is_decoded_and_its_schema_can_evolve(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     value = encode_avro(ORDER, {"item": "pear", "count": 3, "note": None})

@@ -47,6 +47,7 @@ def record_history() -> None:
     connection.close()
 
 
+@pytest.mark.nightly
 async def test_chart_history_and_find_lagging_subscription(console: Console) -> None:
     page = console.page
     for path in (ORDERS, f"{ORDERS}/subscriptions/billing", "scalable/public/default/carts"):
@@ -108,6 +109,7 @@ async def test_lost_messages_are_shown_until_acknowledged(console: Console) -> N
     assert console.call("GET", "scalable-problems?kind=loss")["problems"] == []
 
 
+@pytest.mark.nightly
 async def test_banner_explains_blocked_split_and_fixes_it(console: Console) -> None:
     page, banner = console.page, console.page.locator("#diagnosis")
     requests: list[str] = []

@@ -17,6 +17,7 @@ REMEDY = (
 )
 
 
+@pytest.mark.nightly
 async def test_proxy_is_named_until_it_forwards_websockets(
     console: Console, processes: ProcessFactory, tmp_path: Path
 ) -> None:

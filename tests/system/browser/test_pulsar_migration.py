@@ -11,7 +11,7 @@ from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
 from tests.support.ws.peers import run_sync
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 PARENTS_SHARE_A_COLUMN = """() => {
   const nodes = document.querySelectorAll('[data-segment][data-state="SEALED"]');

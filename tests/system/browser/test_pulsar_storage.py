@@ -14,7 +14,7 @@ from tests.support.pulsar import PulsarCluster
 from tests.support.waiting import wait_until
 from tests.support.ws.peers import run_sync
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 TOPIC = "scalable/public/default/orders"
 

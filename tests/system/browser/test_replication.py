@@ -54,6 +54,7 @@ def receive_from_a_lost_source() -> None:
     )
 
 
+@pytest.mark.nightly
 async def test_manage_replication(console: Console) -> None:
     page = console.page
     peers, rules, topics = (page.locator(name) for name in ("#peers", "#rules", "#links"))

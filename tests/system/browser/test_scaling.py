@@ -72,6 +72,7 @@ async def test_find_why_a_topic_did_not_split_then_simulate_and_save_a_fix(conso
     await expect(page.locator("#activity-card")).to_contain_text("Split #0 into #1 and #2")
 
 
+@pytest.mark.nightly
 async def test_schedule_a_window(console: Console) -> None:
     page, cron = console.page, console.page.get_by_label("Opens at")
     console.call("PUT", TOPIC)
@@ -109,6 +110,7 @@ async def test_schedule_a_window(console: Console) -> None:
     assert console.call("GET", POLICY)["oneTimeSchedules"][0]["name"] == "launch"
 
 
+@pytest.mark.nightly
 async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console) -> None:
     page, dialog, rows = (
         console.page,
@@ -152,6 +154,7 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
     assert console.call("GET", POLICY) == {}
 
 
+@pytest.mark.nightly
 async def test_namespace_policy_form_covers_every_field(console: Console) -> None:
     page, threshold = console.page, console.page.get_by_label("Split at messages in")
     for name, count, rate in (("orders", 64, 13_400), ("carts", 2, 300), ("clicks", 1, 11_000)):
@@ -189,6 +192,7 @@ async def test_namespace_policy_form_covers_every_field(console: Console) -> Non
     assert console.call("GET", NAMESPACE_POLICY) is None
 
 
+@pytest.mark.nightly
 async def test_abort_and_retry_an_operation(console: Console) -> None:
     page, statuses = console.page, console.page.locator("#operations .pill")
     for path in (TOPIC, f"{TOPIC}2"):

@@ -47,6 +47,7 @@ async def save(page: Page, file_format: str) -> str:
     return (await (await download.value).path()).read_text(encoding="utf-8-sig")
 
 
+@pytest.mark.nightly
 async def test_search_stop_continue_and_download(console: Console) -> None:
     page, rows = console.page, console.page.locator("#messages tbody tr")
     zipped = base64.b64encode(gzip.compress(b'{"order": -1, "item": "Piano"}')).decode()
@@ -232,6 +233,7 @@ async def test_edited_avro_dead_letter_reaches_apaches_typed_consumer(
     await expect(page.get_by_role("dialog")).to_contain_text("Could not decode 1 message: 0:2.")
 
 
+@pytest.mark.nightly
 async def test_hot_key_leads_to_its_trace(working: Console) -> None:
     console, page = working, working.page
     hot = [{"key": "acme-corp", "value": {"order": n, "status": "paid"}} for n in range(6)]

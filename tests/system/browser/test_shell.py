@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.async_api import WebSocketRoute, expect
 
 from tests.support.console import PASSWORD, PHONE, Console
@@ -10,6 +11,7 @@ from tests.support.processes import ProcessFactory
 ORDERS = "scalable/public/default/orders"
 
 
+@pytest.mark.nightly
 async def test_search_finds_a_topic_in_another_namespace(console: Console) -> None:
     page = console.page
     console.call("PUT", "namespaces/public/shop")
@@ -132,6 +134,7 @@ async def test_watch_reconnects_and_ends_with_the_topic(console: Console) -> Non
     await expect(page.get_by_text("Topic unavailable")).to_be_visible()
 
 
+@pytest.mark.nightly
 async def test_health_theme_and_phone_navigation(console: Console) -> None:
     page = console.page
     starting = {"status": "starting", "stale": True, "counts": {"service": 0}, "problems": [], "total": 0}

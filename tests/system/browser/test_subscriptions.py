@@ -24,6 +24,7 @@ def split(console: Console) -> None:
     connection.close()
 
 
+@pytest.mark.nightly
 async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", ORDERS)
@@ -114,6 +115,7 @@ async def test_consumers_are_shown_with_assignments(console: Console) -> None:
         await expect(page.locator("#leader")).to_contain_text(f"Leader: {url}")
 
 
+@pytest.mark.nightly
 async def test_hundreds_of_key_ranges_and_their_blocking_segment_are_shown(console: Console) -> None:
     page, messages = console.page, [{"key": f"k{number}", "value": "v"} for number in range(1_000)]
     console.call("PUT", ORDERS)

@@ -3,6 +3,7 @@
 import csv
 import re
 
+import pytest
 from playwright.async_api import expect
 
 from tests.support.console import PHONE, Console
@@ -34,6 +35,7 @@ async def test_create_topic_explains_errors_and_keeps_input(console: Console) ->
     await expect(page.get_by_role("row").filter(has_text=HOSTILE_NAME)).to_contain_text("team=a b")
 
 
+@pytest.mark.nightly
 async def test_list_pages_selects_and_exports_all_matches(console: Console) -> None:
     page, names = console.page, console.page.locator("tbody td:first-child a")
     for number in range(26):

@@ -289,6 +289,7 @@ async def test_inspect_locate_share_and_export(console: Console, tmp_path: Path)
     assert all(each.attrib["stroke"].startswith("rgb") for each in image.iterfind(".//{*}path"))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_map_agrees_with_the_table(console: Console) -> None:
     page, rows = console.page, console.page.locator("#segments tbody tr")
@@ -328,6 +329,7 @@ async def test_map_agrees_with_the_table(console: Console) -> None:
     await page.wait_for_function(PIXEL_IS, arg=[0.3, 0.9, HOTTEST])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_large_topics_are_folded_and_paged(console: Console) -> None:
     page, rows = console.page, console.page.locator("#segments tbody tr")
@@ -374,6 +376,7 @@ async def test_drained_segment_needs_no_consumer(console: Console) -> None:
     await expect(console.page.locator(".segment-subscription")).to_contain_text("Drained.")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Console) -> None:
     page = console.page
@@ -391,6 +394,7 @@ async def test_64_segments_are_drawn_individually_and_fit_a_phone(console: Conso
     await page.wait_for_function(IS_READABLE, arg=False)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_old_topic_stays_readable(console: Console) -> None:
     page = console.page
@@ -423,6 +427,7 @@ async def test_old_topic_stays_readable(console: Console) -> None:
     await expect(page.locator(".dag-node.leaf[aria-pressed=true]")).to_have_attribute("data-state", "ACTIVE")
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_busy_topic_leaves_room_for_others_in_recent_scaling(console: Console) -> None:
     quiet = "scalable/public/default/quiet"
@@ -437,6 +442,7 @@ async def test_busy_topic_leaves_room_for_others_in_recent_scaling(console: Cons
     await expect(console.page.locator(".small-dag").first.locator("text")).to_have_text(["#3", "#4", "#5"])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_look_back_at_an_incident(console: Console) -> None:
     page, dialog, events = (

@@ -102,6 +102,7 @@ async def test_two_nodes_append_to_the_same_segment(
     await compete([processes.node(**pooled) for _ in range(2)])
 
 
+@pytest.mark.nightly
 def test_long_statement_is_not_mistaken_for_silence(start_pooler: StartPooler) -> None:
     script = "from django.db import connection; connection.cursor().execute('SELECT pg_sleep(4.5)')"
     result = manage({**start_pooler({}), "SCALABLE_DATABASE_SILENCE_SECONDS": "1.5"}, "shell", "-c", script)

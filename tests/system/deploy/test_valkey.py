@@ -116,6 +116,7 @@ def find_refusal(url: str) -> str:
     return str(caught.value) if caught.value.is_permanent else ""
 
 
+@pytest.mark.nightly
 def test_unix_socket(processes: ProcessFactory, servers: Servers) -> None:
     servers.start_server(free_port(), f"unixsocket {servers.folder}/valkey.sock")
     url = f"unix://:{QUOTED_PASSWORD}@{servers.folder}/valkey.sock?db=2"
@@ -154,6 +155,7 @@ async def test_clients_reconnect_with_renewed_certificates(
     await non_null(get_channel_layer(channel_layer.ALIAS)).flush()
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(VALKEY_OUTAGE, "No master found", "TimeoutError")
 def test_sentinel_failover(processes: ProcessFactory, servers: Servers) -> None:
     primary = servers.start_server(primary_port := free_port())

@@ -27,7 +27,7 @@ from tests.support.tokens import DAY_SECONDS, issue_aged_token
 from tests.support.waiting import wait_until
 from tools.sandbox import ProcessFactory, token
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
 TOPIC = "public/default/orders"
 ROLE = "orders-app"

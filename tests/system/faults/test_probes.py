@@ -69,6 +69,7 @@ def test_valkey_that_refuses_work_is_the_only_problem(
         assert list(read_fixes()) == ["valkey"]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.expected_errors("Message Error", "maxmemory")
 def test_worker_and_beat_report_that_they_cannot_use_valkey(

@@ -303,6 +303,7 @@ def test_database_that_cannot_be_verified_is_refused_at_once(database: Database,
         assert caught.value.is_permanent
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("node")
 def test_pgbouncer_reaches_the_database(database: Database, sandbox: Sandbox) -> None:
     processes = ProcessFactory(sandbox, {})
@@ -313,6 +314,7 @@ def test_pgbouncer_reaches_the_database(database: Database, sandbox: Sandbox) ->
         migrate({**sandbox.environment(), **pooled})
 
 
+@pytest.mark.nightly
 def test_new_installation_needs_utf8(
     sandbox: Sandbox, database: Database, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -325,6 +327,7 @@ def test_new_installation_needs_utf8(
     assert "The database has the encoding LATIN1" in capfd.readouterr().err
 
 
+@pytest.mark.nightly
 def test_schema_is_restored_beside_the_old_one(sandbox: Sandbox, database: Database) -> None:
     database.administer(
         "CREATE DATABASE shop; GRANT CREATE ON DATABASE shop TO topics;\n\\connect shop\n"

@@ -42,6 +42,7 @@ def is_ready(url: str) -> bool:
     return response.is_success and "pubsub: ok" in response.text
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.expected_errors(DATABASE_OUTAGE, VALKEY_OUTAGE, SILENT_VALKEY)
 async def test_installation_recovers_from_silent_servers(

@@ -84,6 +84,7 @@ async def test_request_leaves_a_lost_host_behind_one_address(live_node: LiveNode
         await asyncio.wait_for(admin.create_topic("invoices"), TIMEOUT_SECONDS)
 
 
+@pytest.mark.nightly
 async def test_slow_upload_and_blocked_loop_keep_their_connections(live_node: LiveNode) -> None:
     """The node's own pings are too rare to help."""
     value, token = os.urandom(1_000_000), live_node.admin_token

@@ -328,6 +328,7 @@ def test_slow_job_rescales_in_a_backlog_without_loss_or_disorder(flink: Cluster,
     wait_until(lambda: job.pending_records() == 0, "no pending records")
 
 
+@pytest.mark.nightly
 def test_pending_records_grow_while_the_job_is_stuck(flink: Cluster, topic: Topic) -> None:
     """The readers share a segment, which has more messages than they can buffer."""
     topic.store(encode_batch([Record(None, b"0")] * 30_000, published_at_ms=1))
@@ -630,6 +631,7 @@ def test_job_uses_mutual_tls_and_fails_over(
     assert numbers(job, at_least=2) == [1, 2]
 
 
+@pytest.mark.nightly
 @pytest.mark.usefixtures("flink")
 def test_example_of_the_guide(live_node: LiveNode, tmp_path: Path) -> None:
     code, script = re.findall(r"```\w+\n(.*?)```", page("how-to/flink"), re.DOTALL)[:2]

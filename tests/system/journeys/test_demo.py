@@ -105,6 +105,7 @@ def test_short_demo_with_mutual_tls_waits_for_its_own_load_report(launched: Laun
         assert result["load_reports"] >= 1
 
 
+@pytest.mark.nightly
 def test_sample_traffic_follows_a_failed_demo(launched: Launched) -> None:
     with exclusive_lock(launched.data / "demo-flights.lock", "another demo", ""):
         launched.start(without="--no-replicator")

@@ -66,6 +66,7 @@ def test_delivery_guarantees_hold_under_random_faults(
     assert result["moves"] > 0
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_SECONDS + 2 * STOP_SECONDS)
 def test_transactions_are_atomic_under_random_faults(tmp_path: Path) -> None:

@@ -198,6 +198,7 @@ def test_public_urls_require_fixed_ports(
     assert f"port {port + taken} is in use" in capsys.readouterr().err
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.fresh_servers
@@ -228,6 +229,7 @@ def test_proxied_nodes_use_public_urls_and_configured_secrets(
     assert not (launched.data / "token-secret").exists()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_load_reporter_is_skipped_when_topics_are_disabled(launched: Launched) -> None:

@@ -55,6 +55,7 @@ def test_celery_finds_the_application_by_its_package(name: str) -> None:
     assert find_app(name) is app
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "setting"),
@@ -108,6 +109,7 @@ def test_process_gives_up_on_a_server_that_stays_down(
     assert not caught.value.is_permanent
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_manage_py_migrates_and_serves_the_embedded_database(
     processes: ProcessFactory, tmp_path: Path

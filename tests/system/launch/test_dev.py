@@ -76,6 +76,7 @@ def test_development_server_ignores_the_servers_of_the_application(tmp_path: Pat
     assert (data / ".gitignore").read_text() == "*\n"
 
 
+@pytest.mark.nightly
 def test_killed_pytest_leaves_no_process_or_database(tmp_path: Path) -> None:
     (tmp_path / "test_application.py").write_text(HANGING_TEST)
     command = [

@@ -59,6 +59,7 @@ ODD_NAMES = [
 ]
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", ODD_NAMES)
 def test_directory_name_may_contain_special_characters(tmp_path: Path, name: str) -> None:
     directory = tmp_path / name

@@ -39,6 +39,7 @@ def assert_clean_error(output: str, *, setting: str, address: str) -> None:
     assert PASSWORD not in output
 
 
+@pytest.mark.nightly
 def test_unreachable_database_is_reported(tmp_path: Path, service_environment: dict[str, str]) -> None:
     address = f"127.0.0.1:{free_port()}"
     status, output = start(tmp_path, DATABASE_URL=f"postgresql://user:{PASSWORD}@{address}/orders")
@@ -47,6 +48,7 @@ def test_unreachable_database_is_reported(tmp_path: Path, service_environment: d
     assert "refused" in output
 
 
+@pytest.mark.nightly
 def test_unreachable_redis_is_reported(tmp_path: Path, service_environment: dict[str, str]) -> None:
     address = f"127.0.0.1:{free_port()}"
     configured = {"DATABASE_URL": service_environment["DATABASE_URL"]}
@@ -56,6 +58,7 @@ def test_unreachable_redis_is_reported(tmp_path: Path, service_environment: dict
     assert "refused" in output
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("option", ["foo=bar", "socket_timeout=abc", "retry=3"])
 def test_unsupported_redis_option_is_reported(
     tmp_path: Path, service_environment: dict[str, str], option: str
@@ -126,6 +129,7 @@ def test_empty_data_dir_is_rejected(tmp_path: Path, name: str) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.nightly
 def test_missing_database_is_reported(tmp_path: Path, service_environment: dict[str, str]) -> None:
     known = urlsplit(service_environment["DATABASE_URL"])
     status, output = start(tmp_path, DATABASE_URL=urlunsplit(known._replace(path="/no-such-database")))

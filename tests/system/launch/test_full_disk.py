@@ -71,6 +71,7 @@ def fill(producer: Producer) -> int:
     return next(count for count in range(400) if not try_send(producer))
 
 
+@pytest.mark.nightly
 def test_full_disk_rejects_writes_and_recovers(volume: Path, instance: RunningServices) -> None:
     url, token = instance.url, instance.admin_token
     with Admin(url, token) as admin:

@@ -59,6 +59,7 @@ def check_login_link_works_once_and_is_not_logged(launched: Launched) -> None:
     assert all(token not in log.read_text() for log in (launched.data / "logs").iterdir())
 
 
+@pytest.mark.nightly
 def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) -> None:
     launched.start()
     first_password = (launched.data / "admin-password").read_text()
@@ -76,6 +77,7 @@ def test_restart_after_kills_and_stop_despite_second_ctrl_c(launched: Launched) 
     assert marked(launched.mark) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.expected_errors(f"^web.*{UNPLANNED_RESTART}", KILLED_CLIENT)
 def test_node_restarts_independently_on_its_reserved_port(launched: Launched) -> None:
     launched.start("--nodes", "2", "--workers", "2")

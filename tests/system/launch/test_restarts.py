@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 
 __all__ = ["launched"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(600)]
 TOPIC = "topic://public/default/restarted"
 
 

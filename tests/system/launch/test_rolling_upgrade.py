@@ -19,7 +19,7 @@ from tests.support.databases import MigratedSandbox
 from tests.support.upgrades import Applications, run_command, with_code
 from tools.sandbox import ProcessFactory, Sandbox, token
 
-pytestmark = [pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(600)]
 
 NEXT_VERSION = "99.0.0"
 TOPIC = "public/default/upgraded"

@@ -43,6 +43,7 @@ def test_help_needs_no_environment() -> None:
     assert "./run [command]" in result.stdout
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("command", ["up", "demo", "soak"])
 def test_help_lists_every_option(run: Any, command: str) -> None:
     # Use a child process, because `soak` replaces the process that calls it.
@@ -81,6 +82,7 @@ def test_unsupported_python_is_replaced_or_rejected(
         run.python_for_environment()
 
 
+@pytest.mark.nightly
 def test_locks_need_no_compiler_on_any_supported_python(run: Any, tmp_path: Path) -> None:
     uv = shutil.which("uv") or run.private_uv()
     locks = [lock_path(name).read_text() for name in ("build", "server", "local", "dev", "pulsar")]
@@ -163,6 +165,7 @@ def test_package_with_another_hash_is_refused(
     assert not earlier_stamp.exists()
 
 
+@pytest.mark.nightly
 def test_venv_with_broken_interpreter_is_recreated(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -175,6 +178,7 @@ def test_venv_with_broken_interpreter_is_recreated(
     assert subprocess.check_output([venv / "bin" / "python", "-c", "print('ok')"], text=True) == "ok\n"
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("needs_pip", [True, False])
 def test_venv_with_partial_pip_is_recreated_if_pip_is_needed(
     run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, needs_pip: bool
@@ -194,6 +198,7 @@ def test_venv_with_partial_pip_is_recreated_if_pip_is_needed(
     assert found is needs_pip
 
 
+@pytest.mark.nightly
 def test_dangling_venv_symlink_is_replaced(run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     venv = tmp_path / "venv"
     venv.symlink_to("/nowhere/venv")

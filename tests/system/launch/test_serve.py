@@ -57,6 +57,7 @@ def test_unusable_options_are_rejected(arguments: str, problem: str) -> None:
         call_command("serve", *arguments.split())
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.expected_errors("exited with status -9")

@@ -120,6 +120,7 @@ async def test_mutual_tls_requires_trusted_client_certificate(
             await asyncio.to_thread(check_as_peer, *incomplete)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("encrypted", [True, False])
 async def test_rejected_websocket_logs_no_error(
     processes: ProcessFactory, service_environment: dict[str, str], authority: Authority, encrypted: bool

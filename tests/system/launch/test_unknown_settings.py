@@ -50,6 +50,7 @@ def test_launcher_warns_before_startup(tmp_path: Path) -> None:
     assert result.stdout.splitlines()[0].endswith(f"warning: {WARNING}")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("level", [(), ("--fail-level", "WARNING")])
 def test_django_check_warns(level: tuple[str, ...]) -> None:
     checked = run("manage.py", "check", *level)

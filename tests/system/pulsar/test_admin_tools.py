@@ -13,7 +13,7 @@ from scalable.services.load import report_loads
 from tests.support.processes import ProcessFactory
 from tests.support.pulsar import run_java
 
-pytestmark = pytest.mark.pulsar
+pytestmark = [pytest.mark.nightly, pytest.mark.pulsar]
 
 TOPIC = "topic://public/default/orders"
 STATS = f"scalable-topics stats {TOPIC}"

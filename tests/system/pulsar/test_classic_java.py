@@ -9,7 +9,7 @@ from scalable.client import Admin
 from tests.support.processes import LiveNode, token
 from tests.support.pulsar import run_java
 
-pytestmark = pytest.mark.pulsar
+pytestmark = [pytest.mark.nightly, pytest.mark.pulsar]
 
 
 def test_dead_letters_reach_a_pattern_consumer_and_the_initial_subscription(live_node: LiveNode) -> None:

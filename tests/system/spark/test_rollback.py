@@ -65,6 +65,7 @@ def test_connector_reports_lost_messages(live_node: LiveNode, tmp_path: Path) ->
     assert reader.latestOffset(kept, ReadAllAvailable())["positions"] == {"0": 2}
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 def test_load_reporter_starts_again(
     session: SparkSession, live_node: LiveNode, processes: ProcessFactory, tmp_path: Path

@@ -52,6 +52,7 @@ def test_local_session_listens_only_on_loopback(session: SparkSession) -> None:
     assert {ip_address(host.removeprefix("::ffff:")).is_loopback for host in hosts} == {True}
 
 
+@pytest.mark.nightly
 def test_job_obeys_the_defaults_file_and_replaces_old_scratch_files(
     java: dict[str, str], tmp_path: Path
 ) -> None:

@@ -28,6 +28,7 @@ JSON_KEYS = {
 }
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_replay_reproduces_reference_results() -> None:
     load = load_named("Twitter_volume_AMZN", ReplayConfig())
@@ -51,6 +52,7 @@ def test_traces_are_scaled_capped_and_interpolated_by_time(name: str) -> None:
         assert load[int(step)] == pytest.approx(min(config.cap_rate, trace.values[point] * scale), rel=0.2)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_replay_is_deterministic_and_within_bounds(rule: str) -> None:
@@ -149,6 +151,7 @@ def test_sine_wave_around_threshold_does_not_flap(profile: str, segments: int, p
         assert result.splits <= 4 or result.merges == 0
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("profile", ["pip-483", "pulsar-5.0", "recommended"])
 @pytest.mark.parametrize("minutes", [27, 30, 40, 50, 60, 70, 90])
 @pytest.mark.parametrize("share", [0.2, 0.35, 0.5, 0.8])
@@ -193,6 +196,7 @@ def test_dominant_key_is_isolated_within_three_splits(segments: int, rate: float
     assert len({step for step, _ in outcome.splits}) <= 3
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("spread", "segments", "rate"),
     [

@@ -17,6 +17,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.nightly
 def test_table_has_a_row_per_variant_and_a_column_per_workload() -> None:
     head, *lines = studies._by_variant(CONFIG, VARIANTS, WORKLOADS)
     assert head == "| | nyc_taxi | nyc_taxi, dominant:0.6 |\n|---|---|---|\n"

@@ -149,6 +149,7 @@ def test_client_reports_a_rejected_token(pulsar: Any, live_node: LiveNode) -> No
     client.close()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("language", "file"), [("python", "hello.py"), ("java", "Hello.java")])
 def test_example_in_the_guide_runs(live_node: LiveNode, tmp_path: Path, language: str, file: str) -> None:
     make_topic("orders")

@@ -156,6 +156,7 @@ def read_log(process: ManagedProcess) -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_node_and_worker_write_json_logs_with_context(
     processes: ProcessFactory,

@@ -143,6 +143,7 @@ def _is_handled(statuses: tuple[int, ...]) -> bool:
     return len(statuses) == 1 and 200 <= statuses[0] < 500
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_malformed_headers_cause_no_server_error(live_node: LiveNode) -> None:
     port = live_node.url.rpartition(":")[2]

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import httpx
+import pytest
 
 from launch.ports import free_port
 from launch.services import server_argv, web_spec
@@ -156,6 +157,7 @@ def test_connection_is_reusable_after_401(live_node: LiveNode) -> None:
         assert client.put(TOPIC, json={}, headers=live_node.headers).status_code == 204
 
 
+@pytest.mark.nightly
 def test_node_warns_without_bounded_http_protocol(
     processes: ProcessFactory, service_environment: dict[str, str]
 ) -> None:
@@ -176,6 +178,7 @@ async def steady_body(size_bytes: int, *, bytes_per_second: int) -> AsyncIterato
     yield b"}"
 
 
+@pytest.mark.nightly
 def test_slow_but_healthy_requests_do_not_time_out(processes: ProcessFactory) -> None:
     """Covers a steady upload, a wait for an operation, an idle connection and a WebSocket."""
     node = processes.node(
@@ -212,6 +215,7 @@ def test_timed_out_connections_are_closed(processes: ProcessFactory) -> None:
     wait_until(lambda: not client_addresses(node), what="all connections to close")
 
 
+@pytest.mark.nightly
 def test_timeouts_apply_to_tls_connections(
     processes: ProcessFactory, service_environment: dict[str, str], tmp_path: Path
 ) -> None:

@@ -50,6 +50,7 @@ def make_large(node: LiveNode) -> None:
         assert client.put(TOPIC, params={"numInitialSegments": SEGMENTS}).status_code == 204
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("requests", [1, 2, 5])
 def test_disconnecting_clients_leak_no_database_connections(processes: ProcessFactory, requests: int) -> None:
     """Each request looks up an unknown session in the database and disconnects mid-response."""
@@ -66,6 +67,7 @@ def test_disconnecting_clients_leak_no_database_connections(processes: ProcessFa
     assert probe_pool(node) == [200] * 4
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("requests", [2, 6])
 def test_slow_reader_holds_no_database_connection(processes: ProcessFactory, requests: int) -> None:

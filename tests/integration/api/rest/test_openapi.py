@@ -127,6 +127,7 @@ def test_all_tags_are_declared() -> None:
     assert used == {tag["name"] for tag in openapi_schema()["tags"]}
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(RUN_SECONDS + 60)
 @pytest.mark.parametrize(

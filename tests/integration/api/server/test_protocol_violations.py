@@ -128,6 +128,7 @@ def test_incomplete_message_times_out(processes: ProcessFactory) -> None:
             assert (what, read_close_code(sock)) == (what, 1008)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_shutdown_is_clean_with_half_closed_clients(processes: ProcessFactory) -> None:
     """One client is closing and does not read. Another has sent an invalid handshake."""

@@ -22,6 +22,7 @@ def watch(node: LiveNode, token: str) -> socket.socket:
     return accepted(node, f"lookup/{NAME.path}", token=token, receive_bytes=4_096)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["too slow", "evicted"])
 async def test_slow_reader_is_disconnected(processes: ProcessFactory, reason: str) -> None:

@@ -281,6 +281,7 @@ async def test_snapshot_plus_diffs_equals_fresh_snapshot(live_node: LiveNode, se
                 await watcher.until(set(fresh.names))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_large_snapshot_is_split_into_frames(live_node: LiveNode) -> None:
     await run_sync(make_rows, 100_000)

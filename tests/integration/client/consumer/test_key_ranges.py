@@ -31,6 +31,7 @@ def make_consumer(node: LiveNode, topic: str, name: str) -> AsyncStreamConsumer:
     return AsyncStreamConsumer(node.url, topic, "shared", node.admin_token, name=name)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["sealed", "multi-topic"])
 async def test_sixteen_slow_consumers_share_a_backlog(

@@ -18,6 +18,7 @@ HANDLER_SECONDS = 0.02
 POLL_SECONDS = 1.5
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_deployment_catches_up_on_one_segment_and_then_shrinks(
     live_node: LiveNode, monkeypatch: pytest.MonkeyPatch

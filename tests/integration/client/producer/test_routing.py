@@ -95,6 +95,7 @@ async def test_batches_follow_a_node_that_joins_fails_and_dies(
         assert values_by_key(stored_records(admin, TOPIC)) == dict.fromkeys(KEYS, traffic.values)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 async def test_slow_link_to_another_node_is_kept(processes: ProcessFactory) -> None:
     home = processes.node(**SETTINGS)

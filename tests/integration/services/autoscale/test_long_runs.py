@@ -15,7 +15,7 @@ from tests.support.services.aged_topics import set_retention
 from tests.support.services.autoscale import COLD, EAGER, HOT, finish, mark_due, report, topic_with_policy
 from tests.support.topology import read_layout
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.nightly, pytest.mark.django_db(transaction=True)]
 
 TICKS_PER_HOUR = 6
 MAX_SEGMENTS = 8

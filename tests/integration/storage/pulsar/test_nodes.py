@@ -267,6 +267,7 @@ async def test_producer_retries_in_order_while_the_broker_is_down(
             assert [(await stream.receive(timeout_seconds=WAIT_SECONDS)).value for _ in values] == values
 
 
+@pytest.mark.nightly
 async def test_uploads_to_a_hanging_broker_delay_no_other_topic(
     start_node: StartNode, pulsar_cluster: PulsarCluster
 ) -> None:

@@ -160,6 +160,7 @@ def check_advice(result: Result) -> None:
     assert "silent" not in advice, "shrinking needs a whole week"
 
 
+@pytest.mark.nightly
 def test_jobs_say_that_the_day_has_no_history(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "history", [minute("public/default/a", 0, 0, 1.0)])
     arguments = ["--day", str(DAY - timedelta(days=1)), "--history", str(history), "--output", str(tmp_path)]
@@ -206,6 +207,7 @@ def test_compaction_preserves_rows(
     assert read().equals(before)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_spark_replay_matches_local_replay(session: SparkSession, tmp_path: Path) -> None:
     minutes = 120

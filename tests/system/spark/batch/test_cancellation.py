@@ -100,6 +100,7 @@ def cancel(job: subprocess.Popen[str], number: signal.Signals = signal.SIGTERM) 
 
 
 # test_jobs.py covers SIGTERM while tasks are running.
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("number", "phase"),
     [
@@ -142,6 +143,7 @@ def test_job_waiting_for_lock_is_cancelled_silently(start: Start, history: Path)
     assert not (history.parent / "policy_replay.json").exists()
 
 
+@pytest.mark.nightly
 def test_job_exits_even_if_cancellation_is_swallowed(start: Start, history: Path) -> None:
     job = start("-c", IGNORES_CANCELLATION, str(history), str(history.parent))
     wait_until(

@@ -15,6 +15,7 @@ from tools.usage_history import write_month
 TOPIC = "public/default/overloaded"
 
 
+@pytest.mark.nightly
 @pytest.mark.spark
 @pytest.mark.slow
 @pytest.mark.timeout(600)

@@ -62,12 +62,14 @@ def next_day(history: Path) -> Path:
     return later
 
 
+@pytest.mark.nightly
 def test_daily_report_skips_corrupt_file(session: SparkSession, history: Path, tmp_path: Path) -> None:
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
     result = daily_report.report(session, daily_report.parse_options(arguments, {}))
     assert (result["topics"], result["minutes"], result["unreadable"]) == (2, 2 * MINUTES, [DAMAGED])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_replay_skips_corrupt_file(session: SparkSession, history: Path, tmp_path: Path) -> None:
     arguments = ["--day", str(DAY), "--history", str(history), "--output", str(tmp_path)]
@@ -109,6 +111,7 @@ def test_compaction_continues_after_failed_day(
     assert len(list(later.glob("*.parquet"))) == 1
 
 
+@pytest.mark.nightly
 def test_invalid_day_directories_are_ignored(session: SparkSession, history: Path) -> None:
     (history / "day=2026-13-45").mkdir()
     (history / "day=0000-01-01").mkdir()

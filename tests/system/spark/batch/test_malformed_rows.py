@@ -74,6 +74,7 @@ def test_compaction_keeps_valid_rows(session: SparkSession, tmp_path: Path) -> N
     assert sorted(map(str, after)) == sorted(map(str, before))
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_stray_timestamp_does_not_extend_replay(session: SparkSession, tmp_path: Path) -> None:
     far = minute("public/default/sound", 0, 1, 5.0, **INVALID["far future"])
@@ -86,6 +87,7 @@ def test_stray_timestamp_does_not_extend_replay(session: SparkSession, tmp_path:
     assert row["minutes"] == 1_440
 
 
+@pytest.mark.nightly
 def test_glob_characters_in_paths_are_literal(session: SparkSession, tmp_path: Path) -> None:
     history = record(tmp_path / "a[1]{b,c}*? \\x", valid_rows(), valid_rows("public/default/b"))
     day = history / f"day={DAY}"

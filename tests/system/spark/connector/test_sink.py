@@ -292,6 +292,7 @@ def test_missing_task_properties_fail_write(
     assert read(live_node, target) == []
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(300)
 def test_write_times_out_when_node_is_down(target: TopicRecord, processes: ProcessFactory) -> None:
     """The data exceeds the producer's buffer, so the writer blocks on buffer space after the node dies."""
@@ -378,6 +379,7 @@ def oversized(session: SparkSession, key: str) -> DataFrame:
     return session.range(1).selectExpr(f"'{key}' AS key", "repeat('z', 6000000) AS value")
 
 
+@pytest.mark.nightly
 def test_missing_topic_fails_job(session: SparkSession, live_node: LiveNode, target: TopicRecord) -> None:
     missing = {**options(live_node, target), "topic": "topic://public/default/missing"}
     frame = session.createDataFrame([("x",)], "value string").write.format("scalable-topic")

@@ -142,6 +142,7 @@ def test_all_message_fields_are_read(stream: Stream, topic: TopicRecord) -> None
     assert (rows[2]["schema_version"], rows[2]["encrypted"]) == (None, False)
 
 
+@pytest.mark.nightly
 def test_kafka_options_read_several_topics(stream: Stream, topic: TopicRecord) -> None:
     append(topic, "a", "b", "c")
     append(make_topic("delays", segments=1), "d")

@@ -80,6 +80,7 @@ def seconds(number: float) -> range:
     return range(round(number * 1000) // TICK_MS)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
 @pytest.mark.slow
 async def test_steady_load_is_unaffected_by_other_topics(interval: int, window: int) -> None:
@@ -117,6 +118,7 @@ async def test_all_messages_reach_the_history(interval: int, window: int) -> Non
     assert sorted(minutes) == list(range(min(minutes), max(minutes) + 1, MINUTE_MS))
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.parametrize(("interval", "window"), INTERVALS)
 async def test_new_segment_is_reported_after_half_a_window(interval: int, window: int) -> None:

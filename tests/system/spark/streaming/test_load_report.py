@@ -109,6 +109,7 @@ def fail_before_next_commit(monkeypatch: pytest.MonkeyPatch, *queries: str) -> s
     return remaining
 
 
+@pytest.mark.nightly
 def test_results_are_exact_despite_faulty_samples_and_a_repeated_micro_batch(
     session: SparkSession, reporter: Reporter, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +147,7 @@ def test_results_are_exact_despite_faulty_samples_and_a_repeated_micro_batch(
         assert [tuple(entry) for entry in row.hot_keys] == [("hot", row.keys_seen)]
 
 
+@pytest.mark.nightly
 def test_idle_topic_goes_cold_and_then_needs_no_micro_batch(
     session: SparkSession, reporter: Reporter, topic: TopicRecord
 ) -> None:
@@ -180,6 +182,7 @@ def unknown_load(topic: TopicRecord, *, window_seconds: float) -> str | None:
     return next((guard.detail for guard in decision.held_by if guard.code is GuardCode.LOAD_UNKNOWN), None)
 
 
+@pytest.mark.nightly
 def test_backlog_is_reported_although_status_and_history_are_unwritable(
     session: SparkSession, reporter: Reporter, topic: TopicRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:

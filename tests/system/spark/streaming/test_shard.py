@@ -181,6 +181,7 @@ class TestBounds:
         ]
         assert [later - earlier for earlier, later in pairwise(reported[1:])] == [30_000] * 2
 
+    @pytest.mark.nightly
     @pytest.mark.parametrize("seed", range(2))
     @pytest.mark.slow
     def test_stored_rates_stay_within_threshold(self, seed: int) -> None:
