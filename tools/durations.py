@@ -39,7 +39,7 @@ def read_groups(report: Path) -> Iterator[Group]:
 
 
 def format_table(groups: Sequence[Group], *, total_seconds: float) -> Iterator[str]:
-    rest = Group("installation and waiting", None, total_seconds - sum(group.seconds for group in groups))
+    rest = Group("outside the tests", None, total_seconds - sum(group.seconds for group in groups))
     total = Group("total", sum(group.test_count or 0 for group in groups), total_seconds)
 
     yield f"{'Group':<26}{'Tests':>7}{'Minutes':>9}"

@@ -186,21 +186,6 @@ class DurationType(click.ParamType[float]):
         return float(seconds)
 
 
-class SizeLimitType(click.ParamType[int]):
-    """A size such as `500MB` or `10GiB`, converted to bytes, or `unlimited`."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        if value == "unlimited":
-            return UNLIMITED
-
-        try:
-            return math.ceil(units.SIZE.parse(value))
-        except ValueError as error:
-            self.fail(f"{value!r} is not a size: {error}.", param, ctx)
-
-
 class StableDurationType(DurationType):
     """Also reads `6m` as minutes and a bare number as seconds, with a warning."""
 
@@ -215,18 +200,27 @@ class StableDurationType(DurationType):
         return seconds
 
 
-class StableSizeLimitType(SizeLimitType):
-    """Also reads `10G`, `10Gi` and `10GB` as `10GiB`, and a bare number as bytes, with a warning."""
+class StableSizeLimitType(click.ParamType[int]):
+    """A size such as `10GiB`, converted to bytes, or `unlimited`.
+
+    It also reads `10G`, `10Gi` and `10GB` as `10GiB`, and a bare number as bytes, with a warning.
+    """
+
+    name = "size"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        match = _DEPRECATED_SIZE.fullmatch(value.strip().upper())
-        if match is None:
-            return super().convert(value, param, ctx)
+        if value == "unlimited":
+            return UNLIMITED
 
-        exact = match["number"] + (f"{match['prefix']}iB" if match["prefix"] else "B")
-        size_bytes = super().convert(exact, param, ctx)
-        _warn_of_spelling(value, exact, ctx)
-        return size_bytes
+        exact = value
+        if match := _DEPRECATED_SIZE.fullmatch(value.strip().upper()):
+            exact = match["number"] + (f"{match['prefix']}iB" if match["prefix"] else "B")
+            _warn_of_spelling(value, exact, ctx)
+
+        try:
+            return math.ceil(units.SIZE.parse(exact))
+        except ValueError:
+            self.fail(f"{value!r} is not a size: write a value such as 500MiB or 10GiB.", param, ctx)
 
 
 def _warn_of_spelling(deprecated: str, exact: str, context: click.Context | None) -> None:
@@ -297,13 +291,12 @@ TARGET = ScopeType(tenants=False)
 PAIR = PairType()
 MESSAGE_ID = MessageIdType()
 DURATION = DurationType()
-SIZE = SizeLimitType()
 TIMESTAMP = TimestampType(DURATION)
 DAY = DayType()
 START = StartType()
 TIMEOUT = TimeoutType()
 
-# For the stable commands, which still accept the deprecated spellings. See docs/reference/stability.md.
+# These still accept the deprecated spellings. See docs/reference/stability.md.
 STABLE_DURATION = StableDurationType()
 STABLE_SIZE = StableSizeLimitType()
 STABLE_TIMESTAMP = TimestampType(STABLE_DURATION)

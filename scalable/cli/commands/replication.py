@@ -12,8 +12,8 @@ from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
 from scalable.cli.params import (
-    DURATION,
-    SIZE,
+    STABLE_DURATION,
+    STABLE_SIZE,
     TARGET,
     Target,
     limit_option,
@@ -151,7 +151,9 @@ def rules(invocation: Invocation, admin: Admin, target: Target | None, limit: in
 @target_argument
 @peer_argument
 @both_ways_option
-@click.option("--backlog-quota", type=SIZE, help="The maximum backlog of each topic. A new rule gets 10GiB.")
+@click.option(
+    "--backlog-quota", type=STABLE_SIZE, help="The maximum backlog of each topic. A new rule gets 10GiB."
+)
 @with_admin
 def enable(
     invocation: Invocation,
@@ -248,10 +250,6 @@ VERDICTS: Mapping[rest.Readiness, str] = {
     "not_ready": "Not ready to take over.",
     "unknown": "It is not known whether this installation can take over.",
 }
-NOT_CHECKED_BY_OLD_SERVER = (
-    "Tokens, permissions, full quotas, dead-letter topics, pauses on a source, and subscriptions that exist"
-    " on both sides without replication. This server runs a version before 0.6."
-)
 WAIT_POLL_SECONDS = 1
 
 
@@ -260,7 +258,7 @@ WAIT_POLL_SECONDS = 1
 @click.option(
     "--wait",
     "wait_seconds",
-    type=DURATION,
+    type=STABLE_DURATION,
     help="Wait this long for all messages that the sources have confirmed so far, and fail without them.",
 )
 @limit_option
@@ -283,7 +281,7 @@ def check_failover(
     topics = fetch_all(fetch_page, limit)
     status = pages[0]["status"] if has_all_messages else "not_ready"
     sources = pages[0]["sources"]
-    not_checked = pages[0].get("notChecked", [NOT_CHECKED_BY_OLD_SERVER])
+    not_checked = pages[0]["notChecked"]
 
     if invocation.output.as_json:
         invocation.output.document(

@@ -23,7 +23,7 @@ from scalable.domain.autoscale.schedules import Schedule, parse_schedules, size_
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
 from scalable.domain.load import DEFAULT_CHANGE_THRESHOLD
-from scalable.domain.units import DURATION, PERCENT, SIZE
+from scalable.domain.units import COUNT, DURATION, PERCENT, SIZE
 
 # Policies
 
@@ -564,10 +564,13 @@ def _parse_value(field: str, text: str) -> Any:
     if text.lower() in {"true", "false"}:
         return text.lower() == "true"
 
+    if not _NUMBER.match(text.strip()):
+        return text
+
     try:
         return _parse_quantity(field, text.strip().replace("_", ""))
-    except ValueError:
-        return text
+    except ValueError as error:
+        raise MalformedPolicy(field=field, value=text, problem=str(error)) from error
 
 
 def _parse_quantity(field: str, text: str) -> float:
@@ -575,10 +578,12 @@ def _parse_quantity(field: str, text: str) -> float:
         return float(text)
     if field in DURATION_FIELDS:
         # PIP-483 writes the defaults of these settings with `m` for minutes.
-        return DURATION.parse(f"{text}in" if text.endswith("m") else text)
+        return DURATION.parse(f"{text}in" if text.lower().endswith("m") else text)
     if "Bytes" in field:
         return SIZE.parse(text)
-    return PERCENT.parse(text) / 100
+    if "Share" in field or field == CHANGE_THRESHOLD_SETTING:
+        return PERCENT.parse(text) / 100
+    return COUNT.parse(text)
 
 
 def _normalize_number(value: Any) -> Any:

@@ -1,6 +1,6 @@
 """Peers and geo-replication."""
 
-from typing import Literal, NotRequired, TypedDict
+from typing import Literal, TypedDict
 
 from scalable.wire.rest.common import Page
 from scalable.wire.rest.messages import Checkpoint
@@ -183,11 +183,11 @@ class Failover(Page):
     """Whether applications can move to this installation. `status` and `sources` cover all pages.
 
     The topics that are least ready come first. Without any, the status is `not_ready`.
-    `notChecked` says what the check cannot see. A server before 0.6 leaves it out.
+    `notChecked` says what the check cannot see.
     """
 
     status: Readiness
     checkedAtMs: int
-    notChecked: NotRequired[list[str]]
+    notChecked: list[str]
     sources: list[FailoverSource]
     topics: list[FailoverTopic]

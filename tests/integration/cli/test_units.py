@@ -46,6 +46,8 @@ def test_deprecated_spelling_keeps_its_meaning_and_warns(
         "audit list --from 6m",
         "subscriptions create orders -s billing --from 6m",
         "limits set public storageBytes=6m",
+        "replication check-failover --wait 6m",
+        "replication enable orders west --backlog-quota 6m",
         "retention set orders --time 6m",
         "subscriptions seek orders -s billing --time 6m",
         "tokens issue worker --ttl 6m",
@@ -64,7 +66,6 @@ def test_warning_is_json_in_json_mode(offline_command: Command, line: str) -> No
         ("subscriptions pause orders -s billing --for 6m", "write min for minutes"),
         ("messages browse orders --from 6m", "write min for minutes"),
         ("webhooks mute ops 90", "such as 30 minutes"),
-        ("replication enable orders west --backlog-quota 10G", "such as 500 MB or 10 GiB"),
     ],
 )
 def test_provisional_command_refuses_ambiguous_spelling(

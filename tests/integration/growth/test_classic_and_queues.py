@@ -124,7 +124,6 @@ def test_producer_gets_no_wrapped_id(client: Any) -> None:
     assert get_storage().count_messages(incarnations=[incarnation]) == {incarnation: 2}
 
 
-@pytest.mark.nightly
 def test_shared_consumer_reads_more_segments_than_a_socket_may_attach(client: Any) -> None:
     old = make_old_topic(segments=MAX_ATTACHED + 50, messages_per_segment=1)
     consumer = client.subscribe(

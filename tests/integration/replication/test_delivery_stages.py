@@ -91,7 +91,6 @@ def test_redrive_reaches_only_its_subscription_and_readers(live_node: LiveNode) 
     assert backlogs == dict.fromkeys(kinds, 0)
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     "limit", ["deliveryMessagesPerSecond", pytest.param("deliveryBytesPerSecond", marks=pytest.mark.slow)]
 )

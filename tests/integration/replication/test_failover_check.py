@@ -241,7 +241,6 @@ def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
 # Settings
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("retention_seconds", "is_set_on_namespace", "expected", "differences"),
     [

@@ -1,12 +1,16 @@
 """Which versions may share a database, and which schema changes the previous version survives."""
 
 import json
+from contextlib import closing
 from io import StringIO
 from pathlib import Path
 
+import psycopg
 import pytest
+from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connection
+from django.db.models.signals import pre_migrate
 
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION
@@ -15,6 +19,7 @@ from scalable.metadata import schema
 from scalable.metadata import versions as version_metadata
 from scalable.models import Heartbeat, Release
 from scalable.services import cluster, versions
+from tests.support.databases import MigratedSandbox
 from tools import interface, releases
 from tools.sandbox import Sandbox
 
@@ -132,6 +137,26 @@ def test_recording_needs_a_new_version_and_a_passing_check(
     extra_sql.write_text("CREATE FUNCTION example() RETURNS text RETURN 2;")
     assert releases.record(sandbox) == 1
     assert last_release.read_text() == recorded
+
+
+def test_migrate_does_not_queue_for_a_table_that_is_in_use(
+    sandbox: MigratedSandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migrate, "MAX_WAIT_SECONDS", 0)
+    app = apps.get_app_config("scalable")
+
+    def alter_busy_table(**_: object) -> None:
+        reader.execute("SET idle_in_transaction_session_timeout = '5s'")  # Ends a wait that has no limit.
+        reader.execute("TABLE scalable_topicreport")
+        execute("ALTER TABLE scalable_topicreport ADD example integer")
+
+    with closing(psycopg.connect(sandbox.database_url(connection.settings_dict["NAME"]))) as reader:
+        pre_migrate.connect(alter_busy_table, sender=app)
+        try:
+            with pytest.raises(CommandError, match="A table has been in use"):
+                call_command("migrate", verbosity=0)
+        finally:
+            pre_migrate.disconnect(alter_busy_table, sender=app)
 
 
 def test_functions_are_replaced_without_locking_tables(extra_sql: Path) -> None:

@@ -13,7 +13,7 @@ from tests.support.console import Console
 from tests.support.oidc.provider import IdentityProvider
 from tests.support.processes import LiveNode, ProcessFactory
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 ACCOUNTS = {
     "u-1": {"preferred_username": "ada", "groups": ["writers", "readers"]},

@@ -11,7 +11,7 @@ from tests.support.pulsar import run_java
 from tests.support.services.aged_topics import split
 from tests.support.topology import make_topic
 
-pytestmark = [pytest.mark.nightly, pytest.mark.pulsar]
+pytestmark = pytest.mark.pulsar
 
 MESSAGES = 60
 

@@ -24,7 +24,7 @@ def test_subjects_share_the_time_of_their_tier(tmp_path: Path, capsys: pytest.Ca
         "extended: spark 1 5.0",
         "extended: pulsar 1 3.0",
         "extended: server 2 2.0",
-        "installation and waiting 2.0",
+        "outside the tests 2.0",
         "total 4 12.0",
     ]
 

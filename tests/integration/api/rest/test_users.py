@@ -34,6 +34,17 @@ def test_change_applies_to_open_session(rest: Rest, vera: Client, change: object
     assert PASSWORD not in str(events)
 
 
+@pytest.mark.core
+def test_new_user_inherits_no_grants_from_a_deleted_one(rest: Rest, vera: Client) -> None:
+    assert rest.call("POST", f"{NAMESPACE}/permissions/user:vera", ["lookup"]).status_code == 204
+
+    assert rest.call("DELETE", VERA).status_code == 204
+    assert rest.call("PUT", VERA, {"password": PASSWORD}).status_code == 204
+
+    vera.force_login(User.objects.get(username="vera"))
+    assert vera.get(NAMESPACE).status_code == 403
+
+
 def test_superuser_cannot_lock_themselves_out(vera: Client) -> None:
     for method, body in (("POST", '{"active": false}'), ("POST", '{"superuser": false}'), ("DELETE", "")):
         assert vera.generic(method, VERA, body, "application/json").json()["code"] == "user_protected"

@@ -11,6 +11,7 @@ from scalable.domain.errors import (
     AccessQuotaExceeded,
     InvalidName,
     InvalidParameter,
+    NamespaceDeleting,
     NamespaceNotFound,
     ScalableError,
     TenantExists,
@@ -210,6 +211,13 @@ def test_tenant_is_created_and_deleted_with_its_grants() -> None:
             call(tenant="acme", **({} if call is tenants.get_tenant else {"actor": ACTOR}))
     with pytest.raises(TenantNotFound):
         namespaces.create_namespace(tenant="acme", namespace="shop")
+
+
+def test_namespace_that_is_being_deleted_gets_no_grant() -> None:
+    Namespace.objects.filter(tenant="public", name="default").update(deleting=True)
+
+    with pytest.raises(NamespaceDeleting):
+        grants.grant(scope=Scope("public", "default"), role="worker", actions=["consume"], actor="test")
 
 
 def test_system_tenant_is_protected() -> None:

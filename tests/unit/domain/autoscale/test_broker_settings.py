@@ -58,10 +58,15 @@ def test_settings_rank_between_overrides_and_the_profile() -> None:
     assert effective.policy.merge_cooldown_seconds == RECOMMENDED["mergeCooldownSeconds"]
 
 
-@pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "2m", "5MB", "nan", "true"])
+@pytest.mark.parametrize("text", ["many", "1.5", "10 parsecs", "2m", "5MB", "3200%", "nan", "true"])
 def test_malformed_setting_is_rejected(text: str) -> None:
     with pytest.raises(MalformedPolicy, match="maxSegments"):
         policy_defaults({"scalableTopicMaxSegments": text})
+
+
+def test_unknown_unit_gets_an_example() -> None:
+    with pytest.raises(MalformedPolicy, match="such as 30 minutes"):
+        policy_defaults({"scalableTopicSplitCooldown": "60000ms"})
 
 
 def test_contradictory_settings_are_rejected() -> None:

@@ -52,7 +52,7 @@ const withCommands = (fix) =>
 
 /** @param {Api.Failover} check */
 function verdicts({ sources, notChecked }) {
-  if (sources.length > 0) return [sources.map(sourceBanner), notChecked && notCheckedList(notChecked)];
+  if (sources.length > 0) return [sources.map(sourceBanner), notCheckedList(notChecked)];
   return note("No installation replicates to this one. Open this page on the side that would take over.");
 }
 
