@@ -21,6 +21,7 @@ from scalable.api.rest.common import (
 from scalable.api.rest.router import Router, require_json
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import require_local
+from scalable.domain.conditions import Condition, parse_condition
 from scalable.domain.errors import (
     BatchInvalid,
     DatabaseRolledBack,
@@ -99,7 +100,8 @@ class BrowseQuery(ScanQuery):
     """To continue, repeat the filters and add `cursor`. `decode` applies gzip and the topic's schemas.
 
     `text` is searched in keys, values and properties. `field=path=value` and `property=name=value` can be
-    repeated. `reason` is one from `failureReasons`. A message must match every filter.
+    repeated, and can also compare with `!=`, `<`, `<=`, `>` and `>=`. `reason` is one from `failureReasons`.
+    A message must match every filter.
     """
 
     segment_id: Identifier | None = None
@@ -121,8 +123,8 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
         raise InvalidParameter(parameter="offset", value=query.offset, problem="it requires segmentId")
 
     key = None if query.key is UNSET else query.key
-    fields = _parse_pairs("field", query.field)
-    properties = _parse_pairs("property", query.property)
+    fields = _parse_conditions("field", query.field)
+    properties = _parse_conditions("property", query.property)
     search = Search(query.text, fields, properties, query.reason)
 
     throttle = Throttle.for_delivery(topic)
@@ -150,18 +152,18 @@ def browse_messages(topic: TopicName, query: BrowseQuery, subject: Subject) -> r
     }
 
 
-def _parse_pairs(parameter: str, texts: Sequence[str]) -> list[tuple[str, str]]:
+def _parse_conditions(parameter: str, texts: Sequence[str]) -> list[Condition]:
     if len(texts) > MAX_CONDITIONS:
         problem = f"it can be repeated at most {MAX_CONDITIONS} times"
         raise InvalidParameter(parameter=parameter, value=len(texts), problem=problem)
 
-    pairs = []
+    conditions = []
     for text in texts:
-        name, separator, value = text.partition("=")
-        if not name or not separator:
-            raise InvalidParameter(parameter=parameter, value=text[:100], problem="it must be name=value")
-        pairs.append((name, value))
-    return sorted(pairs)
+        try:
+            conditions.append(parse_condition(text))
+        except ValueError as error:
+            raise InvalidParameter(parameter=parameter, value=text[:100], problem=str(error)) from error
+    return sorted(conditions)
 
 
 def _serialize_messages(page: MessagePage, query: ScanQuery, throttle: Throttle) -> list[rest.BrowsedMessage]:

@@ -130,6 +130,10 @@ def _pairs_option(*names: str, **settings: Any) -> Callable[[Callable[..., None]
     )
 
 
+def _conditions_option(*names: str, purpose: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    return click.option(*names, metavar="CONDITION", multiple=True, help=f"{purpose} Repeatable.")
+
+
 def _count_option(command: Callable[..., None]) -> Callable[..., None]:
     return click.option(
         "-n",
@@ -149,8 +153,8 @@ def _filter_options(command: Callable[..., None]) -> Callable[..., None]:
         click.option("--from", "since_ms", type=TIMESTAMP, help="Start time: ISO 8601 or an age such as 1h."),
         click.option("--to", "until_ms", type=TIMESTAMP, help="End time (exclusive), in the same format."),
         click.option("-t", "--text", help="Select messages with this text in the key, value or a property."),
-        _pairs_option("--field", "fields", help="Select by JSON field, such as customer.id=7. Repeatable."),
-        _pairs_option("-p", "--property", "properties", help="Select by property. Repeatable."),
+        _conditions_option("--field", "fields", purpose="Select by JSON field, such as id=7 or 'total>100'."),
+        _conditions_option("-p", "--property", "properties", purpose="Select by property, in the same way."),
         click.option("--reason", help='Select dead letters by a reason from "messages reasons".'),
     )
     for option in reversed(options):

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from scalable.client.admin.http import RestClient, topic_path
+from scalable.domain.conditions import format_equality
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
@@ -70,8 +71,8 @@ class MessageAdmin(RestClient):
         since_ms: int | None = None,
         until_ms: int | None = None,
         text: str | None = None,
-        fields: Mapping[str, str] | None = None,
-        properties: Mapping[str, str] | None = None,
+        fields: Mapping[str, str] | Sequence[str] | None = None,
+        properties: Mapping[str, str] | Sequence[str] | None = None,
         reason: str | None = None,
         order: Literal["oldest", "newest"] = "oldest",
         cursor: str | None = None,
@@ -89,8 +90,9 @@ class MessageAdmin(RestClient):
             since_ms: The earliest storage time, as Unix time in milliseconds.
             until_ms: The end of the time range, exclusive.
             text: Text that occurs in the key, the decoded value or a property's value, in any case.
-            fields: Dotted paths in a JSON value and their exact text, such as `{"customer.id": "7"}`.
-            properties: Properties and their exact values.
+            fields: Dotted paths in a JSON value and their exact text, such as `{"customer.id": "7"}`,
+                or a list of conditions, such as `["country!=DE", "total>100"]`.
+            properties: Properties and their exact values, or a list of conditions.
             reason: Return only the dead letters of this `reason` from `count_failure_reasons`.
             order: Which messages come first. A cursor has its own direction.
             cursor: The `cursor` or `tailCursor` of an earlier page with the same filters.
@@ -115,8 +117,8 @@ class MessageAdmin(RestClient):
             "sinceMs": since_ms,
             "untilMs": until_ms,
             "text": text,
-            "field": [f"{path}={value}" for path, value in (fields or {}).items()],
-            "property": [f"{name}={value}" for name, value in (properties or {}).items()],
+            "field": _list_conditions(fields or ()),
+            "property": _list_conditions(properties or ()),
             "reason": reason,
             "order": order,
             "cursor": cursor,
@@ -240,3 +242,9 @@ class MessageAdmin(RestClient):
         """
         path = topic_path(topic, "skipLostBatches")
         return self._result(rest.LostBatches, "POST", path, params={"fromSegmentId": from_segment_id})
+
+
+def _list_conditions(conditions: Mapping[str, str] | Sequence[str]) -> list[str]:
+    if isinstance(conditions, Mapping):
+        return [format_equality(name, str(value)) for name, value in conditions.items()]
+    return [conditions] if isinstance(conditions, str) else list(conditions)

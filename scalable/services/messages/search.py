@@ -5,13 +5,14 @@ This runs in a `LimitedProcess`, so it must not import Django (see docs/design/s
 
 import json
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from time import monotonic
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from scalable.domain.conditions import Condition
 from scalable.domain.errors import BatchInvalid
 from scalable.domain.subscriptions.failure_reasons import find_group
 from scalable.services.messages.decoder import TEXT_SCHEMAS, ReadSchema, ValueDecoder, schema_key
@@ -34,22 +35,28 @@ class Search:
 
     Attributes:
         text: Occurs in the key, the value or the value of a property, in any case.
-        fields: Pairs of a dotted path in a JSON value and the exact text that it leads to.
-        properties: Pairs of a name and an exact value.
+        fields: Conditions on dotted paths in a JSON value.
+        properties: Conditions on properties.
         reason: The group of a dead letter's reason.
     """
 
     text: str = ""
-    fields: Sequence[tuple[str, str]] = ()
-    properties: Sequence[tuple[str, str]] = ()
+    fields: Sequence[Condition] = ()
+    properties: Sequence[Condition] = ()
     reason: str = ""
 
     def __bool__(self) -> bool:
         return bool(self.text or self.fields or self.properties or self.reason)
 
     def to_json(self) -> dict[str, object]:
-        """Leave out an empty reason, so that a cursor's checksum equals that of a node of 0.6."""
-        return {name: value for name, value in asdict(self).items() if value or name != "reason"}
+        """Leave out `=` and an empty reason, so that a cursor's checksum equals that of a node of 0.6."""
+
+        def shorten(conditions: Sequence[Condition]) -> list[tuple[str, ...]]:
+            return [condition[:2] if condition.operator == "=" else condition for condition in conditions]
+
+        conditions = {"fields": shorten(self.fields), "properties": shorten(self.properties)}
+        reason = {"reason": self.reason} if self.reason else {}
+        return {"text": self.text, **conditions, **reason}
 
 
 class Matches(NamedTuple):
@@ -71,6 +78,10 @@ class Matcher:
         self._search = search
         self._key = key
         self._text = search.text.casefold()
+        self._matches_without_fields = all(condition.is_met(()) for condition in search.fields)
+        """Whether a value that is not JSON meets the conditions on fields, as it does with only `!=`."""
+        self._has_negation = any(condition.operator == "!=" for condition in search.fields)
+        self._required_texts = [condition.value for condition in search.fields if condition.operator == "="]
         self._decode = ValueDecoder(read_schema, ignored=TEXT_SCHEMAS)
 
     def __call__(
@@ -101,8 +112,9 @@ class Matcher:
 
     def _matches(self, record: Record, attributes: BatchAttributes, stored_at_ms: int) -> bool | None:
         """Return None if there is no match in what can be read."""
-        for name, expected in self._search.properties:
-            if record.properties.get(name) != expected:
+        for condition in self._search.properties:
+            found = record.properties.get(condition.name)
+            if not condition.is_met(() if found is None else (found,)):
                 return False
         if self._search.reason and find_group(record.properties) != self._search.reason:
             return False
@@ -111,7 +123,7 @@ class Matcher:
         if not needs_text and not self._search.fields:
             return True
         if record.value is None:
-            return False
+            return not needs_text and self._matches_without_fields
         if record.is_encrypted:
             return None
 
@@ -120,7 +132,8 @@ class Matcher:
         is_match = False if needs_text and not self._is_in(value) else self._has_fields(value)
 
         is_undecodable = decoded is None and problem
-        return None if is_undecodable and not is_match else is_match
+        # What could not be decoded may hold a missing text, or the very value that `!=` excludes.
+        return None if is_undecodable and (not is_match or self._has_negation) else is_match
 
     def _is_in_labels(self, record: Record) -> bool:
         return self._is_in(record.key or "") or any(map(self._is_in, record.properties.values()))
@@ -140,16 +153,16 @@ class Matcher:
             return True
 
         # Parsing is slow. Without escapes, a match must contain the expected text as it is.
-        if "\\" not in value and not all(expected in value for _, expected in fields):
+        if "\\" not in value and not all(expected in value for expected in self._required_texts):
             return False
         if len(value) > MAX_JSON_CHARACTERS:
             return None
 
         try:
             document = _parse_json(value)
-            return all(_leads_to(document, path, expected) for path, expected in fields)
+            return all(condition.is_met(_follow(document, condition.name)) for condition in fields)
         except ValueError:
-            return False
+            return self._matches_without_fields
         except RecursionError:
             return None
 
@@ -160,16 +173,19 @@ def _unescape(text: str) -> str:
     return _parse_string('"' + text.replace(r"\"", '"').replace('"', r"\"") + '"')
 
 
-def _leads_to(node: object, path: str, expected: str) -> bool:
-    """Follow a dotted path. An array matches if any of its items does."""
+def _follow(node: object, path: str) -> Iterator[str]:
+    """Yield the text that a dotted path leads to. A path through an array leads to each of its items."""
     if isinstance(node, list):
-        return any(_leads_to(item, path, expected) for item in node)
+        for item in node:
+            yield from _follow(item, path)
+        return
     if not isinstance(node, dict):
-        if path:
-            return False
-        return expected == (node if isinstance(node, str) else json.dumps(node))
+        if not path:
+            yield node if isinstance(node, str) else json.dumps(node)
+        return
 
     name, _, rest = path.partition(".")
     if rest and path in node:  # The name itself has a dot.
-        return _leads_to(node[path], "", expected)
-    return bool(path) and name in node and _leads_to(node[name], rest, expected)
+        yield from _follow(node[path], "")
+    elif path and name in node:
+        yield from _follow(node[name], rest)

@@ -85,7 +85,7 @@ async def test_search_stop_continue_and_download(console: Console) -> None:
     await page.get_by_label("Contains text").fill("")
     await press(page, "More filters")
     await page.get_by_label("JSON field").fill("order")
-    await expect(page.get_by_text("Enter a path and a value")).to_be_visible()
+    await expect(page.get_by_text("Enter a condition, such as customer")).to_be_visible()
     await page.get_by_label("JSON field").fill("order=41")
     await expect(rows).to_contain_text(['"order":41'])
     await rows.get_by_role("link", name="0:42").press("Enter")

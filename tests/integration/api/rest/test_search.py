@@ -100,6 +100,77 @@ def test_json_fields_match_exactly(rest: Rest) -> None:
     assert find(rest, field="customer.id=12345678901234567890") == find(rest, field="customer=7") == ""
 
 
+@pytest.mark.parametrize(
+    ("condition", "keys"),
+    [
+        ("country!=DE", "small text empty"),
+        ("total>20", "large"),
+        ("total>=20", "large small"),
+        ("total<20.5", "small"),
+        ("total<=1e3", "large small"),
+        ("id>12345678901234567890", "large"),
+        ("prices<2", "large"),
+        ("prices!=1", "small text empty"),
+        ("country>0", ""),
+        ('note="<b>"', "small"),
+    ],
+)
+def test_json_fields_are_compared(rest: Rest, condition: str, keys: str) -> None:
+    values = {
+        "large": '{"country": "DE", "total": 150, "id": 12345678901234567891, "prices": [9, 1]}',
+        "small": '{"country": "FR", "total": "20", "id": 12345678901234567890, "note": "<b>"}',
+        "text": "country",
+        "empty": None,
+    }
+    publish(rest, *({"key": key, "value": value} for key, value in values.items()))
+
+    assert find(rest, field=condition) == keys
+
+
+def test_properties_are_compared(rest: Rest) -> None:
+    publish(
+        rest,
+        {"key": "beat", "value": "", "properties": {"type": "heartbeat", "attempt": "10"}},
+        {"key": "order", "value": "", "properties": {"type": "order", "attempt": "2"}},
+        {"key": "plain", "value": ""},
+    )
+
+    assert find(rest, property="type!=heartbeat") == "order plain"
+    assert find(rest, property="attempt>9") == "beat"
+
+
+def test_undecodable_value_is_not_said_to_differ(rest: Rest) -> None:
+    publish(rest, binary("cut", gzip.compress(b'{"country": "DE"}')[:12]))
+
+    (page,) = pages(rest, field="country!=DE")
+
+    assert (page["messages"], page["undecoded"]) == ([], 1)
+
+
+def test_cursor_belongs_to_its_operator(rest: Rest) -> None:
+    cursor = next(pages(rest, field="id=7"))["cursor"]
+
+    assert rest.error("GET", f"{MESSAGES}?field=id!=7&cursor={cursor}") == (400, "invalid_parameter")
+
+
+def test_condition_that_is_not_understood_is_rejected(rest: Rest) -> None:
+    for condition in (
+        "a==1",
+        "a<>1",
+        "a=>1",
+        "a!==1",
+        "a~=x",
+        "a=~x",
+        "a = 1",
+        "a='x'",
+        'a="x',
+        "a>x",
+        "!=1",
+    ):
+        query = urlencode({"field": condition})
+        assert rest.error("GET", f"{MESSAGES}?{query}") == (400, "invalid_parameter"), condition
+
+
 def test_malformed_search_is_rejected(rest: Rest) -> None:
     cursor = next(pages(rest, text="a"))["cursor"]
     for query in ("field=id", "property==a", "&".join(["field=a=b"] * 11), f"text=b&cursor={cursor}"):
