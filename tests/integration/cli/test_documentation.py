@@ -31,6 +31,7 @@ def test_console_examples_match_output(command: Command, celery_worker_process: 
         assert result.out + result.err == expected, line
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_token_examples_work(live_node: LiveNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SCALABLE_TOKEN", "must be ignored")

@@ -211,6 +211,7 @@ def test_signal_reports_unconfirmed_lines(command: Command, live_node: LiveNode)
     assert (process.returncode, report["unconfirmedLines"][-2:]) == (3, [2, 3])
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_guide_works(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
     command("topics", "create", TOPIC)

@@ -1,5 +1,7 @@
 """The `stats` commands."""
 
+import pytest
+
 from scalable.services.stats.collector import collect_stats
 from tests.support.cli import Command
 
@@ -22,6 +24,7 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
     ]
 
 
+@pytest.mark.nightly
 def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, command: Command) -> None:
     billing = TOPIC, "-s", "billing"
     command("topics", "create", TOPIC)

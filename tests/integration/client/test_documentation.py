@@ -26,6 +26,7 @@ GUIDES = [
 CODE_BLOCK = re.compile(r"^```(python|text)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_examples_print_documented_output(
     live_node: LiveNode, worker: ManagedProcess, monkeypatch: pytest.MonkeyPatch

@@ -109,6 +109,7 @@ def seek_to(group: Group, start: Literal["earliest", "latest"]) -> None:
 EVERYDAY = read_assignment, redeliver, divide_and_rejoin, join_and_vanish, balance
 
 
+@pytest.mark.nightly
 def test_work_at_the_tail_ignores_history() -> None:
     groups = join_both("latest")
     for action in EVERYDAY:

@@ -106,6 +106,7 @@ def test_gap_is_rejected_at_commit(topic: TopicRecord, corrupt: Corruption) -> N
         check_constraints()
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(("deleted", "segments"), [(0, 0), (1, 3_000), (150, 4), (500, 1)])

@@ -217,6 +217,7 @@ def prune_history(topic: TopicRecord) -> None:
     gone.delete()
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("going", [delete_topic, delete_subscription, prune_history])

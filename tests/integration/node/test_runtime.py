@@ -18,6 +18,7 @@ SELECT pg_terminate_backend(pid) FROM pg_locks
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("table", ["scalable_node", "scalable_process"])
 async def test_start_survives_loss_of_database_connection(
     transactional_db: None, redis_url: str, table: str

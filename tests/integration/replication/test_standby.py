@@ -106,6 +106,7 @@ def assert_standby(site: Site) -> None:
         assert [lag.suggested_consumers for lag in most_lagging(limit=9) if lag.name == "s"] == [0]
 
 
+@pytest.mark.nightly
 def test_standby_follows_the_consumers_over_one_link(east: Site, west: Site, link: Link) -> None:
     subscribe(east)
     sent = east.produce(20)

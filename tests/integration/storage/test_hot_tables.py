@@ -262,6 +262,7 @@ def test_appends_and_acks_update_no_rows(storage: SegmentStorage) -> None:
     assert _versions(load) != before
 
 
+@pytest.mark.nightly
 @pytest.mark.slow
 def test_queries_use_indexes_despite_misleading_statistics(
     storage: SegmentStorage, old_snapshot: None

@@ -290,6 +290,7 @@ TABLE: dict[Action, tuple[str, str, str, str]] = {
 """Expected results for a position past the end, before the start, at the start and at the end."""
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.usefixtures("topic")
 @pytest.mark.parametrize("endpoint", TABLE, ids=lambda endpoint: endpoint.__name__)

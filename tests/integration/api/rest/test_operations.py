@@ -115,6 +115,7 @@ def test_waiting_request_reports_topic_deletion(
     assert response.json()["fields"] == {"topic": "topic://public/default/waited"}
 
 
+@pytest.mark.nightly
 def test_waiting_requests_are_limited_and_hold_no_connection(processes: ProcessFactory) -> None:
     """More requests wait than the database pool has connections."""
     node = processes.node(SCALABLE_OPERATION_WAIT_SECONDS="600", SCALABLE_EXECUTOR_THREADS="2")

@@ -47,6 +47,7 @@ def iter_samples(messages: list[Message]) -> Iterator[tuple[int, int, int]]:
             yield message["atMs"] - sample["intervalMs"], message["atMs"], sample["msgIn"]
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.parametrize("interval_ms", [100, 700, 10_000, EVICT_AFTER_MS, HOUR_MS])
 async def test_counts_are_reported_once_without_overlap(clock: Clock, interval_ms: int) -> None:

@@ -96,6 +96,7 @@ def backdate(topic: TopicRecord, seconds: float) -> None:
     ended.update(finished_at=F("finished_at") - timedelta(seconds=seconds))
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.parametrize("outcome", ENDS, ids=str)
 @pytest.mark.parametrize("make", [hot, short_of_segments, cold, short_of_buckets])

@@ -46,6 +46,7 @@ def store(topic: TopicRecord, policy: Any) -> None:
     mark_due(topic)
 
 
+@pytest.mark.nightly
 @pytest.mark.sweep
 @pytest.mark.parametrize("field", DURATION_FIELDS)
 def test_duration_is_either_rejected_or_usable(field: str) -> None:
