@@ -36,7 +36,8 @@ def test_change_applies_to_open_session(rest: Rest, vera: Client, change: object
 
 @pytest.mark.core
 def test_new_user_inherits_no_grants_from_a_deleted_one(rest: Rest, vera: Client) -> None:
-    assert rest.call("POST", f"{NAMESPACE}/permissions/user:vera", ["lookup"]).status_code == 204
+    grant_path = "/admin/v2/namespaces/public/default/permissions/user:vera"
+    assert rest.call("POST", grant_path, ["lookup"]).status_code == 204
 
     assert rest.call("DELETE", VERA).status_code == 204
     assert rest.call("PUT", VERA, {"password": PASSWORD}).status_code == 204
