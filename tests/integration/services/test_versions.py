@@ -143,6 +143,7 @@ def test_migrate_does_not_queue_for_a_table_that_is_in_use(
     sandbox: MigratedSandbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migrate, "MAX_WAIT_SECONDS", 0)
+    execute("SET LOCAL lock_timeout = 0")
     app = apps.get_app_config("scalable")
 
     def alter_busy_table(**_: object) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from scalable.db import prepared
-from scalable.domain.access import Scope
+from scalable.domain.access import SYSTEM_ROLE, Scope
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
@@ -152,5 +152,5 @@ def test_consumer_cannot_create_or_move_the_position_of_a_redrive() -> None:
 def test_subscription_of_a_deleted_user_stays_closed() -> None:
     Rest("user:vera").call("PUT", f"{BILLING}?type=CHECKPOINT")
     users.delete_role(role="user:vera", actor="test")
-    assert "user:vera" not in roles()
+    assert roles() == [SYSTEM_ROLE], "Without a role, it would take the roles of its copy on a peer."
     assert Rest("stranger").error("PUT", f"{BILLING}/checkpoint", checkpoint()) == FORBIDDEN
