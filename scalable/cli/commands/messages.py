@@ -263,7 +263,8 @@ def search(
             warnings.update(_find_warnings(page))
             progress.update(task, completed=scanned, total=scanned + page["remaining"])
     finally:
-        invocation.output.note(f"Found {matches:,} in {scanned:,} messages.")
+        if scanned or not has_more:  # A search that was refused has no result.
+            invocation.output.note(f"Found {matches:,} in {scanned:,} messages.")
         if has_more and cursor:
             warnings.add(_describe_continuation(cursor, options["since_ms"], options["until_ms"]))
         for warning in sorted(warnings):

@@ -284,6 +284,16 @@ def test_export_and_import_keep_schemas(command: Command, live_node: LiveNode, t
     assert "line 1 needs schema version 0" in command("messages", "import", "bare", "-f", str(export)).err
 
 
+def test_refused_search_reports_no_result(command: Command) -> None:
+    command("topics", "create", TOPIC)
+
+    result = command("messages", "search", TOPIC, "--field", "country==FR")
+
+    assert result.status == 1
+    assert "use one of = !=" in result.err
+    assert "Found" not in result.err
+
+
 def test_search_trace_and_resend(command: Command, live_node: LiveNode, tmp_path: Path) -> None:
     command("topics", "create", TOPIC, "-s", "1")
     command("subscriptions", "create", TOPIC, "-s", "billing", "--type", "queue")
