@@ -17,7 +17,9 @@ from launch.programs import cache_home
 from launch.services import is_healthy
 from scalable.utils.files import make_private_directory
 
-VERSION = "5.0.1"
+VERSION = "5.0.2"
+OLDER_ARTIFACTS = {"pulsar-client-tools": "5.0.1"}
+"""The newest versions of the artifacts that Maven Central lacks for `VERSION`. They run on its libraries."""
 MINIMUM_JAVA_VERSION = 21
 POM = Path(__file__).with_name("pulsar-pom.xml")
 DOWNLOAD_TIMEOUT_SECONDS = 1_800
@@ -75,7 +77,11 @@ class EmbeddedPulsar:
 
 
 def embedded_pulsar(
-    *, directory: Path, report: Callable[[str], None], settings: Mapping[str, str] | None = None
+    *,
+    directory: Path,
+    report: Callable[[str], None],
+    settings: Mapping[str, str] | None = None,
+    version: str = VERSION,
 ) -> EmbeddedPulsar:
     """Download Pulsar if necessary, write its configuration and return the service definition.
 
@@ -83,11 +89,12 @@ def embedded_pulsar(
         directory: Holds the configuration and the data. An earlier run's data is kept.
         report: Receives lines of progress.
         settings: Additional broker and bookie settings.
+        version: Another release of Pulsar, which Maven downloads.
 
     Raises:
         LaunchError: Pulsar or a recent Java runtime is not available.
     """
-    libraries = find_libraries(report)
+    libraries = find_libraries(report, version=version)
     java = java_environment(minimum_version=MINIMUM_JAVA_VERSION)
     make_private_directory(directory)
     broker_port, web_port, bookie_port = _choose_ports(directory / "ports")
@@ -125,41 +132,46 @@ def _choose_ports(path: Path) -> list[int]:
     return ports
 
 
-def find_libraries(report: Callable[[str], None], *, artifact: str = "pulsar-broker") -> Path:
+def find_libraries(
+    report: Callable[[str], None], *, artifact: str = "pulsar-broker", version: str = VERSION
+) -> Path:
     """Return the directory of an artifact's jars: in PULSAR_HOME, or else in a cache that Maven fills."""
-    if home := os.environ.get("PULSAR_HOME"):
+    if version == VERSION and (home := os.environ.get("PULSAR_HOME")):
         libraries = Path(home, "lib").resolve()
         if not any(libraries.glob("*pulsar-broker*.jar")):
             raise LaunchError(f"PULSAR_HOME is set, but {libraries} has no Pulsar broker", INSTALL_HINT)
         return libraries
-    return resolve_libraries(artifact, POM, report)
+    return resolve_libraries(artifact, POM, report, version=version)
 
 
-def resolve_libraries(artifact: str, pom: Path, report: Callable[[str], None]) -> Path:
+def resolve_libraries(
+    artifact: str, pom: Path, report: Callable[[str], None], *, version: str = VERSION
+) -> Path:
     """Return the cached jars of a Maven project, which gets the artifact and version as properties."""
-    libraries = cache_home() / f"{artifact}-{VERSION}"
+    libraries = cache_home() / f"{artifact}-{version}"
     if not libraries.exists():
-        _download(artifact, pom, libraries, report)
+        _download(artifact, version, pom, libraries, report)
     return libraries
 
 
-def _download(artifact: str, pom: Path, libraries: Path, report: Callable[[str], None]) -> None:
+def _download(artifact: str, version: str, pom: Path, libraries: Path, report: Callable[[str], None]) -> None:
     if shutil.which("mvn") is None:
         raise LaunchError("neither Apache Pulsar nor Maven was found", INSTALL_HINT)
-    report(f"downloading Apache Pulsar {VERSION} to {libraries} (up to 250 MB, first run only)")
+    report(f"downloading Apache Pulsar {version} to {libraries} (up to 250 MB, first run only)")
     libraries.parent.mkdir(parents=True, exist_ok=True)
     # The rename keeps an interrupted download out of the cache.
     with tempfile.TemporaryDirectory(dir=libraries.parent) as project:
         shutil.copy(pom, Path(project, "pom.xml"))
-        _run_maven(artifact, project, report)
+        _run_maven(artifact, version, project, report)
         if not libraries.exists():  # Another process may have finished first.
             Path(project, "lib").rename(libraries)
 
 
-def _run_maven(artifact: str, project: str, report: Callable[[str], None]) -> None:
+def _run_maven(artifact: str, version: str, project: str, report: Callable[[str], None]) -> None:
     argv = (
-        *("mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", f"-Dpulsar.version={VERSION}"),
+        *("mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", f"-Dpulsar.version={version}"),
         f"-Dpulsar.artifact={artifact}",
+        f"-Dpulsar.artifactVersion={OLDER_ARTIFACTS.get(artifact, version)}",
         *("-DoutputDirectory=lib", "-DincludeScope=runtime", "-Dmdep.prependGroupId=true"),
         f"-Dmaven.wagon.rto={SILENCE_MS}",  # Maven 3.8
         f"-Daether.connector.requestTimeout={SILENCE_MS}",  # Maven 3.9 and later
