@@ -97,6 +97,8 @@ class Output:
         """Say how to read figures that come from an attached Pulsar cluster."""
         if any(body.get("backlogInEntries") for body in bodies):
             self.note("Backlogs in Pulsar count entries, each of which can be a batch of messages.")
+        if any(body.get("backlogKnown") is False for body in bodies):
+            self.note("A subscription lacks a cursor in Pulsar, so its backlog is unknown or incomplete.")
         if any(body.get("lagExact") is False for body in bodies):
             self.note("Pulsar gives no age for some backlogs. Their lag is a lower bound.")
         if any(body.get("stale") for body in bodies):

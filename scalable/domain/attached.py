@@ -2,13 +2,14 @@
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Literal, NamedTuple, Self
 
 import msgspec
 
 from scalable.domain.attached_lag import Waits, follow_backlog, next_inspection_ms
+from scalable.domain.attached_obstacles import Obstacle, RetentionObstacle, VersionObstacle, refuse
 from scalable.domain.autoscale.policy import AutoScalePolicy, EffectivePolicy, resolve
 from scalable.domain.errors import ChangeUnsupported, InvalidParameter, TopicNotManaged
 from scalable.domain.migration import Position
@@ -30,6 +31,10 @@ CLUSTER_PATTERN = "[a-z0-9][a-z0-9_-]{0,39}"
 """A cluster name has no dot, so that two clusters never produce the same tenant name."""
 OWN_SUBSCRIPTION_PREFIX = "scalable-topics-"
 """Starts the name of every subscription that this server creates in Pulsar for its own purposes."""
+READER_PREFIX = f"{OWN_SUBSCRIPTION_PREFIX}reader-"
+_READER = re.compile(f"{READER_PREFIX}[0-9a-f]{{1,12}}")
+HOLD = re.compile(f"{OWN_SUBSCRIPTION_PREFIX}hold-[0-9a-f]{{8}}")
+"""The name of a *hold*: a subscription without cursors, with which version 0.7 kept sealed segments."""
 
 
 def validate_cluster(name: str) -> str:
@@ -314,19 +319,16 @@ class RemoteStats(RemoteRates, frozen=True):
         segments = self.layout.segments.values()
         return bool(segments) and all(segment.owner_broker for segment in segments)
 
-    @property
-    def has_backlog(self) -> bool:
-        return any(subscription.msg_backlog > 0 for subscription in self.subscriptions.values())
 
-    @property
-    def has_sealed_backlog(self) -> bool:
-        sealed_ids = self.layout.segments.keys() - _placement(self).keys()
-        return any(
-            cursor.msg_backlog > 0
-            for subscription in self.subscriptions.values()
-            for segment_id, cursor in subscription.segments.items()
-            if segment_id in sealed_ids
-        )
+class MissingCursors(_Struct, frozen=True):
+    """The segments in which a subscription has lacked a cursor since a direct reading at `since_ms`.
+
+    It `is_confirmed` once a later reading has agreed, because a starting consumer lacks cursors too.
+    """
+
+    segment_ids: tuple[int, ...]
+    since_ms: int
+    is_confirmed: bool = False
 
 
 class Observation(_Struct, frozen=True):
@@ -348,6 +350,7 @@ class Observation(_Struct, frozen=True):
     is_counted: bool = False
     counters: dict[int, Counters] = {}
     unrecorded: Counters = (0, 0, 0, 0)
+    missing_cursors: dict[str, MissingCursors] = {}
 
     @property
     def rates(self) -> Rates | None:
@@ -355,8 +358,8 @@ class Observation(_Struct, frozen=True):
         return self.stats.rates if self.has_rates else None
 
     @property
-    def is_from_version_0_6(self) -> bool:
-        return bool(self.stats.layout.segments) and not self.placed_since_ms
+    def has_unconfirmed_cursors(self) -> bool:
+        return not all(missing.is_confirmed for missing in self.missing_cursors.values())
 
     def continues_counters(self, previous: "Observation") -> bool:
         """Return whether both polls have the counters of all segments, from the same brokers."""
@@ -373,10 +376,18 @@ class Observation(_Struct, frozen=True):
         return msgspec.structs.replace(self, waits=waits, inspect_at_ms=next_inspection_ms(waits))
 
 
+def is_own_reader(subscription: str, consumers: Collection[RemoteClient]) -> bool:
+    """A reader's subscription ends with its consumer. One that is left without belongs to somebody else."""
+    return bool(consumers) and _READER.fullmatch(subscription) is not None
+
+
 def user_subscriptions(stats: RemoteStats) -> dict[str, RemoteSubscription]:
-    """Return the subscriptions without this server's own."""
-    subscriptions = stats.subscriptions.items()
-    return {name: value for name, value in subscriptions if not name.startswith(OWN_SUBSCRIPTION_PREFIX)}
+    """Return the subscriptions without those through which this server is reading messages."""
+    return {
+        name: subscription
+        for name, subscription in stats.subscriptions.items()
+        if not is_own_reader(name, subscription.consumers)
+    }
 
 
 def observe(
@@ -503,7 +514,9 @@ class Attachment:
         epoch_offset: The local epoch minus Pulsar's.
         read_at_ms: When a poll last asked Pulsar about this very topic, or None if the next one must.
         rest_digest: While the brokers' report has this digest, the topic is idle and nothing is to be stored.
-        is_held: Whether the topic has a hold in Pulsar, or is about to get one.
+        version_obstacle: That of the cluster.
+        retention_obstacle: What the last check has found. Only a topic that `needs_retention` is checked.
+        hold: The name of the hold that version 0.7 has recorded for the topic, until it is released.
     """
 
     incarnation: int
@@ -520,12 +533,23 @@ class Attachment:
     epoch_offset: int
     read_at_ms: int | None
     rest_digest: str | None
-    is_held: bool
+    version_obstacle: VersionObstacle | None
+    retention_obstacle: RetentionObstacle | None
+    hold: str | None
+
+    @property
+    def needs_retention(self) -> bool:
+        return self.mode == "manage" or self.hold is not None
+
+    @property
+    def obstacle(self) -> Obstacle | None:
+        """What keeps this server from scaling the topic, or from releasing its hold."""
+        return (self.version_obstacle or self.retention_obstacle) if self.needs_retention else None
 
     @property
     def managed(self) -> bool:
         """Whether this server may change the layout now."""
-        return self.mode == "manage" and self.autoscaler_off and not self.stale
+        return self.mode == "manage" and self.autoscaler_off and not self.stale and not self.obstacle
 
     @property
     def is_scaled_by_pulsar(self) -> bool:
@@ -535,16 +559,20 @@ class Attachment:
     @property
     def needs_reading(self) -> bool:
         """Whether the next poll must read the topic on its own, whatever the brokers report."""
-        has_handover = not self.autoscaler_off if self.mode == "manage" else self.override_saved
-        return self.read_at_ms is None or self.is_held or has_handover
+        awaits_hand_back = self.mode != "manage" and self.override_saved
+        awaits_takeover = self.mode == "manage" and not self.autoscaler_off
+        can_proceed = (awaits_takeover or self.hold is not None) and not self.obstacle
+        return self.read_at_ms is None or awaits_hand_back or can_proceed
 
     def check_managed(self) -> None:
-        """Raise TopicNotManaged unless this server may change the layout now."""
+        """Raise TopicNotManaged or PulsarChangeUnsafe, unless this server may change the layout now."""
         if self.managed:
             return
 
         if self.mode != "manage":
             problem = f"its mode is {self.mode}"
+        elif self.obstacle:
+            raise refuse(self.obstacle, self.cluster, action=f"scale {self.remote_name}")
         elif self.stale:
             problem = "its data is stale"
         else:

@@ -22,9 +22,6 @@ NO_UNDO = "The figures are estimates, in entries, each of which can be a batch. 
 def validate_subscription(name: str) -> str:
     """Return the name of a subscription that users may change, or raise InvalidName."""
     validate_part(name, "subscription")
-    if name.startswith(OWN_SUBSCRIPTION_PREFIX):
-        problem = f"names that begin with '{OWN_SUBSCRIPTION_PREFIX}' are reserved for this server's own use"
-        raise InvalidName(field="subscription", value=name, problem=problem)
     if "%" in name or "+" in name:
         problem = "Pulsar's brokers may decode '%' or '+', and would then change another subscription"
         raise InvalidName(field="subscription", value=name, problem=problem)
@@ -32,6 +29,13 @@ def validate_subscription(name: str) -> str:
         problem = "Pulsar's brokers may take '.' or '..' between slashes for a relative path"
         raise InvalidName(field="subscription", value=name, problem=problem)
     return name
+
+
+def check_not_reserved(name: str) -> None:
+    """Raise InvalidName if users may not create a subscription with this name."""
+    if name.startswith(OWN_SUBSCRIPTION_PREFIX):
+        problem = f"names that begin with '{OWN_SUBSCRIPTION_PREFIX}' are reserved for this server's own use"
+        raise InvalidName(field="subscription", value=name, problem=problem)
 
 
 def describe_consumers(subscriptions: Iterable[RemoteSubscription]) -> str:

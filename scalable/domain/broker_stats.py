@@ -14,7 +14,6 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from scalable.domain.attached import (
-    OWN_SUBSCRIPTION_PREFIX,
     Counters,
     Observation,
     Rate,
@@ -23,6 +22,7 @@ from scalable.domain.attached import (
     RemoteRates,
     RemoteStats,
     RemoteSubscription,
+    is_own_reader,
 )
 from scalable.domain.stats import Rates, Traffic
 
@@ -82,11 +82,11 @@ class TopicReport(NamedTuple):
         return {segment_id: segment.counters for segment_id, segment in self.segments.items()}
 
     def list_cursors(self) -> dict[str, dict[int, CursorReport]]:
-        """Return the cursors of each subscription by segment id, without those of this server."""
+        """Return the cursors of each subscription by segment id, without this server's readers."""
         cursors: dict[str, dict[int, CursorReport]] = defaultdict(dict)
         for segment_id, segment in self.segments.items():
             for name, cursor in segment.subscriptions.items():
-                if not name.startswith(OWN_SUBSCRIPTION_PREFIX):
+                if not is_own_reader(name, cursor.consumers):
                     cursors[name][segment_id] = cursor
         return dict(cursors)
 

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from scalable.domain.access import Permission, Scope
 from scalable.domain.attached import Allowance, is_attached, split_tenant
+from scalable.domain.attached_obstacles import VersionObstacle, forbids_all_changes, refuse
 from scalable.domain.errors import NotAllowedByCluster, OwnedByPulsar, ScalableError
 
 
@@ -159,21 +160,31 @@ _CLIENT_CAPABILITIES = {
 }
 
 
-def find_refusal(capability: Capability, scope: Scope, allows: Collection[Allowance]) -> ScalableError | None:
-    """Return why a topic, or the topics of a namespace or tenant, cannot do something, or None.
+class ClusterAccess(NamedTuple):
+    """What decides the capabilities in an attached cluster."""
 
-    `allows` has the allowances of the scope's cluster, if it is an attached one.
-    """
+    allows: Collection[Allowance] = ()
+    obstacle: VersionObstacle | None = None
+
+
+def find_refusal(capability: Capability, scope: Scope, access: ClusterAccess) -> ScalableError | None:
+    """Return why a topic, or the topics of a namespace or tenant, cannot do something, or None."""
     if capability is Capability.POLICIES and scope.topic:  # Pulsar has no policies for one scalable topic.
         capability = Capability.SETTINGS
 
     rule = _RULES[capability]
-    if not is_attached(scope.tenant) or rule.allowance in allows:
+    if not is_attached(scope.tenant):
         return None
     if rule.allowance is None:
         return _refuse(capability, scope)
 
     cluster, _ = split_tenant(scope.tenant)
+    allows, obstacle = access
+    if rule.allowance != "messages" and obstacle and forbids_all_changes(obstacle):
+        return refuse(obstacle, cluster, action=rule.action)
+    if rule.allowance in allows:
+        return None
+
     # The command replaces all allowances, so it must repeat those that the cluster has.
     needed = {rule.allowance, "messages"} if rule.allowance == "produce" else {rule.allowance}
     options = " ".join(f"--allow {allowance}" for allowance in sorted({*allows, *needed}))

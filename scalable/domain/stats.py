@@ -87,6 +87,8 @@ class SubscriptionLevels(NamedTuple):
     """Acknowledgements per second, from a source that reports this rate instead of `acknowledged`."""
     lag_exact: bool = True
     """False if the lag is only a lower bound."""
+    is_backlog_known: bool = True
+    """False if `backlog` leaves out segments, in which a subscription in Pulsar has no cursor."""
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.
@@ -107,6 +109,10 @@ class Measurement(NamedTuple):
     """Whether the topic is out of reach. The levels are then the last that were known."""
     counts_entries: bool = False
     """Whether the backlogs count Pulsar's entries, each of which can be a batch of messages."""
+
+    @property
+    def is_backlog_known(self) -> bool:
+        return all(levels.is_backlog_known for levels in self.subscriptions.values())
 
     @property
     def lag_ms(self) -> int | None:

@@ -65,6 +65,7 @@ class Application:
     lag_exact: bool
     is_stale: bool
     counts_entries: bool
+    is_backlog_known: bool
 
 
 class Surroundings(NamedTuple):
@@ -94,6 +95,7 @@ def list_applications(
         has_all_ack_rates=BoolAnd("stats__has_ack_rate", default=True),
         is_stale=BoolOr("topic__stats__is_stale", default=False),
         counts_entries=BoolOr("topic__stats__counts_entries", default=False),
+        is_backlog_known=BoolAnd("stats__is_backlog_known", default=True),
         dead_letters=Sum(count_dead_letters(topics)),
         paused_count=Count("paused_at"),
         problem_count=Count("pk", filter=_has_problem()),
@@ -113,7 +115,7 @@ def list_applications(
             row["lag_ms"] = None
         if not row.pop("has_all_ack_rates"):
             row["ack_rate"] = None
-        if row["is_stale"]:
+        if row["is_stale"] or not row["is_backlog_known"]:
             row["backlog"] = None
     return [Application(**row) for row in page]
 

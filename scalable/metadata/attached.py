@@ -1,8 +1,9 @@
 """Queries for attached Pulsar clusters and the mirrors of their topics."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, cast
+from datetime import datetime
+from typing import Any, NamedTuple, cast
 
 import msgspec
 from django.conf import settings
@@ -23,7 +24,14 @@ from scalable.domain.attached import (
     pulsar_policy,
     tenant_prefix,
 )
+from scalable.domain.attached_obstacles import (
+    BrokerVersion,
+    RetentionObstacle,
+    VersionObstacle,
+    find_version_obstacle,
+)
 from scalable.domain.autoscale.policy import EffectivePolicy
+from scalable.domain.capabilities import ClusterAccess
 from scalable.domain.errors import AttachedClusterNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata import leases
@@ -70,6 +78,9 @@ class ClusterRecord:
     topic_limit: int
     omitted_topics: int
     is_reachable: bool
+    brokers: list[BrokerVersion]
+    upgrade_confirmed_at_ms: int | None
+    version_obstacle: VersionObstacle | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,9 +123,16 @@ def list_clusters() -> list[ClusterRecord]:
             topic_limit=row.topic_limit,
             omitted_topics=row.omitted_topics,
             is_reachable=row.reachable,
+            brokers=_to_brokers(row),
+            upgrade_confirmed_at_ms=optional_milliseconds(row.upgrade_confirmed_at),
+            version_obstacle=cast(VersionObstacle | None, row.version_obstacle),
         )
         for row in rows
     ]
+
+
+def _to_brokers(row: AttachedCluster) -> list[BrokerVersion]:
+    return [BrokerVersion(*broker) for broker in row.broker_versions or ()]
 
 
 def _state(row: AttachedCluster, *, is_recent: bool) -> ClusterState:
@@ -133,10 +151,11 @@ def read_cluster(name: str) -> ClusterRecord:
     raise AttachedClusterNotFound(cluster=name)
 
 
-def read_allowances(name: str) -> list[Allowance]:
-    """Return what a cluster allows. One that is missing or detaching allows nothing."""
+def read_access(name: str) -> ClusterAccess:
+    """A cluster that is missing or detaching allows nothing."""
     rows = AttachedCluster.objects.filter(name=name, detaching=False)
-    return cast(list[Allowance], rows.values_list("allows", flat=True).first() or [])
+    row: Any = rows.values_list("allows", "version_obstacle").first()
+    return ClusterAccess(*row) if row else ClusterAccess()
 
 
 def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
@@ -188,6 +207,34 @@ def lock_cluster(name: str) -> int | None:
     """Lock a cluster as a poll's transactions do. Return its id, or None if it is missing or detaching."""
     row = AttachedCluster.objects.select_for_update(no_key=True).filter(name=name).only("detaching").first()
     return row.pk if row and not row.detaching else None
+
+
+class Versions(NamedTuple):
+    """What is known about the versions of a cluster's brokers."""
+
+    brokers: Sequence[BrokerVersion]
+    upgrade_confirmed_at: datetime | None
+
+    @property
+    def obstacle(self) -> VersionObstacle | None:
+        return find_version_obstacle(self.brokers, is_upgrade_confirmed=self.upgrade_confirmed_at is not None)
+
+
+def lock_versions(name: str) -> Versions:
+    """Lock a cluster as a poll's transactions do. Raises AttachedClusterNotFound."""
+    rows = AttachedCluster.objects.select_for_update(no_key=True).filter(name=name)
+    row = rows.only("broker_versions", "upgrade_confirmed_at").first()
+    if row is None:
+        raise AttachedClusterNotFound(cluster=name)
+    return Versions(_to_brokers(row), row.upgrade_confirmed_at)
+
+
+def write_versions(name: str, versions: Versions) -> None:
+    AttachedCluster.objects.filter(name=name).update(
+        broker_versions=versions.brokers,
+        upgrade_confirmed_at=versions.upgrade_confirmed_at,
+        version_obstacle=versions.obstacle,
+    )
 
 
 def schedule_poll(name: str, **columns: Any) -> None:
@@ -280,13 +327,20 @@ def list_managed_namesakes(remote_name: TopicName) -> list[Attachment]:
     return _select(remote_name=str(remote_name), override_saved=True)
 
 
+def list_obstructed() -> list[Attachment]:
+    """Return the topics of all clusters that have a hold, or an obstacle in `manage` mode."""
+    is_in_manage = Q(mode="manage") | Q(mode=None, cluster__mode="manage")
+    has_obstacle = Q(retention_obstacle__isnull=False) | Q(cluster__version_obstacle__isnull=False)
+    return _select(Q(hold__isnull=False) | (is_in_manage & has_obstacle), cluster__detaching=False)
+
+
 def _is_fresh() -> Q:
     return Q(error=None, polled_at__gt=seconds_from_now(-STALE_AFTER_SECONDS))
 
 
-def _select(**conditions: Any) -> list[Attachment]:
-    rows = AttachedTopic.objects.filter(**conditions).select_related("cluster").order_by("pk")
-    rows = rows.defer("observation", "pruning", "cluster__ca_certificate")
+def _select(*filters: Q, **conditions: Any) -> list[Attachment]:
+    rows = AttachedTopic.objects.filter(*filters, **conditions).select_related("cluster").order_by("pk")
+    rows = rows.defer("observation", "cluster__ca_certificate", "cluster__broker_versions")
 
     return [
         Attachment(
@@ -304,14 +358,16 @@ def _select(**conditions: Any) -> list[Attachment]:
             epoch_offset=row.epoch_offset,
             read_at_ms=row.read_at_ms,
             rest_digest=row.rest_digest,
-            is_held=row.hold is not None,
+            version_obstacle=cast(VersionObstacle | None, row.cluster.version_obstacle),
+            retention_obstacle=cast(RetentionObstacle | None, row.retention_obstacle),
+            hold=row.hold["subscription"] if row.hold else None,
         )
         for row in rows.annotate(is_fresh=_is_fresh())
     ]
 
 
 def _effective_mode(row: AttachedTopic) -> Mode:
-    """A topic that is no longer wanted can stay for a while, because of its hold."""
+    """A topic that is no longer wanted stays until a poll has restored its override."""
     name = TopicName.parse(row.remote_name)
     selected = row.cluster.namespaces
     if row.cluster.detaching or (selected and f"{name.tenant}/{name.namespace}" not in selected):
@@ -418,6 +474,16 @@ def request_reading(incarnation: int) -> None:
         _update_unlocked([incarnation], "read_at_ms", None)
 
 
+def request_retention_checks(namespace: NamespaceName) -> None:
+    """Like `request_reading`, for the topics of a namespace of mirrors that lack a retention."""
+    rows = AttachedTopic.objects.filter(
+        topic__namespace__tenant=namespace.tenant,
+        topic__namespace__name=namespace.namespace,
+        retention_obstacle__isnull=False,
+    )
+    _update_unlocked(list(rows.values_list("pk", flat=True)), "read_at_ms", None)
+
+
 def _update_unlocked(incarnations: Collection[int], column: str, value: object) -> None:
     """Skip the rows that are being changed, instead of waiting for them outside the lock order."""
     if incarnations:
@@ -471,8 +537,15 @@ def write_subscription(incarnation: int, name: str, state: RemoteSubscription | 
         alone = Observation(milliseconds(database_now()), RemoteStats(subscriptions={name: state}))
         waits |= follow_backlogs(alone, {}).waits
 
+    missing_cursors = dict(observation.missing_cursors)
+    if name in missing_cursors and (
+        state is None or state.segments.keys() >= {*missing_cursors[name].segment_ids}
+    ):
+        del missing_cursors[name]
+
     stats = msgspec.structs.replace(observation.stats, subscriptions=subscriptions)
-    updated = msgspec.structs.replace(observation, stats=stats).with_waits(waits)
+    updated = msgspec.structs.replace(observation, stats=stats, missing_cursors=missing_cursors)
+    updated = updated.with_waits(waits)
     body = msgspec.to_builtins(updated, str_keys=True)
     update_mirror(incarnation, observation=body, read_at_ms=None, rest_digest=None)
     write_subscriptions(incarnation, subscriptions)

@@ -306,6 +306,7 @@ class SubscriptionSummary:
     lag_exact: bool = True
     is_stale: bool = False
     counts_entries: bool = False
+    is_backlog_known: bool = True
 
     @property
     def lag_seconds(self) -> float | None:
@@ -359,6 +360,7 @@ class Totals:
     topics_without_rates: int
     stale_topics: int
     counts_entries: bool
+    is_backlog_known: bool
 
 
 def list_subscriptions(
@@ -414,6 +416,7 @@ def sum_topics(topics: QuerySet[Topic]) -> Totals:
         newest=Max("stats__measured_at_ms"),
         without_rates=Count("pk", filter=Q(stats__has_rates=False)),
         stale=Count("pk", filter=Q(stats__is_stale=True)),
+        unknown_backlogs=Count("pk", filter=Q(stats__is_backlog_known=False)),
         in_entries=Count("pk", filter=Q(stats__counts_entries=True)),
         **{f"total_{name}": Sum(f"stats__{name}") for name in (*Rates._fields, *Levels._fields)},
     )
@@ -429,6 +432,7 @@ def sum_topics(topics: QuerySet[Topic]) -> Totals:
         topics_without_rates=sums["without_rates"],
         stale_topics=sums["stale"],
         counts_entries=sums["in_entries"] > 0,
+        is_backlog_known=sums["unknown_backlogs"] == 0,
     )
 
 
@@ -516,7 +520,8 @@ def _to_summary(
         type=row.type,
         exclusive=row.exclusive,
         consumers=consumers,
-        backlog=stats.backlog if stats and not is_stale else None,
+        backlog=stats.backlog if stats and stats.is_backlog_known and not is_stale else None,
+        is_backlog_known=stats.is_backlog_known if stats else True,
         backlog_exact=stats.backlog_exact if stats else True,
         lag_ms=stats.known_lag_ms if stats else None,
         lag_exact=stats.lag_exact if stats else True,
@@ -539,7 +544,7 @@ def _to_summary(
 
 # Measurements
 
-_FLAG_COLUMNS = ("has_rates", "has_lag", "is_stale", "counts_entries")
+_FLAG_COLUMNS = ("has_rates", "has_lag", "is_stale", "counts_entries", "is_backlog_known")
 _MEASURED_COLUMNS = ("backlog", "lag_ms", "has_lag", "lag_exact", "backlog_exact", "acknowledged")
 _COUNTED_COLUMNS = ("pending_messages", "blocked_keys", "failing_keys")
 _STORED_COLUMNS = (
@@ -548,6 +553,7 @@ _STORED_COLUMNS = (
     *_COUNTED_COLUMNS,
     "ack_rate",
     "has_ack_rate",
+    "is_backlog_known",
     "stalled_since_ms",
     "consumers_seen_at_ms",
 )
@@ -613,6 +619,7 @@ def _assign_measurement(row: TopicStats, measurement: Measurement) -> None:
 
     row.backlog, row.storage_bytes, row.active_segments = measurement.levels
     row.is_stale = measurement.is_stale
+    row.is_backlog_known = measurement.is_backlog_known
     row.counts_entries = measurement.counts_entries
 
 
@@ -697,6 +704,7 @@ def _build_stats(
         pk=subscription_id,
         backlog=levels.backlog,
         backlog_exact=levels.backlog_exact,
+        is_backlog_known=levels.is_backlog_known,
         lag_ms=lag_ms,
         has_lag=levels.lag_ms is not None,
         lag_exact=levels.lag_exact,

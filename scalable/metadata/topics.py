@@ -537,6 +537,7 @@ class ListedStats(NamedTuple):
     storage_bytes: int
     is_stale: bool
     counts_entries: bool
+    is_backlog_known: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -660,6 +661,7 @@ def _to_stats(row: TopicStats | None) -> ListedStats | None:
         storage_bytes=row.storage_bytes,
         is_stale=row.is_stale,
         counts_entries=row.counts_entries,
+        is_backlog_known=row.is_backlog_known,
     )
 
 

@@ -14,8 +14,9 @@ from scalable.models.topics import Topic
 class AttachedCluster(models.Model):
     """A Pulsar cluster that a worker polls under a lease. An empty `namespaces` selects all of them.
 
-    A `detaching` cluster is deleted once its overrides are restored and its holds have ended, or after one
-    attempt if `forced`.
+    A `detaching` cluster is deleted once its overrides are restored, or after one attempt if `forced`.
+    `broker_versions` is a list of `BrokerVersion`. `version_obstacle` follows from it and from
+    `upgrade_confirmed_at`, and is stored so that reading a topic does not load the list.
     """
 
     name = models.CharField(max_length=40, unique=True)
@@ -34,6 +35,9 @@ class AttachedCluster(models.Model):
     error = models.TextField(null=True)
     topic_limit = models.PositiveIntegerField(db_default=MAX_DIRECT_TOPICS)
     omitted_topics = models.PositiveIntegerField(default=0, db_default=0)
+    broker_versions = models.JSONField(null=True)
+    upgrade_confirmed_at = models.DateTimeField(null=True)
+    version_obstacle = models.TextField(null=True, db_default="unknown_version")
     lease_token = models.BigIntegerField(default=0)
     lease_expires_at = models.DateTimeField(null=True)
     next_sample_sequence = models.BigIntegerField(default=0)
@@ -53,7 +57,7 @@ class AttachedCluster(models.Model):
 class AttachedTopic(models.Model):
     """Marks a topic as the mirror of one in Pulsar. `Attachment` in the domain layer describes the fields.
 
-    `hold` is a `Hold`, and `pruning` a `Pruning`.
+    Only version 0.7 creates a `hold`, whose `subscription` is its name in Pulsar.
 
     Neither reference cascades, so that no other deletion can lose an override that must be restored.
     """
@@ -67,7 +71,7 @@ class AttachedTopic(models.Model):
     saved_override = models.JSONField(null=True)
     autoscaler_off = models.BooleanField(default=False)
     hold = models.JSONField(null=True)
-    pruning = models.JSONField(null=True)
+    retention_obstacle = models.TextField(null=True)
     observation = models.JSONField(default=dict)
     read_at_ms = models.BigIntegerField(null=True)
     rest_digest = models.TextField(null=True)

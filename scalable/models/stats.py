@@ -26,6 +26,7 @@ class TopicStats(models.Model):
     storage_bytes = models.PositiveBigIntegerField(db_default=0)
     active_segments = models.PositiveIntegerField(db_default=0)
     lag_ms = models.PositiveBigIntegerField(db_default=0)
+    is_backlog_known = models.BooleanField(default=True, db_default=True)
     has_rates = models.BooleanField(default=True, db_default=True)
     has_lag = models.BooleanField(default=True, db_default=True)
     is_stale = models.BooleanField(default=False, db_default=False)
@@ -72,6 +73,7 @@ class SubscriptionStats(models.Model):
     acknowledged = models.JSONField(default=dict)
     has_lag = models.BooleanField(default=True, db_default=True)
     has_ack_rate = models.BooleanField(default=True, db_default=True)
+    is_backlog_known = models.BooleanField(default=True, db_default=True)
 
     def __str__(self) -> str:
         return f"Stats of subscription #{self.pk}"

@@ -16,7 +16,7 @@ from scalable.wire.certificates import TlsFiles
 from scalable.wire.transport import MIN_BYTES_PER_SECOND, shared_context
 
 MAX_REDIRECTS = 5
-MAX_CONNECTIONS = 16
+MAX_CONNECTIONS = 32
 MAX_RESPONSE_BYTES = 32 * 1024 * 1024
 MAX_REASON_LENGTH = 300
 

@@ -73,7 +73,7 @@ class Broker:
             greeting.proxy_to_broker_url = proxy_to
 
         try:
-            self.request(greeting, commands.Connected)
+            self.server_version = self.request(greeting, commands.Connected).server_version
         except BaseException:
             self.close()
             raise

@@ -1,26 +1,21 @@
 """Read the stats of all segments with one request to each broker. This needs a Pulsar superuser's token."""
 
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import NamedTuple
-from urllib.parse import quote
 
 import httpx
 import msgspec
 
 from scalable.domain.broker_stats import SegmentReport, TopicReport
-from scalable.domain.errors import PulsarRefused, PulsarUnavailable
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME
-from scalable.pulsar.admin import MAX_CONNECTIONS, PulsarAdmin
+from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.all_brokers import BrokerUrls, ask_brokers
 from scalable.pulsar.scalable_topics import parsing
 
 STATS_PATH = "broker-stats/topics"
-MAX_BROKERS = 200
 MAX_STATS_BYTES = 128 * 1024 * 1024
-WAIT_SECONDS = 5.0
-"""A poll goes on without the brokers that have not answered by then."""
 
 _STATS = msgspec.json.Decoder(dict[str, dict[str, dict[str, dict[str, msgspec.Raw]]]])
 """By namespace, bundle, persistence and name. Most segments are idle, and need not be decoded."""
@@ -75,23 +70,11 @@ class BrokerStats:
             return None  # The topic is then read on its own.
 
 
-def read_broker_stats(admin: PulsarAdmin) -> BrokerStats:
-    """Ask all brokers at once. If the token may not do that, or no broker answers, the result is empty."""
+def read_broker_stats(admin: PulsarAdmin, urls: BrokerUrls) -> BrokerStats:
+    """If the token may not read the stats, or no broker answers, the result is empty."""
     stats = BrokerStats()
-    try:
-        urls = _locate_brokers(admin, admin.list_brokers()[:MAX_BROKERS])
-    except (PulsarRefused, PulsarUnavailable):
-        return stats
-
-    threads = ThreadPoolExecutor(MAX_CONNECTIONS // 2, "pulsar-broker")
-    requests = {broker: threads.submit(_read_segments, admin, url) for broker, url in urls.items()}
-    answered, _ = wait(requests.values(), WAIT_SECONDS)
-    threads.shutdown(wait=False, cancel_futures=True)
-
-    for broker, request in requests.items():
-        if request in answered:
-            with suppress(PulsarRefused, PulsarUnavailable):
-                stats.add(broker, request.result())
+    for broker, segments in ask_brokers(urls, partial(_read_segments, admin)).items():
+        stats.add(broker, segments)
     stats.silent = urls.keys() - stats.answered
     return stats
 
@@ -108,34 +91,4 @@ def _read_segments(admin: PulsarAdmin, broker_url: httpx.URL | None) -> dict[str
         for bundle in bundles.values()
         for name, body in bundle.get("persistent", {}).items()
         if name.startswith(SEGMENT_SCHEME)
-    }
-
-
-def _locate_brokers(admin: PulsarAdmin, brokers: Sequence[str]) -> dict[str, httpx.URL | None]:
-    """Return each broker's URL. None stands for the admin URL, which may be a proxy's."""
-    if len(brokers) == 1:
-        return {brokers[0]: None}
-
-    admin_url = httpx.URL(admin.config.admin_url)
-    with parsing("brokers"):
-        urls = {broker: httpx.URL(f"{admin_url.scheme}://{broker}") for broker in brokers}
-    if admin_url.scheme == "http" or not brokers:
-        return dict(urls)
-
-    # A broker's id has its plain port, if it has one. Only a redirect to that broker tells its TLS port.
-    with parsing("clusters"):
-        cluster = quote(admin.get("clusters")[0])
-    ports = {}
-    for broker, url in urls.items():
-        target = admin.find_redirect(f"brokers/{cluster}/{quote(broker)}/ownedNamespaces")
-        if target and target.host == url.host:
-            ports[broker] = target.port
-
-    # The broker behind the admin URL does not redirect to itself.
-    usual_port = next(iter(ports.values()), admin_url.port)
-    return {
-        broker: url.copy_with(
-            port=ports.get(broker, admin_url.port if url.host == admin_url.host else usual_port)
-        )
-        for broker, url in urls.items()
     }

@@ -6,13 +6,13 @@ Every function raises PulsarRefused, or PulsarUnavailable if its outcome is unkn
 
 import time
 from collections.abc import Mapping
+from urllib.parse import quote
 
 from scalable.domain.attached import PulsarId
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker
-from scalable.pulsar.cursors import subscription_path
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import SCHEMA_VERSION_BYTES, describe_record, join_entry
 from scalable.pulsar.scalable_topics import parsing, topic_path
@@ -43,6 +43,11 @@ def create_subscription(
     admin.request("PUT", subscription_path(topic, subscription), params={"type": kind.value})
 
 
+def delete_subscription(admin: PulsarAdmin, topic: TopicName, subscription: str) -> None:
+    """Pulsar reports success even if it could not delete some of the cursors."""
+    admin.request("DELETE", subscription_path(topic, subscription))
+
+
 def is_shared(admin: PulsarAdmin, topic: TopicName, segment_id: int, subscription: str) -> bool:
     """Return whether the subscription's consumers in a segment are queue consumers."""
     path = f"{topic_path(topic)}/segments/{segment_id}/stats"
@@ -57,6 +62,10 @@ def seek(admin: PulsarAdmin, topic: TopicName, subscription: str, time_ms: int) 
 
 def clear_backlog(admin: PulsarAdmin, topic: TopicName, subscription: str) -> None:
     admin.request("POST", f"{subscription_path(topic, subscription)}/skip-all")
+
+
+def subscription_path(topic: TopicName, subscription: str) -> str:
+    return f"{topic_path(topic)}/subscriptions/{quote(subscription, safe='')}"
 
 
 # Messages

@@ -13,7 +13,7 @@ from http import HTTPStatus
 from math import ceil
 from typing import NamedTuple
 
-from scalable.domain.attached import OWN_SUBSCRIPTION_PREFIX
+from scalable.domain.attached import READER_PREFIX
 from scalable.domain.errors import BatchInvalid, PulsarRefused, PulsarUnavailable, TooManyProperties
 from scalable.domain.migration import Position
 from scalable.pulsar.broker import TIMEOUT_SECONDS, Broker, Brokers
@@ -175,7 +175,7 @@ class SegmentReader:
         start = first if first > FIRST else Position(-1, -1)
         subscribe = commands.Subscribe(
             topic=self._topic,
-            subscription=f"{OWN_SUBSCRIPTION_PREFIX}reader-{consumer_id:x}",
+            subscription=f"{READER_PREFIX}{consumer_id:x}",
             sub_type=commands.SubType.EXCLUSIVE,
             consumer_id=consumer_id,
             request_id=1,

@@ -3,29 +3,29 @@
 import re
 
 from scalable.domain.access import Scope
-from scalable.domain.attached import CLUSTER_PATTERN, Allowance, is_attached, split_tenant
-from scalable.domain.capabilities import Capability, find_refusal
+from scalable.domain.attached import CLUSTER_PATTERN, is_attached, split_tenant
+from scalable.domain.capabilities import Capability, ClusterAccess, find_refusal
 from scalable.domain.errors import ScalableError
 from scalable.metadata import attached
 
 
 def list_refusals(scope: Scope) -> dict[Capability, ScalableError]:
     """Return what a topic, or the topics of a namespace or tenant, cannot do. The scope need not exist."""
-    allows = _read_allowances(scope)
-    refusals = {capability: find_refusal(capability, scope, allows) for capability in Capability}
+    access = _read_access(scope)
+    refusals = {capability: find_refusal(capability, scope, access) for capability in Capability}
     return {capability: refusal for capability, refusal in refusals.items() if refusal}
 
 
 def require(capability: Capability, scope: Scope) -> None:
     """Raise the error that `list_refusals` has for a capability, if any."""
-    if refusal := find_refusal(capability, scope, _read_allowances(scope)):
+    if refusal := find_refusal(capability, scope, _read_access(scope)):
         raise refusal
 
 
-def _read_allowances(scope: Scope) -> list[Allowance]:
-    """They are never cached, so a withdrawal applies to the next request. A local topic needs no query."""
+def _read_access(scope: Scope) -> ClusterAccess:
+    """It is never cached, so a withdrawal applies to the next request. A local topic needs no query."""
     if not is_attached(scope.tenant):
-        return []
+        return ClusterAccess()
 
     cluster, _ = split_tenant(scope.tenant)
-    return attached.read_allowances(cluster) if re.fullmatch(CLUSTER_PATTERN, cluster) else []
+    return attached.read_access(cluster) if re.fullmatch(CLUSTER_PATTERN, cluster) else ClusterAccess()

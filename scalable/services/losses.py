@@ -12,7 +12,6 @@ from scalable.metadata import losses, topics
 from scalable.metadata.timelines import current_timeline, find_common_timeline, read_end
 from scalable.services import audit, timelines
 from scalable.services.access.authorization import has_permission
-from scalable.services.attached.pruning import acknowledge_pruned_backlogs
 
 logger = logging.getLogger(__name__)
 
@@ -85,7 +84,6 @@ def _record(
 def acknowledge(*, name: TopicName) -> None:
     """End a topic's loss problem, if it has one. Raises TopicNotFound."""
     incarnation = topics.lock(name).incarnation
-    acknowledge_pruned_backlogs(name, incarnation)
     if ranges := losses.read_unacknowledged(incarnation).get(incarnation):
         losses.acknowledge(incarnation)
         before = {"ranges": [lost_range.to_json() for lost_range in ranges]}

@@ -58,5 +58,6 @@ def serialize_application(application: Application) -> rest.Application:
         "problemCount": application.problem_count,
         "deadLetters": application.dead_letters,
         "backlogInEntries": application.counts_entries,
+        "backlogKnown": application.is_backlog_known,
         "stale": application.is_stale,
     }

@@ -8,7 +8,8 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import TOPIC
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached import Allowance, Attachment, Mode, local_name
+from scalable.domain.attached import Allowance, Attachment, Mode
+from scalable.domain.attached_obstacles import Obstacle, explain
 from scalable.domain.errors import (
     AttachedClusterNotFound,
     AttachmentConflict,
@@ -18,16 +19,14 @@ from scalable.domain.errors import (
     TopicNotAttached,
     TopicNotFound,
 )
-from scalable.domain.holds import Hold, release_request
 from scalable.domain.names import TopicName
 from scalable.metadata.attached import ClusterRecord
-from scalable.services.attached import clusters, pruning
+from scalable.services.attached import clusters
 from scalable.wire import rest
 
 api = Router("Attached Pulsar clusters")
 
 ATTACHMENT = "admin/v2/scalable-attachments/<str:cluster>"
-MAX_NAMED_TOPICS = 100
 
 CONNECTION_ERRORS = (AttachmentConflict, PulsarRefused, SecretKeyRequired)
 
@@ -46,14 +45,6 @@ def list_attached_clusters() -> rest.AttachedClusterList:
 
 
 def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
-    records = pruning.list_pruning(cluster=cluster.name)
-    holds = [
-        serialize_hold(cluster.name, record.remote_name, record.hold) for record in records if record.hold
-    ]
-    at_risk = [
-        local_name(cluster.name, record.remote_name).path for record in records if record.pruning.at_risk
-    ]
-
     return {
         "name": cluster.name,
         "adminUrl": cluster.admin_url,
@@ -69,20 +60,17 @@ def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
         "topicLimit": cluster.topic_limit,
         "staleTopics": cluster.stale_topics,
         "managedTopics": cluster.managed_topics,
-        "heldTopics": len(holds),
-        "holds": holds[:MAX_NAMED_TOPICS],
-        "topicsAtRisk": at_risk[:MAX_NAMED_TOPICS],
+        "brokers": [{"broker": broker, "version": version} for broker, version in cluster.brokers],
+        "brokersUpgraded": cluster.upgrade_confirmed_at_ms is not None,
+        "obstacle": _serialize_obstacle(cluster.version_obstacle, cluster.name),
     }
 
 
-def serialize_hold(cluster: str, remote_name: TopicName, hold: Hold) -> rest.Hold:
-    return {
-        "topic": local_name(cluster, remote_name).path,
-        "subscription": hold.subscription,
-        "segmentIds": list(hold.segment_ids),
-        "waitingFor": list(hold.waiting_for),
-        "releaseRequest": release_request(remote_name, hold.subscription),
-    }
+def _serialize_obstacle(obstacle: Obstacle | None, cluster: str) -> rest.PulsarObstacle | None:
+    if obstacle is None:
+        return None
+    reason, remedy = explain(obstacle, cluster)
+    return {"cause": obstacle, "reason": reason, "remedy": remedy}
 
 
 @api.get(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound])
@@ -113,7 +101,11 @@ def attach_cluster(cluster: str, body: AttachClusterBody) -> None:
 
 
 class UpdateAttachedClusterBody(Body):
-    """An omitted or null field is unchanged. An empty string removes a token, certificate or service URL."""
+    """An omitted or null field is unchanged. An empty string removes a token, certificate or service URL.
+
+    `brokersUpgraded` confirms that the brokers which cannot be asked run Pulsar 5.0.2 or later. A new admin
+    URL withdraws that, and so does an answer from an older broker.
+    """
 
     admin_url: AdminUrl | None = None
     service_url: ServiceUrl | None = None
@@ -122,6 +114,7 @@ class UpdateAttachedClusterBody(Body):
     namespaces: Namespaces | None = None
     mode: Mode | None = None
     allows: Allowances | None = None
+    brokers_upgraded: bool | None = None
 
 
 @api.post(
@@ -136,14 +129,14 @@ def update_attached_cluster(cluster: str, body: UpdateAttachedClusterBody) -> No
 
 
 class DetachClusterQuery(Query):
-    """`force` finishes even if Pulsar's autoscaler cannot be restored, and leaves any holds in Pulsar."""
+    """`force` finishes even if Pulsar's autoscaler cannot be restored."""
 
     force: bool = False
 
 
 @api.delete(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound], audit="pulsar.detach")
 def detach_cluster(cluster: str, query: DetachClusterQuery) -> Accepted[None]:
-    """Start detaching a cluster, which restores Pulsar's autoscaler and waits for the holds to end."""
+    """Start detaching a cluster, which restores Pulsar's autoscaler."""
     clusters.detach_cluster(name=cluster, force=query.force)
     return Accepted(None)
 
@@ -156,7 +149,7 @@ def get_attachment(topic: TopicName, subject: Subject) -> rest.Attachment:
 
 
 def serialize_attachment(attachment: Attachment, *, with_error: bool) -> rest.Attachment:
-    hold, state = pruning.get_pruning(incarnation=attachment.incarnation)
+    obstacle = attachment.obstacle if attachment.mode == "manage" else None
     return {
         "cluster": attachment.cluster,
         "remoteName": str(attachment.remote_name),
@@ -166,8 +159,8 @@ def serialize_attachment(attachment: Attachment, *, with_error: bool) -> rest.At
         "stale": attachment.stale,
         "polledAtMs": attachment.polled_at_ms,
         "error": attachment.error if with_error else None,
-        "hold": serialize_hold(attachment.cluster, attachment.remote_name, hold) if hold else None,
-        "subscriptionsAtRisk": list(state.at_risk),
+        "pulsarAutoscalerOff": attachment.autoscaler_off,
+        "obstacle": _serialize_obstacle(obstacle, attachment.cluster),
     }
 
 

@@ -81,7 +81,7 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
 
     rates = _total_rates(stats)
     return {
-        **serialize_flags(stats.attachment),
+        **serialize_flags(stats),
         "layout": {
             "epoch": topic.epoch,
             "lastOperation": _serialize_operation(stats.newest_operation),
@@ -228,6 +228,7 @@ def serialize_stats_summary(summary: StatsSummary) -> rest.StatsSummary:
             measured.rates,
             measured.levels,
             counts_entries=measured.counts_entries,
+            is_backlog_known=measured.is_backlog_known,
             is_stale=measured.is_stale,
         ),
         "producerCount": summary.producers,
@@ -262,11 +263,12 @@ def _serialize_rates(rates: Rates | None) -> rest.TrafficRates:
 
 
 def _serialize_measurement(
-    rates: Rates | None, levels: Levels, *, counts_entries: bool, is_stale: bool
+    rates: Rates | None, levels: Levels, *, counts_entries: bool, is_backlog_known: bool, is_stale: bool
 ) -> rest.Measurement:
     return {
         **_serialize_rates(rates),
         "backlogInEntries": counts_entries,
+        "backlogKnown": is_backlog_known,
         "stale": is_stale,
         "msgBacklog": levels.backlog,
         "storageSize": levels.storage_bytes,
@@ -275,6 +277,9 @@ def _serialize_measurement(
 
 
 def serialize_subscription_summary(summary: SubscriptionSummary, status: Status) -> rest.SubscriptionSummary:
+    if not summary.is_backlog_known:
+        status = status._replace(is_current=False)
+
     return {
         "name": summary.name,
         "topic": summary.topic,
@@ -288,6 +293,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "msgBacklog": summary.backlog,
         "backlogExact": summary.backlog_exact,
         "backlogInEntries": summary.counts_entries,
+        "backlogKnown": summary.is_backlog_known,
         "stale": summary.is_stale,
         "lagMs": summary.lag_ms,
         "lagSeconds": summary.lag_seconds,
@@ -403,6 +409,7 @@ def serialize_totals(totals: Totals) -> rest.ClusterStats:
             totals.rates,
             totals.levels,
             counts_entries=totals.counts_entries,
+            is_backlog_known=totals.is_backlog_known,
             is_stale=totals.stale_topics > 0,
         ),
         "topicCount": totals.topics,
@@ -532,7 +539,7 @@ def serialize_backlogs(
             in_selected_segment.append(backlog)
 
     return {
-        **serialize_flags(stats.attachment),
+        **serialize_flags(stats),
         "storageSize": stats.storage_bytes,
         "segmentSizesKnown": stats.attachment is None,
         "totals": totals,

@@ -32,7 +32,6 @@ from scalable.api.rest.router import Router
 from scalable.api.rest.segments import ReaderCheckpointBody, serialize_checkpoint
 from scalable.api.rest.waiting import retry_while_in_use
 from scalable.domain.access import MAX_SUBSCRIPTION_ROLES, Permission, Scope, Subject
-from scalable.domain.attached import Attachment
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     AccessQuotaExceeded,
@@ -99,7 +98,7 @@ from scalable.services.effects.seeks import MovePreview, preview_move, preview_u
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
-from scalable.services.stats.subscriptions import Assignments, SubscriptionStats
+from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
 from scalable.services.subscriptions import key_ranges, lifecycle
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
@@ -330,7 +329,7 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
 
     return {
         **_serialize_settings(stats.subscription),
-        **serialize_flags(stats.attachment),
+        **serialize_flags(stats),
         "durable": True,
         "offsetsKnown": stats.attachment is None,
         "msgBacklog": stats.backlog.messages,
@@ -344,8 +343,12 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
     }
 
 
-def serialize_flags(attachment: Attachment | None) -> rest.FigureFlags:
-    return {"backlogInEntries": attachment is not None, "stale": bool(attachment and attachment.stale)}
+def serialize_flags(stats: TopicStats | SubscriptionStats) -> rest.FigureFlags:
+    return {
+        "backlogInEntries": stats.attachment is not None,
+        "backlogKnown": stats.is_backlog_known,
+        "stale": bool(stats.attachment and stats.attachment.stale),
+    }
 
 
 def _find_origin(subscription: SubscriptionRecord, consumer: str) -> Origin:

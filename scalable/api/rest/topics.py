@@ -188,6 +188,7 @@ def _serialize_stats(stats: ListedStats, *, is_lagging: bool) -> rest.ListedStat
         "ratesKnown": stats.rates is not None,
         "msgBacklog": stats.backlog,
         "backlogInEntries": stats.counts_entries,
+        "backlogKnown": stats.is_backlog_known,
         "stale": stats.is_stale,
         "lagMs": stats.lag_ms or 0,
         "lagKnown": stats.lag_ms is not None,

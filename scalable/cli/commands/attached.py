@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Literal, TextIO, get_args
 
 import click
@@ -12,27 +11,22 @@ from scalable.cli.params import topic_argument, yes_option
 from scalable.client import Admin
 from scalable.domain.attached import Allowance, Mode, tenant_prefix
 from scalable.domain.names import TopicName
-from scalable.wire.rest import Hold
+from scalable.wire.rest import AttachedCluster
 
 COLUMNS = (
     "name",
     "adminUrl",
+    "versions",
     "mode",
     "allows",
     "state",
     "topics",
     "topicLimit",
     "managedTopics",
-    "heldTopics",
     "error",
 )
 MODES = get_args(Mode)
 MAX_FILE_CHARACTERS = 65_536
-PRUNING_NOTICE = (
-    "After a split or merge, Pulsar 5.0.1 can delete a backlog that has not been consumed yet. To prevent"
-    " that, use the mode manage, or set a retention that outlasts any backlog:"
-    " pulsar-admin namespaces set-retention TENANT/NAMESPACE --time 7d --size -1"
-)
 
 
 def _read_file(context: click.Context, parameter: click.Parameter, file: TextIO | None) -> str | None:
@@ -42,13 +36,18 @@ def _read_file(context: click.Context, parameter: click.Parameter, file: TextIO 
         raise click.BadParameter("The file must contain UTF-8 text.") from None
 
 
-def _warn_of_holds(invocation: Invocation, holds: Sequence[Hold]) -> None:
-    for hold in holds:
-        purpose = f" for the backlog of {', '.join(hold['waitingFor'])}" if hold["waitingFor"] else ""
+def _warn_of_obstacle(invocation: Invocation, cluster: AttachedCluster) -> None:
+    if obstacle := cluster.get("obstacle"):
+        refused = "no layout" if obstacle["cause"] == "unconfirmed_upgrade" else "nothing"
         invocation.output.warn(
-            f"The sealed segments of {hold['topic']} are still held{purpose}. To release them before they are"
-            f" drained, which can lose messages, send Pulsar {hold['releaseRequest']}"
+            f"This server changes {refused} in {cluster['name']}, because {obstacle['reason']}."
+            f" {obstacle['remedy']}"
         )
+
+
+def _describe_versions(cluster: AttachedCluster) -> str:
+    versions = {broker["version"] or "unknown" for broker in cluster.get("brokers", [])}
+    return ", ".join(sorted(versions)) or "unknown"
 
 
 name_argument = click.argument("name")
@@ -121,8 +120,7 @@ def attach(
     invocation.output.done(
         f"Attached {name}. Its tenants appear as {tenant_prefix(name)}TENANT", cluster=name
     )
-    if mode != "manage":
-        invocation.output.note(PRUNING_NOTICE)
+    _warn_of_obstacle(invocation, admin.get_attached_cluster(name))
 
 
 @pulsar.command()
@@ -134,6 +132,11 @@ def attach(
 @service_url_option
 @namespace_option
 @click.option("--all-namespaces", is_flag=True, help="Include every namespace.")
+@click.option(
+    "--brokers-upgraded/--no-brokers-upgraded",
+    default=None,
+    help="Confirm that the brokers which cannot be asked run Pulsar 5.0.2 or later, or withdraw that.",
+)
 @token_option
 @ca_option
 @with_admin
@@ -149,6 +152,7 @@ def update(
     service_url: str | None,
     namespaces: tuple[str, ...],
     all_namespaces: bool,
+    brokers_upgraded: bool | None,
     pulsar_token: str | None,
     pulsar_ca: str | None,
 ) -> None:
@@ -160,7 +164,8 @@ def update(
 
     new_allows = allows if allows or allow_nothing else None
     new_namespaces = namespaces if namespaces or all_namespaces else None
-    if {admin_url, service_url, mode, new_allows, new_namespaces, pulsar_token, pulsar_ca} == {None}:
+    connection = {admin_url, service_url, pulsar_token, pulsar_ca}
+    if {*connection, mode, new_allows, new_namespaces, brokers_upgraded} == {None}:
         raise click.UsageError("Pass at least one option to change.")
 
     admin.update_attached_cluster(
@@ -172,24 +177,19 @@ def update(
         namespaces=new_namespaces,
         mode=mode,
         allows=new_allows,
+        brokers_upgraded=brokers_upgraded,
     )
     invocation.output.done(f"Updated {name}", cluster=name)
-    if mode in {"observe", "advise"} or namespaces:
-        _warn_of_holds(invocation, admin.get_attached_cluster(name).get("holds", []))
+    _warn_of_obstacle(invocation, admin.get_attached_cluster(name))
 
 
 @pulsar.command()
 @name_argument
-@click.option(
-    "--force",
-    is_flag=True,
-    help="Finish even if Pulsar's autoscaler cannot be restored, or segments are held.",
-)
+@click.option("--force", is_flag=True, help="Finish even if Pulsar's autoscaler cannot be restored.")
 @yes_option
 @with_admin
 def detach(invocation: Invocation, admin: Admin, name: str, force: bool, yes: bool) -> None:
     """Detach a cluster and restore its autoscaler."""
-    _warn_of_holds(invocation, admin.get_attached_cluster(name).get("holds", []))
     if not yes:
         click.confirm(f"Detach {name} and delete its history on this server?", abort=True, err=True)
     admin.detach_cluster(name, force=force)
@@ -200,7 +200,10 @@ def detach(invocation: Invocation, admin: Admin, name: str, force: bool, yes: bo
 @with_admin
 def list_clusters(invocation: Invocation, admin: Admin) -> None:
     """List the attached clusters."""
-    invocation.output.rows(admin.list_attached_clusters(), COLUMNS, empty="No attached clusters.")
+    rows = [
+        {**cluster, "versions": _describe_versions(cluster)} for cluster in admin.list_attached_clusters()
+    ]
+    invocation.output.rows(rows, COLUMNS, empty="No attached clusters.")
 
 
 @pulsar.command()
@@ -227,7 +230,7 @@ def set_mode(invocation: Invocation, admin: Admin, topic: TopicName, mode: Mode 
     """Set an attached topic's own mode."""
     admin.set_attachment_mode(topic, None if mode == "inherit" else mode)
     invocation.output.done(f"Set the mode of {topic} to {mode}", topic=str(topic), mode=mode)
-
-    attachment = admin.get_attachment(topic)
-    if attachment["mode"] != "manage" and (hold := attachment.get("hold")):
-        _warn_of_holds(invocation, [hold])
+    if mode == "manage":
+        invocation.output.note(
+            "The topic also needs a retention in Pulsar. `pulsar get-mode` shows any obstacle."
+        )

@@ -63,6 +63,7 @@ class AttachmentAdmin(RestClient):
         namespaces: Sequence[str] | None = None,
         mode: Mode | None = None,
         allows: Sequence[Allowance] | None = None,
+        brokers_upgraded: bool | None = None,
     ) -> None:
         """Change an attached cluster. Omitted values are unchanged.
 
@@ -75,24 +76,25 @@ class AttachmentAdmin(RestClient):
             namespaces: The namespaces to include, or an empty list for all. Other topics are detached.
             mode: The mode of the topics without one of their own.
             allows: All that users may do from now on, or an empty list for nothing.
+            brokers_upgraded: Whether the brokers that cannot be asked all run Pulsar 5.0.2 or later.
 
         Raises:
             AttachedClusterNotFound: The cluster is not attached.
         """
         token = mask(token)
         body: dict[str, object] = {"adminUrl": admin_url, "token": token, "caCertificate": ca_certificate}
-        access = {"serviceUrl": service_url, "allows": allows}
-        body |= {field: value for field, value in access.items() if value is not None}
+        newer = {"serviceUrl": service_url, "allows": allows, "brokersUpgraded": brokers_upgraded}
+        body |= {field: value for field, value in newer.items() if value is not None}
         self._call("POST", _cluster_path(name), json={**body, "namespaces": namespaces, "mode": mode})
 
     def detach_cluster(self, name: str, *, force: bool = False) -> None:
-        """Start detaching a cluster. It stays listed until Pulsar's autoscaler is back and nothing is held.
+        """Start detaching a cluster. It stays listed until Pulsar's autoscaler is back.
 
         This deletes the topics' history, policies and grants on this server, and no messages.
 
         Args:
             name: The cluster's name.
-            force: Whether to finish even if Pulsar's autoscaler cannot be restored, and to leave the holds.
+            force: Whether to finish even if Pulsar's autoscaler cannot be restored.
 
         Raises:
             AttachedClusterNotFound: The cluster is not attached.

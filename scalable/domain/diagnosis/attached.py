@@ -1,13 +1,19 @@
 """The problems of attached Pulsar clusters, and of their dead-letter topics."""
 
+import shlex
 from typing import Literal
 
+from scalable.domain.attached import MissingCursors, RemoteSubscription
+from scalable.domain.attached_obstacles import OLDEST_SAFE_VERSION, Obstacle, explain
 from scalable.domain.diagnosis.problems import Finding, Problem, Resource, Severity
 
 CLUSTER_SUBJECT = "pulsar/"
 """Starts the subject of an attached cluster's problem, and is followed by the cluster's name."""
 CLUSTER_WAIT_MS = 20_000
 """One failed poll needs no notification."""
+SILENT_BROKER_WAIT_MS = 60_000
+"""A broker that restarts cannot tell its version for a while."""
+MAX_NAMED_SEGMENTS = 5
 
 ClusterFault = Literal["unreachable", "stale_topics", "topic_limit"]
 
@@ -40,10 +46,86 @@ def describe_cluster(name: str, fault: ClusterFault, *, topics: int, stale_topic
     return Finding("service", severity, Resource(), summary, fix, details, subject, wait_ms=CLUSTER_WAIT_MS)
 
 
+def describe_outdated_cluster(name: str) -> Finding:
+    summary = (
+        f"Pulsar cluster {name} has a broker that is older than {OLDEST_SAFE_VERSION}. It can lose backlogs"
+        " after any split or merge, also those of its own autoscaler."
+    )
+    fix = (
+        f"Upgrade all brokers to Pulsar {OLDEST_SAFE_VERSION} or later. Until then, this server changes"
+        " nothing in the cluster, and only a retention that outlasts every backlog keeps the messages."
+    )
+    details = {"cause": "outdated_brokers", "status": "failing", "cluster": name}
+    return Finding(
+        "service", "critical", Resource(), summary, fix, details, f"{CLUSTER_SUBJECT}{name}/version"
+    )
+
+
+def describe_obstacle(
+    namespace: Resource, cluster: str, obstacle: Obstacle, *, topics: int, managed_topics: int
+) -> Finding:
+    """`managed_topics` counts those of the `topics` for which Pulsar's autoscaler is off.
+
+    The sentences name no topic, because a role with one topic also sees its namespace's problem.
+    """
+    reason, remedy = explain(obstacle, cluster)
+    subject = "1 topic" if topics == 1 else f"{topics:,} topics"
+    summary = f"In manage mode, {subject} cannot be scaled. This server does not scale a topic if {reason}."
+    if managed_topics:
+        summary += f" Pulsar's autoscaler is off for {managed_topics:,} of them, so nothing scales those now."
+    else:
+        summary += " Pulsar's autoscaler is unchanged."
+
+    fix = f"{remedy} Or choose another mode."
+    details = {"cause": obstacle, "topics": topics, "managedTopics": managed_topics}
+    wait_ms = SILENT_BROKER_WAIT_MS if obstacle in {"unknown_version", "unconfirmed_upgrade"} else 0
+    return Finding("autoscaling", "warning", namespace, summary, fix, details, "manage", wait_ms=wait_ms)
+
+
+def describe_hold(resource: Resource, cluster: str, hold: str, obstacle: Obstacle | None) -> Finding:
+    summary = (
+        f"Subscription {hold}, which version 0.7 created, keeps Pulsar from deleting the topic's sealed"
+        " segments. After the next split, it also gathers a backlog."
+    )
+    remedy = explain(obstacle, cluster).remedy if obstacle else "Finish the upgrade of this server's workers."
+    fix = f"{remedy} This server then deletes the subscription."
+    details = {"cause": "leftover_hold", "hold": hold}
+    # A poll releases most holds as soon as the last worker has been upgraded.
+    return Finding("storage", "warning", resource, summary, fix, details, "hold", wait_ms=CLUSTER_WAIT_MS)
+
+
+def describe_missing_cursors(
+    resource: Resource, name: str, subscription: RemoteSubscription, missing: MissingCursors
+) -> Finding:
+    """A connected consumer may still reach the segments in time, so that is only a warning."""
+    segment_ids = missing.segment_ids[:MAX_NAMED_SEGMENTS]
+    other_count = len(missing.segment_ids) - len(segment_ids)
+    segments = f"segment{'s' if len(segment_ids) > 1 else ''} {', '.join(map(str, segment_ids))}"
+    if other_count:
+        segments += f" and {other_count:,} more"
+    summary = (
+        f"Subscription {name} has no cursor in {segments}. Pulsar keeps no backlog for it there, so its"
+        " consumers can skip those messages."
+    )
+
+    topic = shlex.quote("/".join(resource[:3]))
+    command = (
+        f"scalable-topics subscriptions create {topic} --subscription={shlex.quote(name)}"
+        f" --type {subscription.type.value}"
+    )
+    fix = (
+        "Create the subscription again before its consumers start. That adds the cursors at the start of the"
+        f" segments, and moves no other: {command}"
+    )
+    details = {"cause": "missing_cursors", "segmentIds": list(segment_ids), "type": subscription.type.value}
+    severity: Severity = "warning" if subscription.consumers else "critical"
+    return Finding("lag", severity, resource, summary, fix, details, name, missing.since_ms)
+
+
 def find_cluster(problem: Problem) -> str | None:
     """Return the name of the attached cluster that a service problem is about, if any."""
     is_of_cluster = problem.kind == "service" and problem.subject.startswith(CLUSTER_SUBJECT)
-    return problem.subject.removeprefix(CLUSTER_SUBJECT) if is_of_cluster else None
+    return problem.subject.split("/")[1] if is_of_cluster else None
 
 
 def describe_attached_dead_letters(resource: Resource, entries: int | None) -> Finding:

@@ -95,6 +95,7 @@ CAUSE_TITLES = {
     "hidden": "",
     "message_ttl": "message TTL",
     "open": "blocks consumers",
+    "outdated_brokers": "Pulsar is outdated",
     "stale_topics": "stale topics in Pulsar",
     "topic_limit": "too many topics in Pulsar",
     "unhandled": "",

@@ -145,15 +145,17 @@ class TopicNotManaged(PreconditionFailed):
     problem: str
 
 
-class HoldRefused(PreconditionFailed):
-    """See [the hold](docs/how-to/attach-pulsar.md#the-hold)."""
+class PulsarChangeUnsafe(PreconditionFailed):
+    """See [Keep messages safe](docs/how-to/attach-pulsar.md#keep-messages-safe)."""
 
-    code = "hold_refused"
-    message_template = (
-        "Cannot change the layout of {topic} safely: the token may not hold its sealed segments in Pulsar."
-    )
-    hint_template = "Give the attached cluster the token of a Pulsar superuser, and retry the operation."
-    topic: str
+    code = "pulsar_change_unsafe"
+    message_template = "This server does not {action} in Pulsar cluster {cluster}, because {problem}."
+    hint_template = "{remedy}"
+    cluster: str
+    action: str
+    obstacle: str
+    problem: str
+    remedy: str
 
 
 class ChangeUnsupported(PreconditionFailed):

@@ -254,7 +254,7 @@ def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[
     affecting = _open().filter(Q(incarnation=OuterRef("pk")) | of_scopes)
 
     if status == "healthy":
-        return topics.filter(~Exists(affecting)).exclude(pk__in=attached.select_stale())
+        return topics.filter(~Exists(affecting)).exclude(_is_unknown())
     if status == "unhealthy":
         return topics.filter(Exists(affecting))
     worst_kind = Subquery(affecting.order_by(*_ORDER).values("kind")[:1])
@@ -263,9 +263,30 @@ def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[
 
 def find_stale_paths(paths: Collection[str]) -> set[str]:
     """Return those of the topics that are attached and stale. Local topics need no query."""
+    return _find_attached_paths(paths, Q(pk__in=attached.select_stale()))
+
+
+def find_unknown_paths(paths: Collection[str]) -> set[str]:
+    """Like `find_stale_paths`, but also return the topics with a subscription whose backlog is unknown."""
+    return _find_attached_paths(paths, _is_unknown())
+
+
+def _find_attached_paths(paths: Collection[str], condition: Q) -> set[str]:
     names = {path.rpartition("/")[2] for path in paths if is_attached(path)}
-    rows = Topic.objects.filter(name__in=names, pk__in=attached.select_stale())
+    rows = Topic.objects.filter(condition, name__in=names)
     return {"/".join(row) for row in rows.values_list("namespace__tenant", "namespace__name", "name")}
+
+
+def _is_unknown() -> Q:
+    return Q(pk__in=attached.select_stale()) | Q(pk__in=_select_unknown_backlogs())
+
+
+def list_topics_with_unknown_backlog() -> list[int]:
+    return list(_select_unknown_backlogs())
+
+
+def _select_unknown_backlogs() -> QuerySet[TopicStats, int]:
+    return TopicStats.objects.filter(is_backlog_known=False).values_list("pk", flat=True)
 
 
 def read_of_stale_topics(kinds: Collection[ProblemKind]) -> list[Problem]:

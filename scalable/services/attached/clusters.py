@@ -10,6 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.attached import Allowance, Attachment, Mode, is_attached, validate_cluster
+from scalable.domain.attached_obstacles import OLDEST_SAFE_VERSION, BrokerVersion
 from scalable.domain.errors import (
     AttachmentConflict,
     InvalidParameter,
@@ -19,14 +20,18 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata import attached, topics
-from scalable.metadata.attached import ClusterRecord
+from scalable.metadata.attached import ClusterRecord, Versions
+from scalable.metadata.clock import database_now
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.all_brokers import locate_brokers
 from scalable.pulsar.broker import connect_to_any
 from scalable.pulsar.client import PulsarConfig
+from scalable.pulsar.versions import read_versions
 from scalable.services import audit
 from scalable.services.attached.mirror import publish_changes
+from scalable.services.attached.obstacles import cluster_target
 
 MAX_CLUSTERS = 8
 MAX_PORT = 65_535
@@ -68,7 +73,7 @@ def attach_cluster(
         broker_hosts=tuple(settings.PULSAR_BROKER_HOSTS),
     )
     _check_allowances(allows, config.service_url)
-    _check_connection(config, selected)
+    brokers = _check_connection(config, selected)
 
     with transaction.atomic():
         attached.lock_settings()
@@ -80,7 +85,8 @@ def attach_cluster(
         _check_url_unused(name, config.admin_url)
 
         attached.insert_cluster(name, config, mode=mode, namespaces=selected, allows=sorted(set(allows)))
-        audit.record("pulsar.attach", _target(name), after=_describe(attached.read_cluster(name)))
+        attached.write_versions(name, Versions(brokers, upgrade_confirmed_at=None))
+        audit.record("pulsar.attach", cluster_target(name), after=_describe(attached.read_cluster(name)))
 
 
 def update_cluster(
@@ -93,8 +99,11 @@ def update_cluster(
     namespaces: Sequence[str] | None = None,
     mode: Mode | None = None,
     allows: Sequence[Allowance] | None = None,
+    brokers_upgraded: bool | None = None,
 ) -> None:
     """Change the settings that are not None. Only new connection settings need a reachable cluster.
+
+    `brokers_upgraded` confirms the version of the brokers that cannot be asked. A new URL withdraws that.
 
     Raises AttachedClusterNotFound, CredentialUnreadable or any error of `attach_cluster`.
     """
@@ -114,22 +123,26 @@ def update_cluster(
 
     if service_url != before.service_url:
         columns["service_url"] = service_url
+    brokers = None
     if has_new_url or token is not None or ca_certificate is not None:
         config = replace(attached.read_config(name, token=token), admin_url=url, service_url=service_url)
         if ca_certificate is not None:
             config = replace(config, tls_ca_pem=ca_certificate)
-        _check_connection(config, columns.get("namespaces", before.namespaces))
+        brokers = _check_connection(config, columns.get("namespaces", before.namespaces))
         columns |= attached.config_columns(config)
 
     with transaction.atomic():
         attached.lock_settings()
         _check_url_unused(name, url)
+        if brokers_upgraded is None and url != before.admin_url:
+            brokers_upgraded = False
+        _update_versions(name, brokers, is_upgrade_confirmed=brokers_upgraded)
         _write(name, columns)
         updated = attached.read_cluster(name)
         _check_allowances(updated.allows, updated.service_url)
 
         after = _describe(updated) | {"tokenChanged": token is not None}
-        audit.record("pulsar.update", _target(name), before=_describe(before), after=after)
+        audit.record("pulsar.update", cluster_target(name), before=_describe(before), after=after)
 
 
 @transaction.atomic
@@ -141,7 +154,7 @@ def detach_cluster(*, name: str, force: bool = False) -> None:
     attached.lock_settings()
     before = _describe(attached.read_cluster(name))
     _write(name, {"detaching": True, "forced": force})
-    audit.record("pulsar.detach", _target(name), before=before, after={"force": force})
+    audit.record("pulsar.detach", cluster_target(name), before=before, after={"force": force})
 
 
 def get_attachment(*, name: TopicName) -> Attachment:
@@ -158,9 +171,28 @@ def set_topic_mode(*, name: TopicName, mode: Mode | None) -> None:
     attachment = get_attachment(name=name)
     attached.schedule_poll(attachment.cluster)
     topics.lock_row(attachment.incarnation)
-    attached.update_mirror(attachment.incarnation, mode=mode)
+    attached.update_mirror(attachment.incarnation, mode=mode, read_at_ms=None)
     publish_changes([attachment])
     audit.record("pulsar.mode", name, before={"mode": attachment.topic_mode}, after={"mode": mode})
+
+
+def _update_versions(
+    name: str, brokers: Sequence[BrokerVersion] | None, *, is_upgrade_confirmed: bool | None
+) -> None:
+    """None leaves a value as it is."""
+    stored = attached.lock_versions(name)
+    brokers = stored.brokers if brokers is None else brokers
+    is_outdated = any(broker.is_outdated for broker in brokers)
+    if is_upgrade_confirmed and is_outdated:
+        problem = f"a broker has reported a version before {OLDEST_SAFE_VERSION}"
+        raise InvalidParameter(parameter="brokersUpgraded", value=True, problem=problem)
+
+    confirmed_at = stored.upgrade_confirmed_at
+    if is_upgrade_confirmed:
+        confirmed_at = confirmed_at or database_now()
+    elif is_upgrade_confirmed is False or is_outdated:
+        confirmed_at = None
+    attached.write_versions(name, Versions(brokers, confirmed_at))
 
 
 def _write(name: str, columns: dict[str, Any]) -> None:
@@ -210,19 +242,20 @@ def _check_url_unused(name: str, url: str) -> None:
             raise AttachmentConflict(cluster=name, problem=f"its URL is already attached as {cluster.name}")
 
 
-def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> None:
+def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> list[BrokerVersion]:
+    """Return the brokers' versions."""
     try:
         with PulsarAdmin(config) as admin:
             if not namespaces:
                 scalable_topics.list_tenants(admin)
             scalable_topics.list_topics(admin, namespaces[0] if namespaces else "public/default")
+            if config.service_url:
+                _check_service_url(config)
+            return read_versions(admin, locate_brokers(admin), namespaces)
     except PulsarNotConfigured as error:
         raise InvalidParameter(parameter="caCertificate", value="***", problem=error.problem) from None
     except PulsarUnavailable as error:  # Clients would retry this error, but the usual cause is a wrong URL.
         raise InvalidParameter(parameter="adminUrl", value=config.admin_url, problem=error.problem) from None
-
-    if config.service_url:
-        _check_service_url(config)
 
 
 def _check_service_url(config: PulsarConfig) -> None:
@@ -237,10 +270,6 @@ def _check_service_url(config: PulsarConfig) -> None:
         raise InvalidParameter(parameter="serviceUrl", value=url, problem=error.problem) from None
 
 
-def _target(name: str) -> str:
-    return f"scalable-attachments/{name}"
-
-
 def _describe(cluster: ClusterRecord) -> dict[str, Any]:
     return {
         "adminUrl": cluster.admin_url,
@@ -248,4 +277,5 @@ def _describe(cluster: ClusterRecord) -> dict[str, Any]:
         "mode": cluster.mode,
         "allows": cluster.allows,
         "namespaces": cluster.namespaces,
+        "brokersUpgraded": cluster.upgrade_confirmed_at_ms is not None,
     }

@@ -26,7 +26,6 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.services import audit
 from scalable.services.attached import mirror
-from scalable.services.attached.holds import describe_abandoned
 
 
 def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remote: RemoteTopic) -> None:
@@ -44,7 +43,12 @@ def take_over(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
     with transaction.atomic():
         _check_sole_manager(attachment, remote)
         _write_override(lease, attachment, override_saved=True, saved_override=original, autoscaler_off=False)
-        if not attachment.override_saved or original != attachment.saved_override:
+        # An attempt that only repeats a failed one has been audited already.
+        if (
+            not attachment.override_saved
+            or attachment.autoscaler_off
+            or original != attachment.saved_override
+        ):
             audit.record("pulsar.take_over", **_audit_fields(attachment, original))
 
     scalable_topics.write_override(admin, attachment.remote_name, disable_autoscaler(original))
@@ -69,14 +73,17 @@ def hand_back(admin: PulsarAdmin, lease: PollLease, attachment: Attachment, remo
 
 @transaction.atomic
 def abandon(lease: PollLease, attachment: Attachment) -> None:
-    """Delete a mirror, and leave its saved override and its hold in the audit log for an operator."""
-    left: dict[str, Any] = describe_abandoned(attachment)
+    """Delete a mirror. If its override or its hold stays in Pulsar, tell an operator in the audit log."""
+    left: dict[str, Any] = {}
     if attachment.override_saved:
         left["pulsarOverride"] = attachment.saved_override
+    if attachment.hold:
+        left["hold"] = attachment.hold
 
     mirror.delete_mirror(lease, attachment)
-    name = local_name(attachment.cluster, attachment.remote_name)
-    audit.record("pulsar.abandon", name, actor=ACTOR, before=left)
+    if left:
+        name = local_name(attachment.cluster, attachment.remote_name)
+        audit.record("pulsar.abandon", name, actor=ACTOR, before=left)
 
 
 def _check_sole_manager(attachment: Attachment, remote: RemoteTopic) -> None:

@@ -1,13 +1,10 @@
-"""Keep the local mirror of a Pulsar topic, and make layout changes in Pulsar."""
+"""Keep the local mirror of a Pulsar topic. These functions never contact Pulsar."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import msgspec
-from django.conf import settings
 from django.db import transaction
 
 from scalable import events
@@ -16,13 +13,11 @@ from scalable.domain.attached import (
     ACTOR,
     Attachment,
     RemoteSubscription,
-    find_result,
-    is_disabled,
     local_name,
     tenant_prefix,
 )
 from scalable.domain.configuration.settings import DELETION_PROTECTION
-from scalable.domain.errors import PulsarUnavailable, TenantNotEmpty, TopicDeleted, TopicNotFound
+from scalable.domain.errors import TenantNotEmpty, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics import Layout
 from scalable.metadata import (
@@ -33,26 +28,17 @@ from scalable.metadata import (
     namespaces,
     operations,
     overrides,
-    pruning,
     retention,
     topics,
 )
 from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, to_datetime
-from scalable.metadata.operations import OperationLease, OperationRecord
 from scalable.metadata.stats_schedule import schedule_measurement, schedule_measurement_on_commit
 from scalable.metadata.subscriptions import get_incarnation, read_layout
-from scalable.pulsar import scalable_topics
-from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.services.access.tenants import delete_tenant
-from scalable.services.attached.holds import Holder, protect_change
 from scalable.services.topics.lifecycle import delete_topic
 from scalable.services.topics.namespaces import delete_namespace
-
-# Mirrors
-#
-# These functions never contact Pulsar.
 
 
 def is_mirror_of(attachment: Attachment, remote: RemoteTopic) -> bool:
@@ -188,13 +174,6 @@ def update_subscription(
     with suppress(TopicNotFound), transaction.atomic():
         update_mirror(attachment, remote)
         attached.write_subscription(attachment.incarnation, name, state)
-
-        # A backlog that the user has given up is no loss when Pulsar prunes its segment.
-        _, known = pruning.read(attachment.incarnation)
-        backlogs = tuple(backlog for backlog in known.backlogs if backlog.subscription != name)
-        if backlogs != known.backlogs:
-            pruning.write_pruning(attachment.incarnation, msgspec.structs.replace(known, backlogs=backlogs))
-
         publish_changes([attachment])
         schedule_measurement_on_commit(attachment.incarnation)
 
@@ -221,52 +200,3 @@ def publish_changes(attachments: Sequence[Attachment]) -> None:
     for incarnation, revision in sorted(revisions.items()):
         autoscale.schedule(incarnation)
         events.publish(events.TopicChanged(incarnation, str(names[incarnation]), revision))
-
-
-# Layout changes in Pulsar
-#
-# Pulsar's change cannot be part of a database transaction, and repeating it fails. Every attempt therefore
-# starts by reading Pulsar's layout.
-
-
-def apply_in_pulsar(operation: OperationRecord, lease: OperationLease) -> OperationRecord:
-    """Ensure that Pulsar and the mirror have the change. Return the operation with its children and epoch.
-
-    Raises LeaseLost, TopicDeleted, TopicNotManaged, SegmentNotFound, SegmentNotActive, HoldRefused,
-    PulsarUnavailable or PulsarRefused.
-    """
-    attachment = attached.read_mirror(operation.incarnation)
-    with PulsarAdmin(attached.read_config(attachment.cluster)) as admin:
-        remote = _read(admin, attachment)
-        layout = update_mirror(attachment, remote)
-        if find_result(operation.plan, layout) is None:
-            # This raises an error unless every parent is still active.
-            for parent_id in operation.plan.parent_ids:
-                layout.get_active(parent_id)
-
-            # Pulsar's response is newer than the last poll.
-            latest = attached.read_mirror(operation.incarnation)
-            replace(latest, stale=False, autoscaler_off=is_disabled(remote.override)).check_managed()
-
-            renew = partial(operations.renew, lease, seconds=settings.SCALABLE_OPERATION_LEASE_SECONDS)
-            holder = Holder(admin, attachment, renew)
-            hold = protect_change(holder, operation.plan, layout)
-            scalable_topics.change_layout(admin, attachment.remote_name, operation.plan)
-
-            first_child_id = layout.next_segment_id
-            layout = update_mirror(attachment, _read(admin, attachment))
-            # Pulsar has given the hold a cursor in each child. If this fails, the next poll deletes them.
-            children = [segment for segment in layout.active if segment.segment_id >= first_child_id]
-            holder.delete_cursors(hold, children)
-
-    result = find_result(operation.plan, layout)
-    if result is None:
-        raise PulsarUnavailable(problem="its layout does not show the accepted change yet")
-    return replace(operation, plan=result, epoch=layout.get(result.child_ids[0]).created_epoch)
-
-
-def _read(admin: PulsarAdmin, attachment: Attachment) -> RemoteTopic:
-    remote = scalable_topics.read_topic(admin, attachment.remote_name)
-    if remote is None or not is_mirror_of(attachment, remote):
-        raise TopicDeleted(topic=str(attachment.remote_name))
-    return remote

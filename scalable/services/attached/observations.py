@@ -19,6 +19,7 @@ from scalable.domain.attached import (
     observe,
     user_subscriptions,
 )
+from scalable.domain.attached_cursors import follow_missing_cursors
 from scalable.domain.broker_stats import REFRESH_MS, settle_counters, spread
 from scalable.domain.names import MAX_NAME_LENGTH
 from scalable.domain.stats import STEP_MS, Gap, Traffic, step_start
@@ -111,7 +112,11 @@ class _Batch:
         stats = _truncate_stats(reading.stats) if reading.is_direct else reading.stats
         current = observe(stats, layout, previous=previous, at_ms=self.at_ms, counters=reading.counters)
         current = self._add_history(attachment, follow_backlogs(current, last.waits), last, previous)
-        self._observations[incarnation] = current
+
+        missing_cursors = last.missing_cursors
+        if reading.is_direct:
+            missing_cursors = follow_missing_cursors(stats, layout, known=missing_cursors, at_ms=self.at_ms)
+        current = self._observations[incarnation] = replace(current, missing_cursors=missing_cursors)
 
         sampled_ids = sorted(current.loads.keys() & previous.loads.keys())
         is_idle = len(sampled_ids) == len(layout.active) and current.is_idle_for(sampling.window_ms)
@@ -191,7 +196,7 @@ class _Batch:
 
 def _figures(observation: Observation) -> tuple[object, ...]:
     stats = observation.stats
-    return observation.rates, stats.storage_size, stats.subscriptions
+    return observation.rates, stats.storage_size, stats.subscriptions, observation.missing_cursors.keys()
 
 
 def _truncate_stats(stats: RemoteStats) -> RemoteStats:

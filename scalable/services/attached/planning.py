@@ -11,9 +11,9 @@ from scalable.pulsar.broker_stats import BrokerStats
 from scalable.services.attached.observations import Reading
 
 ROTATED_TOPICS = 10
-"""Each poll reads this many topics in turn, for what no broker reports: properties, policies and holds."""
-ROTATED_BACKLOGS = 20
-"""And this many active ones with a backlog, because Pulsar can prune a segment before a report shows it."""
+"""Each poll reads this many topics in turn, for what no broker reports: properties and policies."""
+ROTATED_OBSTRUCTED = 20
+"""And this many that wait for a retention."""
 NEW_TOPIC_AGE_MS = 40_000
 """A new topic takes its turn as if it had been read this long ago, after those that are about to go stale."""
 
@@ -47,6 +47,8 @@ def plan_poll(
     # Only a topic's own response proves that it was deleted.
     direct = {name for name, attachment in mirrors.items() if attachment.needs_reading or name not in listed}
     direct.update(sorted(mirrors.keys() - direct, key=read_at_ms)[:ROTATED_TOPICS])
+    obstructed = [name for name in mirrors.keys() - direct if mirrors[name].retention_obstacle]
+    direct.update(sorted(obstructed, key=read_at_ms)[:ROTATED_OBSTRUCTED])
 
     plan = Plan()
     awake = {}
@@ -58,7 +60,6 @@ def plan_poll(
             awake[name] = digest
 
     observations = attached.read_observations([mirrors[name].incarnation for name in awake])
-    with_backlog = []
     on_silent_brokers = set()
     for name, digest in awake.items():
         attachment = mirrors[name]
@@ -66,13 +67,10 @@ def plan_poll(
         if reading := _read_report(brokers, name, attachment, last, digest, at_ms):
             plan.reported[name] = reading
 
-        if reading is None or reading.stats.has_sealed_backlog:
+        if reading is None or last.has_unconfirmed_cursors:
             direct.add(name)
-        elif reading.stats.has_backlog and name not in direct:
-            with_backlog.append(name)
         if any(segment.owner_broker in brokers.silent for segment in last.stats.layout.segments.values()):
             on_silent_brokers.add(name)
-    direct.update(sorted(with_backlog, key=read_at_ms)[:ROTATED_BACKLOGS])
 
     # Requests that wait for a slow broker must not use up the time of the others.
     plan.direct = [*direct, *new_names]
@@ -93,5 +91,4 @@ def _read_report(
     if at_ms - (attachment.read_at_ms or 0) < REFRESH_MS and not attachment.stale:
         return Reading(attachment, last, stats, report.counters)
 
-    stats = update_levels(stats, report)
-    return Reading(attachment, last, stats, report.counters, None if stats.has_sealed_backlog else digest)
+    return Reading(attachment, last, update_levels(stats, report), report.counters, digest)

@@ -3,7 +3,8 @@
 import logging
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
 from time import monotonic
@@ -20,16 +21,18 @@ from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.all_brokers import locate_brokers
 from scalable.pulsar.broker_stats import BrokerStats, read_broker_stats
 from scalable.pulsar.scalable_topics import RemoteTopic
+from scalable.pulsar.versions import read_versions
 from scalable.services.attached import mirror
 from scalable.services.attached.clusters import MAX_CLUSTERS
 from scalable.services.attached.handover import abandon, hand_back, take_over
-from scalable.services.attached.holds import tend_hold
+from scalable.services.attached.holds import release_hold
 from scalable.services.attached.inspection import inspect_segments
 from scalable.services.attached.observations import Reading, record_readings
+from scalable.services.attached.obstacles import check_retention, record_versions
 from scalable.services.attached.planning import plan_poll
-from scalable.services.attached.pruning import watch_pruning
 
 logger = logging.getLogger(__name__)
 
@@ -139,7 +142,7 @@ class _Poll:
     def _poll_topics(self, admin: PulsarAdmin) -> None:
         namespaces, listed = self._list_topics(admin)
         if not self.lease.detaching:
-            self.brokers = read_broker_stats(admin)
+            self._ask_brokers(admin, namespaces)
 
         wanted = {
             name: attachment for name, attachment in self.mirrors.items() if self._is_wanted(attachment)
@@ -162,6 +165,13 @@ class _Poll:
 
         self._release_topics(admin, self.mirrors.keys() - wanted.keys() - set(plan.direct))
         mirror.delete_empty_namespaces(self.lease, keep=namespaces)
+
+    def _ask_brokers(self, admin: PulsarAdmin, namespaces: list[str]) -> None:
+        urls = locate_brokers(admin)
+        versions = self.threads.submit(read_versions, admin, urls, namespaces)
+        self.brokers = read_broker_stats(admin, urls)
+        with suppress(PulsarUnavailable):  # The last versions stay. A layout change asks for them again.
+            record_versions(self.lease.cluster, versions.result())
 
     # Finding the topics
 
@@ -208,10 +218,9 @@ class _Poll:
         return new_names[:room]
 
     def _is_wanted(self, attachment: Attachment) -> bool:
-        """A topic stays until its hold has ended."""
         name, selected = attachment.remote_name, self.lease.namespaces
         is_excluded = bool(selected) and f"{name.tenant}/{name.namespace}" not in selected
-        return attachment.is_held or not (self.lease.detaching or is_excluded)
+        return not (self.lease.detaching or is_excluded)
 
     # Reading topics on their own
 
@@ -256,20 +265,21 @@ class _Poll:
             mirror.update_mirror(attachment, remote)
             attachment = attached.read_mirror(attachment.incarnation)  # The mode may have changed meanwhile.
 
-        if attachment.mode == "manage":
-            take_over(admin, self.lease, attachment, remote)
-        else:
+        if attachment.mode != "manage":
             hand_back(admin, self.lease, attachment, remote)
+        attachment = check_retention(admin, attachment)
+        # Despite an obstacle, Pulsar's autoscaler stays off once it is off: its changes would be as unsafe.
+        if attachment.mode == "manage" and (attachment.override_saved or not attachment.obstacle):
+            take_over(admin, self.lease, attachment, remote)
 
         if isinstance(stats, ScalableError):
             raise stats
+        if stats.is_complete:
+            stats = release_hold(admin, self.lease, attachment, stats)
         if not stats.is_complete:
             raise PulsarUnavailable(
                 problem=f"its stats of {name} lack segments, as they do after a broker fails"
             )
-
-        watch_pruning(admin, self.lease, attachment, stats, at_ms=self.at_ms)
-        tend_hold(admin, self.lease, attachment, stats, at_ms=self.at_ms)
 
         last = attached.read_observation(attachment.incarnation)
         report = self.brokers.find(name)
@@ -298,14 +308,12 @@ class _Poll:
             remote = scalable_topics.read_topic(admin, attachment.remote_name)
             if remote and mirror.is_mirror_of(attachment, remote):
                 hand_back(admin, self.lease, attachment, remote)
-        mirror.delete_mirror(self.lease, attachment)
+        abandon(self.lease, replace(attachment, override_saved=False))
 
     def _finish_detaching(self) -> bool:
         """Delete the mirrors that need not wait for Pulsar. Return whether the cluster is now deleted."""
         for attachment in attached.list_mirrors(self.lease.cluster):
-            if not attachment.override_saved and not attachment.is_held:
-                mirror.delete_mirror(self.lease, attachment)
-            elif self.lease.forced and (attachment.error or not attachment.override_saved):
+            if not attachment.override_saved or (self.lease.forced and attachment.error):
                 abandon(self.lease, attachment)
 
         if attached.list_mirrors(self.lease.cluster):

@@ -5,10 +5,11 @@ and PulsarOutcomeUnknown or PulsarChangeIgnored afterwards.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from scalable.domain import attached_changes as rules
 from scalable.domain.attached import NO_OFFSET, Attachment, RemoteStats, RemoteSubscription, local_name
+from scalable.domain.attached_cursors import list_missing_ids, needs_cursors
 from scalable.domain.errors import (
     ConsumersConnected,
     OwnedByPulsar,
@@ -17,7 +18,7 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
 )
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, Segment
 from scalable.pulsar import changes as calls
@@ -26,14 +27,11 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.policies import find_replay_harm
 from scalable.services.attached import mirror
 from scalable.services.attached.changes import Attempt, read_stats, read_topic
-from scalable.services.attached.holds import Holder, protect_rewind
 from scalable.services.effects.seeks import MovePreview
 from scalable.services.subscriptions.seek import SegmentMove
 
 CURSOR_SECONDS = 20
-"""The time for giving a new subscription its cursors in the sealed segments."""
-REPLAY_MS = 86_400_000
-"""A preview warns if Pulsar may prune a segment of the replay within this time."""
+"""The time for creating a subscription's cursors one by one."""
 
 
 class PulsarSubscription:
@@ -44,7 +42,6 @@ class PulsarSubscription:
         self._attachment = attachment
         self._name = rules.validate_subscription(name)
         self._topic = attachment.remote_name
-        self._holder = Holder(admin, attachment, renew_lease=lambda: None)
         self._local_topic = local_name(attachment.cluster, attachment.remote_name)
         self._target = f"{self._local_topic}/subscriptions/{name}"
 
@@ -61,10 +58,15 @@ class PulsarSubscription:
     # Creation and deletion
 
     def create(self, kind: SubscriptionType, *, time_ms: int | None) -> None:
-        """Start at a publish time, or with None at the next new message. An existing one stays as it is."""
+        """Start at a publish time, or with None at the next new message.
+
+        An existing subscription only gets the cursors that it lacks, at the start of their segments.
+        """
         if self._name in self._stats.subscriptions:
             self._check_type(kind)
+            self._create_missing_cursors(kind)
             return
+        rules.check_not_reserved(self._name)
         self._check_sealed_segments()
 
         after = {"type": kind.value, "timestamp": time_ms}
@@ -78,10 +80,7 @@ class PulsarSubscription:
                 self._move_new(attempt, time_ms)
             stats = self._read_back()
 
-        covered = stats.subscriptions.get(self._name, RemoteSubscription()).segments
-        if missing_ids := sorted(stats.layout.segments.keys() - covered.keys()):
-            problem = f"it has no position in {_name_segments(missing_ids)}"
-            raise PulsarChangeIgnored(change=attempt.change, problem=problem)
+        self._require_cursors(attempt, stats, stats.layout.segments)
         attempt.confirm()
 
     def _check_type(self, kind: SubscriptionType) -> None:
@@ -92,14 +91,46 @@ class PulsarSubscription:
                 subscription=self._name, current_type=self._state.type.value, requested_type=kind.value
             )
 
+    def _create_missing_cursors(self, kind: SubscriptionType) -> None:
+        segment_ids = list_missing_ids(self._state, self._layout)
+        if not segment_ids or not needs_cursors(self._name, self._state):
+            return
+
+        segments = [self._layout.get(segment_id) for segment_id in segment_ids]
+        is_superuser = cursors.may_change_cursors(self._admin, self._name_segment(segments[0]), self._name)
+        if not is_superuser and not all(segment.is_active for segment in segments):
+            action = "create cursors in sealed segments without the token of a Pulsar superuser"
+            remedy = "Start a consumer at the earliest position, which creates them."
+            raise OwnedByPulsar(tenant=self._local_topic.tenant, action=action, remedy=remedy)
+
+        change = self._say("created the missing cursors of")
+        attempt = Attempt.begin("subscription.create", self._target, change, after={"cursors": len(segments)})
+        with attempt.sending():
+            if is_superuser:
+                self._create_cursors(segments)
+            else:
+                # This also records a type in Pulsar, which the user had to guess for an idle subscription.
+                calls.create_subscription(self._admin, self._topic, self._name, kind)
+        with attempt.finishing():
+            stats = self._read_back()
+
+        self._require_cursors(attempt, stats, segment_ids)
+        attempt.confirm()
+
+    def _require_cursors(self, attempt: Attempt, stats: RemoteStats, segment_ids: Iterable[int]) -> None:
+        covered = stats.subscriptions.get(self._name, RemoteSubscription()).segments
+        if missing_ids := sorted((stats.layout.segments.keys() & set(segment_ids)) - covered.keys()):
+            problem = f"it has no position in {_name_segments(missing_ids)}"
+            raise PulsarChangeIgnored(change=attempt.change, problem=problem)
+
     def _check_sealed_segments(self) -> None:
         """Without a cursor in a sealed segment, it would skip its messages, and keep it from being pruned."""
         sealed = _list_sealed(self._layout)
         names = self._remote.segment_topics
-        if any(names[segment.segment_id] != str(self._holder.name_segment(segment)) for segment in sealed):
+        if any(names[segment.segment_id] != str(self._name_segment(segment)) for segment in sealed):
             action = "create subscriptions while the topic has the partitions from its migration"
         elif sealed and not cursors.may_change_cursors(
-            self._admin, self._holder.name_segment(sealed[0]), self._name
+            self._admin, self._name_segment(sealed[0]), self._name
         ):
             action = "create subscriptions in sealed segments without the token of a Pulsar superuser"
         else:
@@ -111,11 +142,14 @@ class PulsarSubscription:
     def _cover_sealed_segments(self) -> None:
         # Pulsar now prunes no more of them. A cursor in one that it has just pruned would bring it back.
         remote = scalable_topics.read_topic(self._admin, self._topic)
+        self._create_cursors(_list_sealed(remote.layout) if remote else ())
+
+    def _create_cursors(self, segments: Iterable[Segment]) -> None:
         deadline = time.monotonic() + CURSOR_SECONDS
-        for segment in _list_sealed(remote.layout) if remote else ():
+        for segment in segments:
             if time.monotonic() > deadline:
-                raise PulsarUnavailable(problem="reaching all sealed segments took too long")
-            cursors.create_cursor(self._admin, self._holder.name_segment(segment), self._name)
+                raise PulsarUnavailable(problem="reaching all segments took too long")
+            cursors.create_cursor(self._admin, self._name_segment(segment), self._name)
 
     def _move_new(self, attempt: Attempt, time_ms: int | None) -> None:
         created = read_stats(self._admin, self._attachment).subscriptions.get(self._name)
@@ -131,7 +165,7 @@ class PulsarSubscription:
         before = {"type": self._state.type.value, "backlogEntries": self._state.msg_backlog}
         attempt = Attempt.begin("subscription.delete", self._target, self._say("deleted"), before=before)
         with attempt.sending():
-            cursors.delete_subscription(self._admin, self._topic, self._name)
+            calls.delete_subscription(self._admin, self._topic, self._name)
         with attempt.finishing():
             stats = self._read_back()
 
@@ -181,20 +215,8 @@ class PulsarSubscription:
         ):
             yield f"The replay may {harm}."
 
-        sealed = self._list_rewound(time_ms)
-        if sealed and not self._will_hold() and self._is_pruned_soon(sealed):
-            yield (
-                "Pulsar may delete the sealed segments before the replay has finished. To prevent that, give"
-                " the namespace a longer retention, or set the topic's mode to manage."
-            )
-        if any(rules.has_pruned_child(segment, self._layout) for segment in sealed):
+        if any(rules.has_pruned_child(segment, self._layout) for segment in self._list_rewound(time_ms)):
             yield "Pulsar has pruned later segments, so the replay has gaps and may break a key's order."
-
-    def _is_pruned_soon(self, sealed: Sequence[Segment]) -> bool:
-        retention_ms = cursors.read_retention_ms(self._admin, self._topic)
-        if retention_ms is None:
-            return False
-        return min(segment.sealed_at_ms for segment in sealed) + retention_ms < time.time() * 1000 + REPLAY_MS
 
     def _list_limits(self, replayed: Sequence[Segment]) -> Iterator[str]:
         if not replayed:
@@ -210,8 +232,6 @@ class PulsarSubscription:
     def move(self, time_ms: int | None) -> None:
         """Move to a publish time, or with None to the end. Raises the errors of `delete`."""
         self._check_movable(time_ms)
-        if (rewound := self._list_rewound(time_ms)) and self._will_hold():
-            protect_rewind(self._holder, self._name, rewound, self._layout)
 
         before = {"backlogEntries": self._state.msg_backlog}
         if time_ms is None:
@@ -242,9 +262,6 @@ class PulsarSubscription:
         """Return the sealed segments in which a move can create a backlog."""
         replayed = rules.list_replayed(self._layout, time_ms)
         return [segment for segment in replayed if self._has_cursor(segment) and not segment.is_active]
-
-    def _will_hold(self) -> bool:
-        return self._attachment.mode == "manage" and self._holder.may_hold(self._layout)
 
     def _check_movable(self, time_ms: int | None) -> None:
         """Pulsar does not send a connected stream consumer back to a segment that it has finished."""
@@ -282,6 +299,9 @@ class PulsarSubscription:
 
     def _has_cursor(self, segment: Segment) -> bool:
         return segment.segment_id in self._state.segments
+
+    def _name_segment(self, segment: Segment) -> SegmentName:
+        return SegmentName(self._topic, segment.hash_range, segment.segment_id)
 
     def _say(self, verb: str) -> str:
         return f"{verb} subscription {self._name}"

@@ -1,11 +1,20 @@
 """Find the problems of attached Pulsar clusters and their topics, from what the polls have stored."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from scalable.domain.attached import RemoteSubscription
+from scalable.domain.attached import Attachment, RemoteSubscription, local_name
 from scalable.domain.attached_lag import explain_lag
-from scalable.domain.diagnosis.attached import ClusterFault, describe_attached_dead_letters, describe_cluster
+from scalable.domain.diagnosis.attached import (
+    ClusterFault,
+    describe_attached_dead_letters,
+    describe_cluster,
+    describe_hold,
+    describe_missing_cursors,
+    describe_obstacle,
+    describe_outdated_cluster,
+)
 from scalable.domain.diagnosis.problems import (
     OFF,
     Finding,
@@ -31,6 +40,8 @@ def find_cluster_problems(*, can_poll: bool) -> Iterator[Finding]:
             yield describe_cluster(
                 cluster.name, fault, topics=cluster.topics, stale_topics=cluster.stale_topics
             )
+        if cluster.version_obstacle == "outdated_brokers" and cluster.state != "DETACHING":
+            yield describe_outdated_cluster(cluster.name)
 
 
 def _find_fault(cluster: ClusterRecord, *, can_poll: bool) -> ClusterFault | None:
@@ -41,6 +52,35 @@ def _find_fault(cluster: ClusterRecord, *, can_poll: bool) -> ClusterFault | Non
     if cluster.stale_topics and can_poll:
         return "stale_topics"
     return "topic_limit" if cluster.omitted_topics else None
+
+
+def find_obstacles() -> Iterator[Finding]:
+    """Yield a problem for each hold, and for each namespace with topics that cannot be managed."""
+    by_namespace: dict[Resource, list[Attachment]] = defaultdict(list)
+    for attachment in attached.list_obstructed():
+        name = local_name(attachment.cluster, attachment.remote_name)
+        if attachment.hold:
+            resource = Resource(name.tenant, name.namespace, name.name, attachment.incarnation)
+            yield describe_hold(resource, attachment.cluster, attachment.hold, attachment.obstacle)
+        if attachment.mode == "manage" and attachment.obstacle:
+            by_namespace[Resource(name.tenant, name.namespace)].append(attachment)
+
+    for namespace, attachments in by_namespace.items():
+        obstacle = min(attachment.obstacle for attachment in attachments if attachment.obstacle)
+        managed_count = sum(attachment.autoscaler_off for attachment in attachments)
+        yield describe_obstacle(
+            namespace, attachments[0].cluster, obstacle, topics=len(attachments), managed_topics=managed_count
+        )
+
+
+def find_missing_cursors() -> Iterator[Finding]:
+    """These have the keys of lag problems, and replace them: a backlog is known only with all cursors."""
+    observations = attached.read_observations(facts.list_topics_with_unknown_backlog())
+    for incarnation, (resource, _) in facts.read_topics(observations).items():
+        observation = observations[incarnation]
+        for name, missing in observation.missing_cursors.items():
+            if missing.is_confirmed:
+                yield describe_missing_cursors(resource, name, observation.stats.subscriptions[name], missing)
 
 
 def explain_attached_lags(lagging: Sequence[tuple[Resource, SubscriptionSummary, Lag]]) -> Iterator[Finding]:

@@ -35,9 +35,12 @@ from scalable.metadata.diagnosis.problems import HotSegment
 from scalable.services import quotas, retention
 from scalable.services.autoscale.snapshot import read_inputs
 from scalable.services.cluster import Component, Health
-from scalable.services.diagnosis.attached import find_attached_dead_letters, find_cluster_problems
+from scalable.services.diagnosis.attached import (
+    find_attached_dead_letters,
+    find_cluster_problems,
+    find_obstacles,
+)
 from scalable.services.diagnosis.pauses import find_pause_problems
-from scalable.services.diagnosis.pruning import find_pruning_problems
 from scalable.services.diagnosis.replicated import find_standby_dead_letters, find_subscription_problems
 from scalable.services.diagnosis.storage import find_storage_problems
 from scalable.services.limits import list_split_limits, list_storage_limits
@@ -132,7 +135,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
 
     yield from _find_scaling_problems(now_ms, overloaded)
     yield from _find_losses()
-    yield from find_pruning_problems(now_ms=now_ms)
+    yield from find_obstacles()
     yield from find_storage_problems()
     yield from _find_blocks()
     yield from _find_dead_letters(find_standby_dead_letters(replicated))

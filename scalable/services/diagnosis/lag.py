@@ -33,7 +33,7 @@ from scalable.metadata.stats import SubscriptionSummary
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import blocked_keys
 from scalable.services.decoding import Scan, is_encrypted_batch
-from scalable.services.diagnosis.attached import explain_attached_lags
+from scalable.services.diagnosis.attached import explain_attached_lags, find_missing_cursors
 from scalable.services.stats.subscriptions import is_at_range_limit, read_progress
 from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.subscriptions.counting import read_batches
@@ -69,6 +69,7 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
         else:
             local.append((resource, summary))
     yield from explain_attached_lags(attached)
+    yield from find_missing_cursors()
 
     deadline = monotonic() + WORK_SECONDS
     for resource, summary in sorted(local, key=find_last_check_ms):

@@ -209,13 +209,13 @@ def read_topic_statuses(paths: Collection[str]) -> dict[str, Status]:
         problem.path: problem for problem in problem_metadata.read_worst({_name(path) for path in paths})
     }
     is_current = cluster.is_diagnosis_current()
-    stale_paths = problem_metadata.find_stale_paths(paths)
+    unknown_paths = problem_metadata.find_unknown_paths(paths)
 
     statuses = {}
     for path in paths:
         enclosing_paths = [path.rsplit("/", removed_parts)[0] for removed_parts in range(3)]
         problems = [worst.get(scope) for scope in enclosing_paths]
-        statuses[path] = _status(problems, is_current=is_current and path not in stale_paths)
+        statuses[path] = _status(problems, is_current=is_current and path not in unknown_paths)
     return statuses
 
 

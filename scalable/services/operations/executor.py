@@ -25,22 +25,23 @@ from django.db import transaction
 from scalable import events
 from scalable.domain.attached import is_attached
 from scalable.domain.errors import (
-    HoldRefused,
     LayoutCorrupt,
     LeaseLost,
     OperationNotFound,
+    PulsarChangeUnsafe,
     ScalableError,
     SegmentNotActive,
     SegmentNotFound,
     TopicDeleted,
     TopicNotFound,
     TopicNotManaged,
+    UpgradeIncomplete,
 )
 from scalable.domain.operations import WRITE_PAUSE, Phase, may_abort
 from scalable.metadata import migration, operations, topics
 from scalable.metadata.clock import NOW, milliseconds
 from scalable.metadata.operations import OperationLease, OperationRecord
-from scalable.services.attached.mirror import apply_in_pulsar
+from scalable.services.attached.operations import apply_in_pulsar
 from scalable.services.operations.requests import publish_operation
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
@@ -62,7 +63,8 @@ PERMANENT_ERRORS = (
     LayoutCorrupt,
     TopicDeleted,
     TopicNotManaged,
-    HoldRefused,
+    PulsarChangeUnsafe,
+    UpgradeIncomplete,
 )
 """Errors that a retry of the same plan cannot fix."""
 SUPERSEDED_ERRORS = (LeaseLost, OperationNotFound, TopicNotFound)

@@ -30,7 +30,8 @@ from scalable.metadata import operations as operation_metadata
 from scalable.metadata.operations import OperationRecord
 from scalable.metadata.retention import trim_operations
 from scalable.metadata.topics import TopicRecord
-from scalable.services import audit, limits, versions
+from scalable.services import audit, limits
+from scalable.services.attached.obstacles import require_upgraded_workers
 
 __all__ = [
     "OperationRecord",
@@ -274,8 +275,7 @@ def _begin(
 def _check_attached(topic: TopicRecord, plan: LayoutChange) -> None:
     attached.read_mirror(topic.incarnation).check_managed()
     check_supported(plan, topic.layout)
-    # An older worker would make the change without a hold, so Pulsar could delete a backlog.
-    versions.require_upgraded_workers("0.7.0", feature="Changing an attached topic's layout")
+    require_upgraded_workers()
     # Concurrent changes in Pulsar could choose the same child ids.
     for running in operation_metadata.unfinished([topic.incarnation]):
         raise SegmentClaimed(segment_id=running.plan.parent_ids[0], operation_id=running.operation_id)

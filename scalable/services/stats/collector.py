@@ -301,15 +301,18 @@ def _attached_levels(
     observation: Observation, record: SubscriptionRecord, *, is_stale: bool, now_ms: int
 ) -> SubscriptionLevels:
     remote = find_attached_subscription(observation.stats, record)
-    levels = SubscriptionLevels(max(0, remote.msg_backlog), None, None, backlog_exact=False)
+    has_all_cursors = record.name not in observation.missing_cursors
+    levels = SubscriptionLevels(
+        max(0, remote.msg_backlog), None, None, backlog_exact=False, is_backlog_known=has_all_cursors
+    )
     if is_stale:
         return levels
 
     lag = measure_lag(observation.waits.get(record.name, {}), now_ms=now_ms)
     has_ack_rate = observation.has_rates or not remote.consumers
     return levels._replace(
-        lag_ms=lag.lag_ms,
-        lag_exact=lag.is_exact and bool(lag.lag_ms or not levels.backlog),
+        lag_ms=lag.lag_ms if has_all_cursors or lag.lag_ms else None,
+        lag_exact=has_all_cursors and lag.is_exact and bool(lag.lag_ms or not levels.backlog),
         ack_rate=find_ack_rate(remote) if has_ack_rate else None,
     )
 
@@ -508,7 +511,8 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     current = [
         replace(
             summary,
-            backlog=None if measured.is_stale else levels.backlog,
+            backlog=levels.backlog if levels.is_backlog_known and not measured.is_stale else None,
+            is_backlog_known=levels.is_backlog_known,
             backlog_exact=levels.backlog_exact,
             lag_ms=levels.lag_ms,
             lag_exact=levels.lag_exact,

@@ -6,7 +6,7 @@ from itertools import chain
 
 from django.conf import settings
 
-from scalable.domain.attached import Attachment, RemoteStats, is_attached
+from scalable.domain.attached import Attachment, Observation, is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
@@ -72,6 +72,7 @@ class SubscriptionStats:
     """The connected queue consumers, or those of `consumers` that are Pulsar clients."""
     leader_url: str | None
     attachment: Attachment | None = None
+    is_backlog_known: bool = True
 
     @property
     def queue_consumers(self) -> Sequence[ConnectedClient]:
@@ -117,6 +118,10 @@ class TopicStats:
     """The rates of an attached topic, if they are known. Pulsar's total is newer than its segments' loads."""
     brokers: Mapping[int, str | None] = field(default_factory=dict)
     """The Pulsar broker of each segment of an attached topic."""
+
+    @property
+    def is_backlog_known(self) -> bool:
+        return all(subscription.is_backlog_known for subscription in self.subscriptions)
 
 
 def topic_stats(*, name: TopicName) -> TopicStats:
@@ -205,18 +210,21 @@ def _with_pulsar_stats(stats: TopicStats) -> TopicStats:
         brokers={key: segment.owner_broker for key, segment in remote.layout.segments.items()},
         connected_producers=attached_clients.list_producers(remote),
         subscriptions=tuple(
-            replace(_from_pulsar(topic, entry.subscription, remote), attachment=attachment)
+            replace(_from_pulsar(topic, entry.subscription, observation), attachment=attachment)
             for entry in stats.subscriptions
         ),
     )
 
 
-def _from_pulsar(topic: TopicRecord, record: SubscriptionRecord, stats: RemoteStats) -> SubscriptionStats:
-    remote = collector.find_attached_subscription(stats, record)
+def _from_pulsar(
+    topic: TopicRecord, record: SubscriptionRecord, observation: Observation
+) -> SubscriptionStats:
+    remote = collector.find_attached_subscription(observation.stats, record)
     backlog = collector.to_backlog(remote, topic.layout)
     assigned = () if record.type is SubscriptionType.QUEUE else collector.to_consumers(remote)
     clients = attached_clients.list_consumers(remote)
-    return SubscriptionStats(record, backlog, collector.to_usage(remote), assigned, clients, None)
+    stats = SubscriptionStats(record, backlog, collector.to_usage(remote), assigned, clients, None)
+    return replace(stats, is_backlog_known=record.name not in observation.missing_cursors)
 
 
 def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionStats:
@@ -224,7 +232,7 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     topic, record = _find(name, subscription)
     if is_attached(name.tenant):
         attached.request_reading(topic.incarnation)
-        stats = _from_pulsar(topic, record, attached.read_observation(topic.incarnation).stats)
+        stats = _from_pulsar(topic, record, attached.read_observation(topic.incarnation))
         return replace(stats, attachment=attached.read_mirror(topic.incarnation))
 
     consumers = subscription_metadata.list_consumers(topic.incarnation)

@@ -73,12 +73,14 @@ class MessageLabels(TypedDict):
 
 
 class FigureFlags(TypedDict):
-    """How to read the figures of topics in attached Pulsar clusters. For other topics, both are false.
+    """How to read the figures of attached Pulsar topics. For others, only `backlogKnown` is true.
 
     With `backlogInEntries`, a backlog counts entries, each of which can be a batch of messages. If a topic
-    is `stale`, its figures are null, or the last known ones where null is not allowed. In a sum over topics,
-    a flag is set if it applies to any of them.
+    is `stale`, its figures are null, or the last known ones where null is not allowed. Unless `backlogKnown`,
+    a subscription lacks a cursor: its backlog is null, or only a lower bound where null is not allowed.
+    In a sum over topics, each of these applies if it applies to any of them.
     """
 
     backlogInEntries: NotRequired[bool]
+    backlogKnown: NotRequired[bool]
     stale: NotRequired[bool]

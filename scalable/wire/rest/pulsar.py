@@ -3,29 +3,35 @@
 from typing import Literal, NotRequired, TypedDict
 
 from scalable.domain.attached import Allowance, Mode
+from scalable.domain.attached_obstacles import Obstacle
 
 ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 
 
-class Hold(TypedDict):
-    """The subscription with which this server keeps Pulsar from pruning a topic's sealed segments.
+class BrokerVersion(TypedDict):
+    """`broker` is null for whichever broker is behind the cluster's URL. `version` is null if unknown.
 
-    `waitingFor` has up to 10 subscriptions with a backlog in them. `releaseRequest` is the request to Pulsar
-    that ends the hold early, which can lose those backlogs.
+    It is `5.0.2+` if the token may learn only that the version is no older.
     """
 
-    topic: str
-    subscription: str
-    segmentIds: list[int]
-    waitingFor: list[str]
-    releaseRequest: str
+    broker: str | None
+    version: str | None
+
+
+class PulsarObstacle(TypedDict):
+    """Why a change in Pulsar would be unsafe. `reason` completes "because"."""
+
+    cause: Obstacle
+    reason: str
+    remedy: str
 
 
 class AttachedCluster(TypedDict):
     """An attached cluster. `managedTopics` counts the topics taken over from Pulsar's autoscaler.
 
-    `holds` describes up to 100 of the `heldTopics`. `topicsAtRisk` names up to 100 topics in which Pulsar may
-    prune a backlog. `topicLimit` is lower if the last poll could not read the brokers' stats.
+    `topicLimit` is lower if the last poll could not read the brokers' stats. An `obstacle` forbids all
+    changes, or with the cause `unconfirmed_upgrade` only those of layouts. `brokersUpgraded` is a superuser's
+    confirmation that the brokers which cannot be asked run Pulsar 5.0.2 or later.
     """
 
     name: str
@@ -42,9 +48,9 @@ class AttachedCluster(TypedDict):
     topicLimit: NotRequired[int]
     staleTopics: int
     managedTopics: int
-    heldTopics: int
-    holds: list[Hold]
-    topicsAtRisk: list[str]
+    brokers: NotRequired[list[BrokerVersion]]
+    brokersUpgraded: NotRequired[bool]
+    obstacle: NotRequired[PulsarObstacle | None]
 
 
 class AttachedClusterList(TypedDict):
@@ -56,8 +62,8 @@ class AttachedClusterList(TypedDict):
 class Attachment(TypedDict):
     """An attached topic. It is `managed` while this server may change its layout.
 
-    Only superusers receive `error`, which can name other tenants. Pulsar may prune the backlog that the
-    `subscriptionsAtRisk` have in sealed segments.
+    Only superusers receive `error`, which can name other tenants. In `manage` mode, an `obstacle` keeps
+    this server from scaling the topic. If `pulsarAutoscalerOff` is set too, nothing scales it.
     """
 
     cluster: str
@@ -68,8 +74,8 @@ class Attachment(TypedDict):
     stale: bool
     polledAtMs: int | None
     error: str | None
-    hold: Hold | None
-    subscriptionsAtRisk: list[str]
+    pulsarAutoscalerOff: NotRequired[bool]
+    obstacle: NotRequired[PulsarObstacle | None]
 
 
 class Partitions(TypedDict):

@@ -85,7 +85,7 @@ def serialize_status(status: Status) -> rest.Diagnosed:
     attached=True,
 )
 def acknowledge_loss(topic: TopicName) -> None:
-    """End the problem about the messages that a database failover, a restore or Pulsar's pruning has lost."""
+    """End the problem about the messages that a database failover or a restore has lost."""
     losses.acknowledge(name=topic)
 
 

@@ -39,7 +39,7 @@ const FIXES = {
       link("Simulate a policy", topicUrl(problem.topic, "autoscaling", { action: "simulate" })),
     overloadFix(problem),
   ],
-  autoscaling: ({ topic }) => primaryLink("Edit policy", topicUrl(topic, "autoscaling")),
+  autoscaling: autoscalingFix,
   transaction: ({ topic, details }) => [
     link("View transactions", pageUrl("transactions")),
     change("Abort…", topic, () => openAbortTransaction(details)),
@@ -65,6 +65,13 @@ function serviceFix({ details }) {
   return ["autoscaler", "diagnosis", "task"].includes(details.cause)
     ? primaryLink("View internal tasks", pageUrl("cluster", { view: "tasks" }))
     : primaryLink("Check cluster health", pageUrl("cluster"));
+}
+
+/** A namespace has such a problem if its attached topics cannot be managed. @param {Api.Problem} problem */
+function autoscalingFix({ topic, resource, details }) {
+  if (topic) return primaryLink("Edit policy", topicUrl(topic, "autoscaling"));
+  if (details.cause === "no_retention") return primaryLink("Change retention", scopeUrl(resource));
+  return can("superuser") && primaryLink("View Pulsar clusters", pageUrl("pulsar"));
 }
 
 /** @param {Api.Problem} problem */
@@ -143,8 +150,7 @@ export function openAbortTransaction({ transactionId, owner }) {
 
 /** @param {Api.Problem} problem */
 function storageFix({ resource, topic, details }) {
-  if (details.cause === "backlog_at_risk") return can("superuser") && link("View topics", pageUrl("pulsar"));
-  if (details.releaseRequest) return link("View subscriptions", topicUrl(topic, "subscriptions"));
+  if (details.hold) return link("View subscriptions", topicUrl(topic, "subscriptions"));
   return link("View storage policy", scopeUrl(resource));
 }
 

@@ -38,6 +38,8 @@ export function lagFixes(problem) {
     case "disconnected_consumer":
     case "stalled_consumer":
       return [consumer];
+    case "missing_cursors":
+      return [manage, createCursorsButton(problem)];
     case "hot_key":
       return [message, details.consumer && consumer];
     default:
@@ -47,6 +49,21 @@ export function lagFixes(problem) {
           change("Share segments…", () => openSetExclusive(topic, subscription, false)),
       ];
   }
+}
+
+/** @param {Api.Problem} problem */
+function createCursorsButton({ topic, subscription, details: { type } }) {
+  const onclick = () =>
+    actionDialog({
+      title: "Create missing cursors",
+      submitLabel: "Create",
+      description: `${subscription} will receive all messages that Pulsar still stores in those segments. Its other cursors stay where they are.`,
+      request: () => ({ method: "PUT", path: api.subscriptionPath(topic, subscription), query: { type } }),
+      cli: () => ["subscriptions", "create", topic, "--subscription", subscription, "--type", type],
+      successMessage: "Created the cursors.",
+    });
+  const options = { variant: "primary", permission: "admin", scope: topic, needs: "createSubscription" };
+  return button("Create cursors…", { ...options, onclick });
 }
 
 /** Without a `keyId`, retry all failed keys. */

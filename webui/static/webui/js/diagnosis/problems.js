@@ -22,9 +22,8 @@ export const KIND_LABELS = {
 const CAUSE_LABELS = {
   paused: "Long pause",
   message_ttl: "Expiring",
-  backlog_at_risk: "Backlog at risk",
-  long_hold: "Long hold",
-  stray_hold: "Stray hold",
+  missing_cursors: "Missing cursors",
+  leftover_hold: "Leftover hold",
 };
 
 export const severityTone = (severity) => (severity === "critical" ? "danger" : "warning");

@@ -18,10 +18,8 @@ import {
   render,
   timestamp,
   topicsUrl,
-  topicUrl,
 } from "../kit/index.js";
 import { MODE_FIELD, MODES } from "../scaling/modes.js";
-import { listHolds, pruningNotice } from "../scaling/pruning.js";
 
 const STATES = {
   CONNECTING: ["Connecting", "accent"],
@@ -162,25 +160,37 @@ function openEdit(cluster) {
 
 /** @param {Api.AttachedCluster} cluster */
 function openDetach(cluster) {
-  const { name, heldTopics } = cluster;
+  const { name } = cluster;
   actionDialog({
     title: "Detach cluster",
-    description: [
-      "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes no messages.",
-      heldTopics > 0 && [" The cluster stays attached until these holds end.", h("br"), listHolds(cluster)],
-    ],
+    description: "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes no messages.",
     fields: [
       {
         name: "force",
-        label: "Force: finish even if Pulsar is unreachable or segments are held",
+        label: "Force: finish even if Pulsar is unreachable",
         type: "checkbox",
-        help: "Pulsar's autoscaler may then stay off, and holds stay in Pulsar. The audit log records what to restore and release.",
+        help: "Pulsar's autoscaler may then stay off. The audit log records what to restore.",
       },
     ],
     confirmText: name,
     request: (query) => ({ method: "DELETE", path: clusterPath(name), query }),
     cli: ({ force }) => ["pulsar", "detach", name, ...(force ? ["--force"] : [])],
     successMessage: "Started detaching the cluster.",
+  });
+}
+
+/** Confirm that all brokers are upgraded, or withdraw that. @param {Api.AttachedCluster} cluster */
+function openConfirm({ name, brokersUpgraded }) {
+  const description = brokersUpgraded
+    ? "This server then changes no layout while some brokers cannot be asked for their version."
+    : "Check that every broker of the cluster runs Pulsar 5.0.2 or later. If one is older, a split or merge can lose whole backlogs. The audit log records your confirmation.";
+  actionDialog({
+    title: brokersUpgraded ? "Withdraw the upgrade confirmation" : "Confirm that all brokers are upgraded",
+    submitLabel: brokersUpgraded ? "Withdraw" : "Confirm",
+    description,
+    request: () => ({ method: "POST", path: clusterPath(name), body: { brokersUpgraded: !brokersUpgraded } }),
+    cli: () => ["pulsar", "update", name, brokersUpgraded ? "--no-brokers-upgraded" : "--brokers-upgraded"],
+    successMessage: "Saved the settings.",
   });
 }
 
@@ -230,21 +240,33 @@ function problem({ name, state, error }) {
 }
 
 /** @param {Api.AttachedCluster} cluster */
-function pruningBanners(cluster) {
-  const { name, mode, state, heldTopics, topicsAtRisk } = cluster;
-  const isManaged = mode === "manage" && state !== "DETACHING";
-  const links = topicsAtRisk.map((topic) => [h("a", { href: topicUrl(topic) }, topic), " "]);
-  return [
-    links.length > 0 &&
-      banner({
-        tone: "danger",
-        title: `Pulsar may delete a backlog in these topics of ${name}.`,
-        text: links,
-      }),
-    heldTopics > 0 &&
-      !isManaged &&
-      banner({ title: `Segments of ${name} are still held.`, text: listHolds(cluster) }),
-  ];
+function versionBanner(cluster) {
+  const { name, obstacle, state, mode } = cluster;
+  if (!obstacle || state === "DETACHING") return null;
+
+  if (obstacle.cause === "unconfirmed_upgrade") {
+    return banner({
+      tone: mode === "manage" ? "warning" : undefined,
+      title: `Some brokers of ${name} cannot be asked for their version.`,
+      text: "Manage mode needs your confirmation that all of them run Pulsar 5.0.2 or later.",
+      actions: button("Confirm…", { permission, onclick: () => openConfirm(cluster) }),
+    });
+  }
+  return banner({
+    tone: obstacle.cause === "outdated_brokers" ? "danger" : "warning",
+    title: `This server changes nothing in ${name}, because ${obstacle.reason}.`,
+    text: obstacle.remedy,
+  });
+}
+
+/** @param {Api.AttachedCluster} cluster */
+function versions({ brokers }) {
+  const distinct = [...new Set(brokers.map(({ version }) => version ?? "Unknown"))].sort();
+  const lines = brokers.map(({ broker, version }) =>
+    h("p", { class: "muted small nowrap" }, `${broker ?? "Behind the URL"}: ${version ?? "unknown"}`),
+  );
+  const summary = distinct.join(", ") || "Unknown";
+  return brokers.length > 1 ? h("details", {}, h("summary", {}, summary), lines) : summary;
 }
 
 const table = localTable(byId("clusters"), {
@@ -256,6 +278,7 @@ const table = localTable(byId("clusters"), {
     { label: "Cluster", sort: "name", cell: ({ name }) => h("b", {}, name) },
     { label: "Admin URL", cell: ({ adminUrl }) => h("code", {}, adminUrl) },
     { label: "State", cell: ({ state }) => pill(...STATES[state]) },
+    { label: "Version", cell: versions },
     { label: "Mode", cell: ({ mode }) => MODES[mode] },
     { label: "Allows", cell: ({ allows }) => allows.join(", ") || "Nothing" },
     { label: "Namespaces", cell: namespaceLinks },
@@ -271,6 +294,8 @@ const table = localTable(byId("clusters"), {
       cell: (cluster) =>
         menu("Change", [
           button("Edit", { icon: "pencil", permission, onclick: () => openEdit(cluster) }),
+          cluster.brokersUpgraded &&
+            button("Withdraw the upgrade confirmation", { permission, onclick: () => openConfirm(cluster) }),
           button("Detach", {
             icon: "unplug",
             variant: "danger",
@@ -297,8 +322,6 @@ poll({
   load,
   show(clusters) {
     table.update(clusters);
-    const hasUnmanaged = clusters.some(({ topics, managedTopics }) => managedTopics < topics);
-    const notice = hasUnmanaged && banner({ text: pruningNotice("TENANT/NAMESPACE") });
-    render(byId("problems"), clusters.map(problem), clusters.map(pruningBanners), notice);
+    render(byId("problems"), clusters.map(problem), clusters.map(versionBanner));
   },
 });

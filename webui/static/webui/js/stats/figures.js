@@ -22,9 +22,13 @@ export const countBacklog = (count) =>
 
 /**
  * Show a backlog, with its unit unless that is messages.
- * @param {{msgBacklog?: number, backlogInEntries?: boolean}} figures
+ * @param {{msgBacklog?: number, backlogInEntries?: boolean, backlogKnown?: boolean}} figures
  */
-export function backlogLabel({ msgBacklog, backlogInEntries }, formatValue = format.number) {
+export function backlogLabel({ msgBacklog, backlogInEntries, backlogKnown }, formatValue = format.number) {
+  if (backlogKnown === false) {
+    const known = msgBacklog ? ["at least ", backlogLabel({ msgBacklog, backlogInEntries }, formatValue)] : "–";
+    return h("span", { title: "A subscription lacks a cursor, so Pulsar does not count its backlog" }, known);
+  }
   if (!backlogInEntries || !msgBacklog) return formatValue(msgBacklog);
   const unit = h("span", { class: "muted small" }, msgBacklog === 1 ? " entry" : " entries");
   return h("span", { class: "nowrap", title: ENTRIES_HINT }, formatValue(msgBacklog), unit);

@@ -2,7 +2,6 @@
 
 import { actionDialog, api, banner, button, byId, can, format, poll, render } from "../kit/index.js";
 import { MODE_FIELD, MODES } from "../scaling/modes.js";
-import { describeHold, pruningNotice, releaseAdvice } from "../scaling/pruning.js";
 import { topic } from "./store.js";
 
 const EFFECTS = {
@@ -12,7 +11,7 @@ const EFFECTS = {
 };
 
 /** @param {Api.Attachment} attachment */
-function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error }) {
+function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error, ...state }) {
   const title = `${remoteName} in Pulsar cluster ${cluster}`;
   if (!polledAtMs && !error) return { title, text: "Its figures are unknown until a poll has read them." };
 
@@ -24,28 +23,26 @@ function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error
       text: `The topic ${age}. Its segments and consumers are shown as they were then. This server does not scale it until a poll succeeds. ${error ?? ""}`,
     };
   }
+  if (state.obstacle) {
+    const { reason, remedy } = state.obstacle;
+    const consequence = state.pulsarAutoscalerOff
+      ? "Pulsar's autoscaler is off, so nothing scales the topic now."
+      : "Pulsar's autoscaler is unchanged.";
+    return {
+      tone: "warning",
+      title: `This server does not scale the topic, because ${reason}.`,
+      text: `${consequence} ${remedy}`,
+    };
+  }
   const effect =
     mode === "manage" && !managed ? "The next poll turns Pulsar's autoscaler off." : EFFECTS[mode];
   return { title, text: `${effect} Backlogs count entries, which can be batches of messages.` };
 }
 
 /** @param {Api.Attachment} attachment */
-function pruningBanner({ remoteName, mode, hold, subscriptionsAtRisk }) {
-  if (hold) return banner({ text: [describeHold(hold), " ", mode !== "manage" && releaseAdvice(hold)] });
-
-  const notice = pruningNotice(remoteName.split("/").slice(-3, -1).join("/"));
-  if (subscriptionsAtRisk.length) {
-    const title = `Pulsar may delete the backlog of ${subscriptionsAtRisk.join(", ")} in sealed segments.`;
-    return banner({ tone: "danger", title, text: notice });
-  }
-  return mode !== "manage" && banner({ text: notice });
-}
-
-/** @param {Api.Attachment} attachment */
-function openMode({ topicMode, hold }) {
+function openMode({ topicMode }) {
   actionDialog({
     title: "Change mode",
-    description: hold && `${describeHold(hold)} In every mode, the hold stays until they are drained.`,
     submitLabel: "Save",
     fields: [
       { ...MODE_FIELD, options: { inherit: "Same as the cluster", ...MODES }, value: topicMode ?? "inherit" },
@@ -69,7 +66,7 @@ export function mountAttachment() {
       const actions =
         can("superuser") &&
         button("Change mode…", { permission: "superuser", onclick: () => openMode(attachment) });
-      render(byId("attachment"), banner({ ...describe(attachment), actions }), pruningBanner(attachment));
+      render(byId("attachment"), banner({ ...describe(attachment), actions }));
     },
   });
   topic.gone.then(stop);
