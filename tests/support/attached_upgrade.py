@@ -8,7 +8,7 @@ import pytest
 
 from scalable.client import Admin
 from scalable.domain.errors import NotAllowedByCluster, OwnedByPulsar, UpgradeIncomplete
-from scalable.domain.holds import HOLD_PREFIX
+from scalable.domain.attached import HOLD
 from scalable.pulsar.admin import PulsarAdmin
 from tests.support.native_topics import PulsarTopic
 from tests.support.pulsar import PulsarCluster
@@ -125,7 +125,7 @@ class AttachedPulsar:
 
         for subscriptions in (current, stored):
             # The last release lists the hold too.
-            (billing,) = [entry for entry in subscriptions if not entry["name"].startswith(HOLD_PREFIX)]
+            (billing,) = [entry for entry in subscriptions if not HOLD.fullmatch(entry["name"])]
             assert (billing["msgBacklog"], billing["backlogExact"]) == (backlog, False)
             # This broker gives no ages, so a lag can only be unknown or a lower bound.
             assert billing["lagMs"] is None or billing.get("lagExact") is False, billing

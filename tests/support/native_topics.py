@@ -1,8 +1,11 @@
 """Scalable topics of a real broker."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+
+import httpx
+import pytest
 
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.protocol import commands
@@ -15,6 +18,19 @@ from tests.support.rest.client import ROOT, Rest, drive
 
 REQUEST = PulsarAdmin.request
 """Reaches the broker even while a test injects faults into the server's requests."""
+Fault = Callable[[str, str, Callable[[], httpx.Response]], httpx.Response]
+
+
+@contextmanager
+def network(fault: Fault) -> Iterator[None]:
+    """Pass this server's requests through `fault`, which gets the method, the path and the real call."""
+
+    def request(admin: PulsarAdmin, method: str, path: str, **options: Any) -> httpx.Response:
+        return fault(method, path, lambda: REQUEST(admin, method, path, **options))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PulsarAdmin, "request", request)
+        yield
 
 
 class PulsarTopic:
@@ -30,6 +46,14 @@ class PulsarTopic:
     def call(self, method: str, suffix: str = "") -> Any:
         response = REQUEST(self.admin, method, f"scalable/{self.path}{suffix}")
         return response.json() if response.content else None
+
+    def set_namespace_retention(self, *, minutes: int) -> None:
+        retention = {"retentionTimeInMinutes": minutes, "retentionSizeInMB": -1 if minutes else 0}
+        REQUEST(self.admin, "POST", f"namespaces/{self.namespace}/retention", json=retention)
+
+    def delete_cursor(self, subscription: str, segment_id: int) -> None:
+        segment = self.segment(segment_id).removeprefix("segment://")
+        REQUEST(self.admin, "DELETE", f"segments/{segment}/subscription/{subscription}")
 
     def segment(self, segment_id: int) -> str:
         return str(self.call("GET", "/stats")["layout"]["segments"][str(segment_id)]["name"])
@@ -77,7 +101,7 @@ class PulsarTopic:
     def backlogs(self) -> dict[str, dict[int, int]]:
         """Return each subscription's entries in the segments where it has a cursor."""
         return {
-            "hold" if name.startswith("scalable-topics-hold-") else name: {
+            name: {
                 int(segment_id): cursor["msgBacklog"] for segment_id, cursor in stats["segments"].items()
             }
             for name, stats in self.call("GET", "/stats")["subscriptions"].items()
@@ -109,5 +133,5 @@ class NativeTopic(PulsarTopic):
         poll()
 
     @property
-    def hold(self) -> Any:
-        return self.rest.json(f"{self.mirror}/attachment")["hold"]
+    def attachment(self) -> Any:
+        return self.rest.json(f"{self.mirror}/attachment")

@@ -1,6 +1,6 @@
 """A stand-in for Pulsar's admin API, for states and sizes that a real broker cannot reach in a test.
 
-Its answers have the shape of those of Pulsar 5.0.1. Time passes only when a test says so.
+Its answers have the shape of those of Pulsar 5.0.2. Time passes only when a test says so.
 """
 
 from dataclasses import dataclass, field
@@ -95,6 +95,7 @@ class SimulatedPulsar:
     """A cluster that is attached as `prod`, with its topics in `NAMESPACE`.
 
     The token may read the brokers' stats once a test has set `brokers`. They are renewed once a minute.
+    `versions` has the answers of the servers that do not run 5.0.2, by address. None is no answer.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,6 +103,8 @@ class SimulatedPulsar:
         self.is_down = False
         self.crashed_brokers: set[str] = set()
         self.brokers: list[str] | None = None
+        self.versions: dict[str, str | None] = {}
+        self.retention_minutes = -1
         self.requests: list[str] = []
         self._reports: dict[str, dict[str, Any]] = {}
         self._elapsed_seconds = 0
@@ -149,6 +152,12 @@ class SimulatedPulsar:
         if path == "broker-stats/topics":
             segments = self._reports.get(request.url.netloc.decode(), {})
             return httpx.Response(200, json={NAMESPACE: {"0x00000000_0xffffffff": {"persistent": segments}}})
+        if path == "brokers/version":
+            version = self.versions.get(request.url.netloc.decode(), "5.0.2")
+            return httpx.Response(200, text=version) if version else httpx.Response(401)
+        if path.endswith("/retention") and "applied" in request.url.params:
+            minutes = self.retention_minutes
+            return httpx.Response(200, json={"retentionTimeInMinutes": minutes, "retentionSizeInMB": -1})
         if path.endswith(("/autoScalePolicy", "/retention")):
             return httpx.Response(204)
 

@@ -166,6 +166,9 @@ def _select_services(
 
 def _conceal_cluster(problem: Problem, name: str) -> Problem:
     """Hide the numbers of topics, most of which the subject may not see."""
+    if problem.cause == "outdated_brokers":
+        return replace(problem, fix="Tell an administrator.")
+
     summary = f"Some or all topics of Pulsar cluster {name} are not being checked."
     return replace(problem, summary=summary, fix="Tell an administrator.")
 

@@ -39,7 +39,6 @@ CLUSTER = "/admin/v2/scalable-attachments/prod"
 def pulsar(monkeypatch: pytest.MonkeyPatch) -> SimulatedPulsar:
     """Two topics on two brokers. No topic is read in turn, as if there were thousands."""
     monkeypatch.setattr("scalable.services.attached.planning.ROTATED_TOPICS", 0)
-    monkeypatch.setattr("scalable.services.attached.planning.ROTATED_BACKLOGS", 0)
     pulsar = SimulatedPulsar(monkeypatch)
     pulsar.brokers = ["one:8080", "two:8080"]
     pulsar.add("orders", msg_rate=50, backlogs={"billing": 100})
@@ -155,36 +154,12 @@ def test_topic_is_read_on_its_own_when_more_than_its_figures_change(
     assert not list_read_topics(pulsar)
 
 
-def test_sealed_backlog_is_watched_until_pulsar_prunes_it(rest: Rest, pulsar: SimulatedPulsar) -> None:
-    orders = pulsar.topics["orders"]
-    orders.backlog_segment_id = 0
-    orders.layout = orders.layout.apply(orders.layout.plan_split(0), milliseconds(pulsar.now()))
-    pulsar.run(70)
-    pulsar.requests.clear()
-    pulsar.run(10)
-    assert list_read_topics(pulsar) == {"orders"}
-
-    orders.layout = orders.layout.prune(0)
-    orders.backlog_segment_id = None
-    orders.backlogs["billing"] = 0
-    pulsar.run(10)
-    (loss,) = rest.json("/admin/v2/audit?action=topic.loss")["events"]
-    assert loss["after"]["losses"] == [{"subscription": "billing", "segmentId": 0, "entries": 100}]
-
-
-def test_resting_topic_reports_its_lag_and_its_loss(rest: Rest, pulsar: SimulatedPulsar) -> None:
+def test_resting_topic_reports_its_lag(rest: Rest, pulsar: SimulatedPulsar) -> None:
     quiet = pulsar.topics["quiet"]
     quiet.backlogs["billing"] = 100
     pulsar.run(480)
     assert AttachedTopic.objects.get(topic__name="quiet").rest_digest
     assert list_stats(rest)["quiet"]["lagMs"] >= 360_000
-
-    # Pulsar seals and prunes the segment between two reports.
-    quiet.layout = quiet.layout.apply(quiet.layout.plan_split(0), milliseconds(pulsar.now())).prune(0)
-    quiet.backlogs.clear()
-    pulsar.run(60)
-    (loss,) = rest.json("/admin/v2/audit?action=topic.loss")["events"]
-    assert loss["after"]["losses"] == [{"subscription": "billing", "segmentId": 0, "entries": 100}]
 
 
 def test_counters_add_the_traffic_that_rates_leave_out(pulsar: SimulatedPulsar) -> None:

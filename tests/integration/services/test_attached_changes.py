@@ -225,10 +225,9 @@ def test_rewind_and_clearing_across_a_split(rest: Rest, orders: Orders) -> None:
 
 
 def test_what_pulsar_would_silently_ignore_is_refused(rest: Rest, orders: Orders) -> None:
-    for name, error in [("missing", "subscription_not_found"), ("scalable-topics-hold-1", "invalid_name")]:
-        path = f"{orders.mirror}/subscriptions/{name}"
-        for method, suffix in [("DELETE", ""), ("POST", "/seek?timestamp=0"), ("POST", "/skip-all")]:
-            assert rest.error(method, path + suffix)[1] == error
+    for method, suffix in [("DELETE", ""), ("POST", "/seek?timestamp=0"), ("POST", "/skip-all")]:
+        path = f"{orders.mirror}/subscriptions/missing{suffix}"
+        assert rest.error(method, path) == (404, "subscription_not_found")
     for name in ("scalable-topics-hold-1", "scalable%252Dtopics-hold-1"):
         assert rest.error("PUT", f"{orders.mirror}/subscriptions/{name}") == (400, "invalid_name")
 
@@ -324,44 +323,16 @@ def test_each_change_needs_its_allowance_and_its_permission(rest: Rest, orders: 
     assert AuditEvent.objects.filter(actor="ada", outcome="done").count() == len(changes)
 
 
-def test_rewind_of_a_managed_topic_holds_the_sealed_segments_first(rest: Rest, orders: Orders) -> None:
-    def read_hold() -> Any:
-        (hold,) = (
-            stats
-            for name, stats in orders.in_pulsar("GET", "/stats")["subscriptions"].items()
-            if name.startswith("scalable-topics-hold-")
-        )
-        return hold
-
+def test_rewind_into_a_sealed_segment_is_harmless(orders: Orders) -> None:
     orders.set_retention(minutes=10)
     orders.send(3)
     orders.in_pulsar("POST", "/split/0")
     orders.change("POST", f"{orders.billing}/skip-all")
+
     seek = f"{orders.billing}/seek?timestamp=0"
-    preview = orders.change("POST", f"{seek}&preview=true")
-    assert (preview["harmful"], "may delete the sealed segments" in preview["warnings"][0]) == (True, True)
-
-    orders.change("PUT", f"{orders.mirror}/attachment", {"mode": "manage"})
-    poll()
     assert not orders.change("POST", f"{seek}&preview=true")["harmful"]
-    assert orders.backlogs() == {"billing": 0}
-
     orders.change("POST", seek)
-    assert (read_hold()["segments"], orders.backlogs()["billing"]) == ({}, 3)
-    assert [row["name"] for row in rest.json(f"{orders.mirror}/subscriptions")["subscriptions"]] == [
-        "billing"
-    ]
-
-    # A poll whose stats are older than the seek sees this.
-    orders.in_pulsar("POST", "/subscriptions/billing/skip-all")
-    poll()
-    assert read_hold()["segments"] == {}
-    assert rest.json(f"{orders.mirror}/attachment")["hold"]["segmentIds"] == [0]
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("scalable.domain.holds.LATE_CHANGE_MS", 0)
-        poll()
-    assert orders.backlogs() == {"billing": 0}
+    assert orders.backlogs() == {"billing": 3}
 
 
 def test_deletion_protection_stops_users_but_not_the_poll(rest: Rest, orders: Orders) -> None:

@@ -62,8 +62,7 @@ class Remote:
         response = self._request(self.admin, method, path, **options)
         if method != "GET":
             self.writes.append(f"{method} {path.partition('/orders/')[2]}")
-            is_for_hold = path.startswith("segments/") or "/subscriptions/" in path
-            if self.after_write and not is_for_hold:
+            if self.after_write:
                 fault, self.after_write = self.after_write, None
                 raise fault
         return response

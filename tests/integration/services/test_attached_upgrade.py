@@ -1,74 +1,116 @@
-"""Attached topics whose state version 0.6 has written, or whose workers still run it."""
+"""Attached topics with a hold that version 0.7 has left in a real broker, or whose workers still run 0.7."""
 
-from importlib import import_module
+from collections.abc import Iterator
 
+import httpx
 import pytest
-from django.db import connection
 
-from scalable.metadata.clock import milliseconds
-from scalable.models import AttachedTopic, Heartbeat, SubscriptionStats, TopicStats
+from scalable.models import AttachedTopic, AuditEvent, Heartbeat
 from scalable.services import cluster
-from scalable.services.attached.clusters import update_cluster
-from scalable.services.diagnosis.runs import diagnose
-from tests.support.problems import PROBLEMS
-from tests.support.rest.client import Rest
-from tests.support.simulated_pulsar import MIRRORS, SimulatedPulsar
+from tests.support.attached import find_problems, poll
+from tests.support.native_topics import NativeTopic, network
+from tests.support.pulsar import PulsarCluster
+from tests.support.rest.client import Rest, drive
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-ORDERS = f"{MIRRORS}/orders"
+CLUSTER = "/admin/v2/scalable-attachments/prod"
+HOLD = "scalable-topics-hold-1a2b3c4d"
 
 
 @pytest.fixture
-def pulsar(monkeypatch: pytest.MonkeyPatch) -> SimulatedPulsar:
-    pulsar = SimulatedPulsar(monkeypatch)
-    pulsar.add("orders", backlogs={"billing": 100}, backlog_segment_id=0)
-    pulsar.run(20)
-    return pulsar
+def topic(
+    rest: Rest, pulsar_cluster: PulsarCluster, pulsar_namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[NativeTopic]:
+    """An observed topic with a hold, and without a retention."""
+    monkeypatch.setattr("scalable.domain.diagnosis.attached.CLUSTER_WAIT_MS", 0)
+    with pulsar_cluster.admin() as admin:
+        topic = NativeTopic(rest, pulsar_cluster, admin, f"{pulsar_namespace}/orders")
+        topic.call("PUT", f"/subscriptions/{HOLD}")
+        topic.delete_cursor(HOLD, 0)
+
+        body = {"adminUrl": pulsar_cluster.admin_url, "namespaces": [pulsar_namespace]}
+        assert rest.call("PUT", CLUSTER, body | {"allows": ["subscriptions"]}).status_code == 204
+        poll()
+        AttachedTopic.objects.update(hold={"subscription": HOLD, "takenAtMs": 1, "sealingIds": [0]})
+        yield topic
 
 
-def test_layout_changes_only_once_all_workers_take_holds(rest: Rest, pulsar: SimulatedPulsar) -> None:
-    update_cluster(name="prod", mode="manage")
-    pulsar.run(10)
+def start_old_worker() -> None:
     cluster.record_heartbeat("worker", "old")
-    cluster.record_heartbeat("beat", "old")
-    Heartbeat.objects.update(version="0.6.0")
-    refused = rest.call("POST", f"{ORDERS}/split/0", Prefer="respond-async")
-    assert (refused.status_code, refused.json()["code"]) == (409, "upgrade_incomplete")
+    Heartbeat.objects.update(version="0.7.0")
+
+
+def list_events(action: str) -> list[object]:
+    return list(AuditEvent.objects.filter(action=action).values_list("before", flat=True))
+
+
+def test_hold_without_a_sealed_segment_is_released(topic: NativeTopic) -> None:
+    poll()
+    assert topic.backlogs() == {}
+    assert list_events("pulsar.release") == [{"hold": HOLD}]
+
+
+def test_hold_on_a_sealed_segment_waits_for_a_retention(rest: Rest, topic: NativeTopic) -> None:
+    topic.call("POST", "/split/0")
+    poll()
+    problem = find_problems(rest)["leftover_hold"]
+    assert HOLD in topic.backlogs()
+    assert (HOLD in problem["summary"], "a retention" in problem["fix"]) == (True, True)
+
+    topic.set_namespace_retention(minutes=60)
+    poll()
+    assert (topic.backlogs(), find_problems(rest)) == ({}, {})
+
+
+def test_hold_stays_on_an_outdated_broker(rest: Rest, topic: NativeTopic) -> None:
+    old_version = httpx.Response(200, text="5.0.1")
+    with network(lambda method, path, call: old_version if path == "brokers/version" else call()):
+        poll()
+    assert HOLD in topic.backlogs()
+    assert "Upgrade all brokers" in find_problems(rest)["leftover_hold"]["fix"]
+
+
+def test_hold_stays_while_an_old_worker_runs(topic: NativeTopic) -> None:
+    start_old_worker()
+    poll()
+    assert HOLD in topic.backlogs()
 
     cluster.delete_heartbeat("worker", "old")
-    assert rest.call("POST", f"{ORDERS}/split/0", Prefer="respond-async").status_code == 202
+    poll()
+    assert topic.backlogs() == {}
 
 
-def test_lag_is_unknown_until_a_new_worker_has_measured_it(rest: Rest, pulsar: SimulatedPulsar) -> None:
-    def read_figures() -> tuple[object, ...]:
-        (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
-        (topic,) = rest.json("/admin/v2/scalable-topics")["topics"]
-        return billing["backlogInEntries"], billing["lagMs"] is not None, topic["stats"]["lagKnown"]
-
-    # The rows of version 0.6 have the defaults of the newer columns.
-    TopicStats.objects.update(lag_ms=0, has_lag=True, counts_entries=False)
-    SubscriptionStats.objects.update(lag_ms=0, has_lag=True, lag_exact=True)
-    (operation,) = import_module("scalable.migrations.0125_unknown_attached_lags").Migration.operations
-    with connection.cursor() as cursor:
-        for statement in operation.sql:
-            cursor.execute(statement)
-    assert read_figures() == (True, False, False)
-
-    pulsar.run(10)
-    assert read_figures() == (True, True, True)
+def test_detaching_leaves_a_needed_hold_and_audits_it(rest: Rest, topic: NativeTopic) -> None:
+    topic.call("POST", "/split/0")
+    assert rest.call("DELETE", CLUSTER).status_code == 202
+    poll()
+    assert rest.error("GET", CLUSTER) == (404, "attached_cluster_not_found")
+    assert HOLD in topic.backlogs()
+    assert list_events("pulsar.abandon") == [{"hold": HOLD}]
 
 
-def test_backlog_that_was_consumed_after_a_rollback_is_no_loss(rest: Rest, pulsar: SimulatedPulsar) -> None:
-    orders = pulsar.topics["orders"]
-    orders.layout = orders.layout.apply(orders.layout.plan_split(0), milliseconds(pulsar.now()))
-    pulsar.run(10)
+@pytest.mark.parametrize("name", ["scalable-topics-hold-ffffffff", "scalable-topics-reader-1f"])
+def test_other_leftover_is_shown_and_deleted_only_by_a_user(rest: Rest, topic: NativeTopic, name: str) -> None:
+    topic.call("PUT", f"/subscriptions/{name}")
+    topic.set_namespace_retention(minutes=60)
+    topic.set_mode("manage")
+    poll()
+    assert topic.backlogs().keys() == rest.json(f"{topic.mirror}/stats")["subscriptions"].keys() == {name}
 
-    # While version 0.6 polls, a consumer drains the sealed segment, and Pulsar prunes it.
-    orders.layout = orders.layout.prune(0)
-    orders.backlogs, orders.backlog_segment_id = {"billing": 0}, None
-    AttachedTopic.objects.update(observation={"stats": orders.stats(is_reachable=True)})
+    assert rest.call("DELETE", f"{topic.mirror}/subscriptions/{name}").status_code == 204
+    assert topic.backlogs() == {}
 
-    pulsar.run(10)
-    diagnose()
-    assert rest.json(f"{PROBLEMS}?kind=loss")["problems"] == []
+
+def test_layout_changes_wait_for_the_last_old_worker(rest: Rest, topic: NativeTopic) -> None:
+    topic.set_namespace_retention(minutes=60)
+    topic.set_mode("manage")
+    queued_id = topic.request("split/0")
+
+    start_old_worker()
+    drive(queued_id)
+    assert rest.json(f"{topic.mirror}/operations/{queued_id}")["error"]["code"] == "upgrade_incomplete"
+    assert rest.error("POST", f"{topic.mirror}/split/0") == (409, "upgrade_incomplete")
+
+    cluster.delete_heartbeat("worker", "old")
+    assert topic.change("split/0")["outcome"] == "SUCCEEDED"

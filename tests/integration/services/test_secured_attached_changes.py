@@ -30,8 +30,7 @@ def test_tenant_admins_token_makes_every_change_through_either_broker(
         assert response.status_code < 300, response.json()["reason"]
 
     settings.PULSAR_BROKER_HOSTS = ["127.0.0.1"]
-    # In Pulsar 5.0.1, a load report during a topic's deletion leaves an unreadable topic behind.
-    cluster = TwoBrokers(processes, tmp_path, scalableTopicLoadReportIntervalSeconds="3600")
+    cluster = TwoBrokers(processes, tmp_path)
     with cluster.admin(cluster.brokers[0]) as admin:
         admin.request("PUT", "namespaces/public/shop", json={})
         # On a busy machine, new brokers take longer for their first topics than a change may wait.

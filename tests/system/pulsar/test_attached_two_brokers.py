@@ -35,7 +35,7 @@ def poll_reports() -> bool:
 def test_reports_cover_all_topics(
     processes: ProcessFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("ROTATED_TOPICS", "ROTATED_BACKLOGS", "REFRESH_MS"):
+    for name in ("ROTATED_TOPICS", "REFRESH_MS"):
         monkeypatch.setattr(f"scalable.services.attached.planning.{name}", 0)
 
     cluster = TwoBrokers(processes, tmp_path)

@@ -42,6 +42,7 @@ function show() {
     stats.unknownRateTopicCount > 0 && `${format.count(stats.unknownRateTopicCount, "topic")} unknown`;
   const lastKnown = stats.stale && "Partly out of date";
 
+  const incomplete = stats.backlogKnown === false && "At least: some backlogs are unknown";
   showBacklogUnit(stats);
   render(
     byId("totals"),
@@ -49,7 +50,7 @@ function show() {
       msgRateIn: { note: unknown || format.byteRate(stats.byteRateIn) },
       msgRateOut: { note: unknown || format.byteRate(stats.byteRateOut) },
       msgBacklog: {
-        note: lastKnown || format.count(stats.subscriptionCount, "subscription"),
+        note: lastKnown || incomplete || format.count(stats.subscriptionCount, "subscription"),
         tone: stats.laggingCount > 0 ? "danger" : "",
       },
       activeSegments: { note: format.count(stats.topicCount, "topic") },

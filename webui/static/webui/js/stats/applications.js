@@ -22,7 +22,8 @@ function statusCell(application) {
       exceptions.map(({ text, tone }) => pill(text, tone)),
     );
   if (application.laggingCount > 0) return pill("Lagging", "warning");
-  if (application.msgBacklog === null) return pill(application.stale ? "Unknown" : "Not measured yet");
+  const isUnknown = application.stale || application.backlogKnown === false;
+  if (application.msgBacklog === null) return pill(isUnknown ? "Unknown" : "Not measured yet");
   if (application.lagMs === null) return pill("Lag unknown");
   if (application.lagExact === false) return pill("No lag seen");
   return application.consumerCount > 0 ? pill("Keeping up", "success") : pill("Not lagging");
