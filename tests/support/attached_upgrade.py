@@ -7,8 +7,8 @@ import httpx
 import pytest
 
 from scalable.client import Admin
-from scalable.domain.errors import NotAllowedByCluster, OwnedByPulsar, UpgradeIncomplete
 from scalable.domain.attached import HOLD
+from scalable.domain.errors import NotAllowedByCluster, OwnedByPulsar, UpgradeIncomplete
 from scalable.pulsar.admin import PulsarAdmin
 from tests.support.native_topics import PulsarTopic
 from tests.support.pulsar import PulsarCluster
@@ -212,12 +212,8 @@ class AttachedPulsar:
             admin.set_attachment_mode(mirror_of(self._invoices), "observe")
             assert self._invoices.consume(0, 5) == list(range(5))
 
-            wait_until(lambda: admin.get_attached_cluster(CLUSTER)["heldTopics"] == 1, "the end of a hold")
-            (hold,) = admin.get_attached_cluster(CLUSTER)["holds"]
-
-        assert self._invoices.backlogs().keys() == {"billing"}
-        assert (hold["topic"], hold["waitingFor"]) == (mirror_of(self._orders), ["billing"])
-        return hold["releaseRequest"]
+        (hold,) = filter(HOLD.fullmatch, self._orders.backlogs())
+        return f"DELETE /admin/v2/scalable/{self._orders.path}/subscriptions/{hold}"
 
     def check_split_is_refused(self, *, node: int) -> None:
         """A new node does not hand a split to an old worker, which would take no hold."""

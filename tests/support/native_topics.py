@@ -101,9 +101,7 @@ class PulsarTopic:
     def backlogs(self) -> dict[str, dict[int, int]]:
         """Return each subscription's entries in the segments where it has a cursor."""
         return {
-            name: {
-                int(segment_id): cursor["msgBacklog"] for segment_id, cursor in stats["segments"].items()
-            }
+            name: {int(segment_id): cursor["msgBacklog"] for segment_id, cursor in stats["segments"].items()}
             for name, stats in self.call("GET", "/stats")["subscriptions"].items()
         }
 

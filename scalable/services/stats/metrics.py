@@ -151,7 +151,12 @@ def _read_attached_subscriptions(incarnations: Sequence[int]) -> dict[int, list[
         first = sorted(observation.stats.subscriptions.items())[:SUBSCRIPTIONS_PER_TOPIC]
         by_topic[incarnation] = [
             SubscriptionMetrics(
-                name, remote.type.value, remote.consumer_count, None, None, remote.msg_backlog
+                name,
+                remote.type.value,
+                remote.consumer_count,
+                assignable_segments=None,
+                backlog_messages=None,
+                backlog_entries=None if name in observation.missing_cursors else remote.msg_backlog,
             )
             for name, remote in first
         ]

@@ -91,7 +91,9 @@ def test_detaching_leaves_a_needed_hold_and_audits_it(rest: Rest, topic: NativeT
 
 
 @pytest.mark.parametrize("name", ["scalable-topics-hold-ffffffff", "scalable-topics-reader-1f"])
-def test_other_leftover_is_shown_and_deleted_only_by_a_user(rest: Rest, topic: NativeTopic, name: str) -> None:
+def test_other_leftover_is_shown_and_deleted_only_by_a_user(
+    rest: Rest, topic: NativeTopic, name: str
+) -> None:
     topic.call("PUT", f"/subscriptions/{name}")
     topic.set_namespace_retention(minutes=60)
     topic.set_mode("manage")

@@ -62,7 +62,10 @@ def test_one_old_broker_forbids_every_change(rest: Rest, pulsar: SimulatedPulsar
         ("POST", f"/admin/v2/namespaces/pulsar.prod.{NAMESPACE}/retentionPolicy", {"retentionSeconds": 60}),
     ]:
         refusal = rest.call(method, path, body).json()
-        assert (refusal["code"], "older than Pulsar 5.0.2" in refusal["reason"]) == ("pulsar_change_unsafe", True)
+        assert (refusal["code"], "older than Pulsar 5.0.2" in refusal["reason"]) == (
+            "pulsar_change_unsafe",
+            True,
+        )
     assert pulsar.requests == []
 
 

@@ -19,7 +19,7 @@ public class AbortingConsumers {
 
     public static void main(String[] arguments) throws Exception {
         var client = PulsarClient.builder().serviceUrl(arguments[0])
-            // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
+            // With more I/O threads, client 5.0.2 can acknowledge a message before it is received.
             .connectionPolicy(ConnectionPolicy.builder().ioThreads(1).build())
             .authentication(AuthenticationFactory.token(arguments[1]))
             .transactionPolicy(TransactionPolicy.builder().timeout(Duration.ofMinutes(5)).build()).build();

@@ -18,7 +18,7 @@ const setUp = (commands) =>
 /** Return the titles and code of the examples for each of `PULSAR_LANGUAGES`. */
 export const pulsarSnippets = (topic, { isTyped }) => ({
   java: {
-    "Set up": setUp("# Add the dependency org.apache.pulsar:pulsar-client-v5:5.0.1."),
+    "Set up": setUp("# Add the dependency org.apache.pulsar:pulsar-client-v5:5.0.2."),
     "Produce and consume": `\
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
@@ -31,7 +31,7 @@ public class Hello {
         var schema = ${isTyped ? "YOUR_SCHEMA" : "Schema.string()"};
         var subscription = System.getenv("SUBSCRIPTION");
         var token = AuthenticationFactory.token(System.getenv("SCALABLE_TOKEN"));
-        // With more I/O threads, client 5.0.1 can acknowledge a message before it is received.
+        // With more I/O threads, client 5.0.2 can acknowledge a message before it is received.
         var policy = ConnectionPolicy.builder().ioThreads(1).build();
         try (var client = PulsarClient.builder().serviceUrl(${quote(binaryUrl)}).authentication(token).connectionPolicy(policy).build();
              var consumer = client.newStreamConsumer(schema).topic(topic).subscriptionName(subscription).subscribe();

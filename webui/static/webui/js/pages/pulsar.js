@@ -163,7 +163,8 @@ function openDetach(cluster) {
   const { name } = cluster;
   actionDialog({
     title: "Detach cluster",
-    description: "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes no messages.",
+    description:
+      "This restores Pulsar's autoscaler, and deletes the topics' history, policies and grants on this server. It deletes no messages.",
     fields: [
       {
         name: "force",

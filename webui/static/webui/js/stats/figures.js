@@ -26,7 +26,9 @@ export const countBacklog = (count) =>
  */
 export function backlogLabel({ msgBacklog, backlogInEntries, backlogKnown }, formatValue = format.number) {
   if (backlogKnown === false) {
-    const known = msgBacklog ? ["at least ", backlogLabel({ msgBacklog, backlogInEntries }, formatValue)] : "–";
+    const known = msgBacklog
+      ? ["at least ", backlogLabel({ msgBacklog, backlogInEntries }, formatValue)]
+      : "–";
     return h("span", { title: "A subscription lacks a cursor, so Pulsar does not count its backlog" }, known);
   }
   if (!backlogInEntries || !msgBacklog) return formatValue(msgBacklog);

@@ -70,7 +70,8 @@ function status(row) {
   if (row.pause) return pauseStatus(row);
   if (row.problem) return statusPill(row);
   if (row.standby) return statusPill(row) ?? pill("Standby", "accent");
-  if (row.msgBacklog === null) return pill(row.stale || row.backlogKnown === false ? "Unknown" : "Not measured yet");
+  if (row.msgBacklog === null)
+    return pill(row.stale || row.backlogKnown === false ? "Unknown" : "Not measured yet");
   if (row.lagMs === null) return pill("Lag unknown");
   // A lag becomes a problem only once its cause is known.
   const unproven = row.lagExact === false && pill("No lag seen");
