@@ -5,11 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from launch.embedded.pulsar import VERSION
 from tests.support.attached import poll
 from tests.support.cli import Command
-from tests.support.native_topics import NativeTopic
 from tests.support.pulsar import PulsarCluster
-from tests.support.rest.client import Rest
 
 
 @pytest.mark.slow
@@ -43,31 +42,12 @@ def test_attach_use_and_detach(
 
 
 @pytest.mark.slow
-def test_leaving_manage_names_the_holds(
+def test_versions_are_listed_and_the_upgrade_can_be_confirmed(
     command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str
 ) -> None:
-    with pulsar_cluster.admin() as admin:
-        topic = NativeTopic(Rest(), pulsar_cluster, admin, f"{pulsar_namespace}/orders")
-        topic.leave_backlog()
-        command(
-            "pulsar",
-            "attach",
-            "prod",
-            pulsar_cluster.admin_url,
-            "--namespace",
-            pulsar_namespace,
-            "--mode",
-            "manage",
-        )
-        poll()
-        topic.change("split/0")
-        poll()
+    command("pulsar", "attach", "prod", pulsar_cluster.admin_url, "--namespace", pulsar_namespace)
+    assert VERSION in command("pulsar", "list").out
 
-        for arguments in (
-            ("set-mode", f"pulsar.prod.{topic.path}", "observe"),
-            ("update", "prod", "--mode", "advise"),
-            ("detach", "prod", "--yes"),
-        ):
-            warning = command("pulsar", *arguments).err
-            assert "backlog of billing" in warning
-            assert topic.hold["releaseRequest"] in warning
+    for option, is_confirmed in [("--brokers-upgraded", True), ("--no-brokers-upgraded", False)]:
+        command("pulsar", "update", "prod", option)
+        assert command("-o", "json", "pulsar", "get", "prod").body["brokersUpgraded"] is is_confirmed

@@ -196,7 +196,7 @@ def test_slow_broker_delays_only_its_own_topics(
         return answer(request)
 
     monkeypatch.setattr(pulsar, "answer", hang)
-    monkeypatch.setattr("scalable.pulsar.broker_stats.WAIT_SECONDS", 1)
+    monkeypatch.setattr("scalable.pulsar.all_brokers.WAIT_SECONDS", 1)
     monkeypatch.setattr(poller, "WORK_SECONDS", 0.2)
     try:
         pulsar.run(10)
@@ -292,7 +292,7 @@ def test_real_broker_keeps_a_topic_current(
     def read_at_ms() -> int | None:
         return AttachedTopic.objects.get().read_at_ms
 
-    for name in ("ROTATED_TOPICS", "ROTATED_BACKLOGS", "REFRESH_MS"):
+    for name in ("ROTATED_TOPICS", "REFRESH_MS"):
         monkeypatch.setattr(f"scalable.services.attached.planning.{name}", 0)
     monkeypatch.setattr(poller, "WORK_SECONDS", 600)
 

@@ -62,8 +62,13 @@ function createCursorsButton({ topic, subscription, details: { type } }) {
       cli: () => ["subscriptions", "create", topic, "--subscription", subscription, "--type", type],
       successMessage: "Created the cursors.",
     });
-  const options = { variant: "primary", permission: "admin", scope: topic, needs: "createSubscription" };
-  return button("Create cursors…", { ...options, onclick });
+  return button("Create cursors…", {
+    variant: "primary",
+    permission: "admin",
+    scope: topic,
+    needs: "createSubscription",
+    onclick,
+  });
 }
 
 /** Without a `keyId`, retry all failed keys. */
