@@ -1,16 +1,18 @@
 """The rules for topics of attached Pulsar clusters."""
 
 import re
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Literal, NamedTuple, Self
+from typing import Any, Literal, NamedTuple, Self
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from scalable.domain.attached_lag import Waits, follow_backlog, next_inspection_ms
 from scalable.domain.attached_obstacles import Obstacle, RetentionObstacle, VersionObstacle, refuse
-from scalable.domain.autoscale.policy import AutoScalePolicy, EffectivePolicy, resolve
+from scalable.domain.autoscale.policy import DEFAULTS, AutoScalePolicy, EffectivePolicy, resolve
 from scalable.domain.errors import ChangeUnsupported, InvalidParameter, TopicNotManaged
 from scalable.domain.migration import Position
 from scalable.domain.names import TopicName
@@ -19,6 +21,7 @@ from scalable.domain.segments import NOT_SEALED_EPOCH
 from scalable.domain.stats import Rates, Traffic
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
+from scalable.domain.untrusted import Amount, Rate, clean_fields, clean_keys
 
 # Names
 #
@@ -217,13 +220,14 @@ def find_result(plan: LayoutChange, layout: Layout) -> LayoutChange | None:
 
 
 # Stats
+#
+# Each struct cleans its own texts, so that no code ever holds them as a client of Pulsar has chosen them.
 
 ZERO_TRUSTED_AFTER_MS = 90_000
 """A broker refreshes rates every 60 seconds, and reports zero for a new or moved segment until then."""
 
 Counters = tuple[int, int, int, int]
 """The fields of `Traffic`."""
-Rate = Annotated[float, msgspec.Meta(ge=0, le=1e13)]
 
 
 class _Struct(msgspec.Struct, frozen=True, rename="camel"):
@@ -247,15 +251,18 @@ class RemoteRates(_Struct, frozen=True):
 class RemoteBacklog(_Struct, frozen=True):
     """`msg_backlog` counts entries, each of which can be a batch of messages."""
 
-    msg_backlog: int = 0
-    backlog_size: int = 0
-    unacked_messages: int = 0
+    msg_backlog: Amount = 0
+    backlog_size: Amount = 0
+    unacked_messages: Amount = 0
 
 
 class RemoteClient(_Struct, frozen=True):
     address: str | None = None
     client_version: str | None = None
     connected_since: str | None = None
+
+    def __post_init__(self) -> None:
+        clean_fields(self, "address", "client_version", "connected_since")
 
 
 class RemoteConsumer(RemoteClient, frozen=True):
@@ -265,6 +272,10 @@ class RemoteConsumer(RemoteClient, frozen=True):
     connected: bool = True
     segment_ids: tuple[int, ...] = ()
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        clean_fields(self, "consumer_name")
+
 
 class RemoteSubscription(RemoteBacklog, frozen=True):
     message_ack_rate: Rate = 0
@@ -273,10 +284,14 @@ class RemoteSubscription(RemoteBacklog, frozen=True):
     consumers: tuple[RemoteConsumer, ...] = ()
     uncovered_segment_ids: tuple[int, ...] | None = None
     """The active segments in which it has no cursor."""
+    full_consumer_count: Amount | None = None
+    """Set if `consumers` has only some of them."""
 
     @property
     def consumer_count(self) -> int:
         """Pulsar lists a queue consumer without a name once per segment, and each reads every segment."""
+        if self.full_consumer_count is not None:
+            return self.full_consumer_count
         if self.type is not SubscriptionType.QUEUE:
             return len(self.consumers)
 
@@ -287,6 +302,10 @@ class RemoteSubscription(RemoteBacklog, frozen=True):
 class RemoteProducer(RemoteClient, frozen=True):
     producer_name: str = ""
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        clean_fields(self, "producer_name")
+
 
 class RemoteSegment(_Struct, frozen=True):
     """`owner_broker` is None if Pulsar could not collect the segment's stats."""
@@ -294,6 +313,9 @@ class RemoteSegment(_Struct, frozen=True):
     load: RemoteRates | None = None
     owner_broker: str | None = None
     state: str = "ACTIVE"
+
+    def __post_init__(self) -> None:
+        clean_fields(self, "owner_broker", "state")
 
 
 class RemoteLayout(_Struct, frozen=True):
@@ -305,13 +327,28 @@ class RemoteAutoScale(_Struct, frozen=True):
 
     policy: dict[str, Any] = {}
 
+    def __post_init__(self) -> None:
+        numbers = {
+            name: value
+            for name, value in self.policy.items()
+            if _is_number(value) and _is_number(DEFAULTS.get(name))
+        }
+        force_setattr(self, "policy", numbers)
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and abs(value) <= sys.float_info.max
+
 
 class RemoteStats(RemoteRates, frozen=True):
     layout: RemoteLayout = RemoteLayout()
-    storage_size: int = 0
+    storage_size: Amount = 0
     producers: tuple[RemoteProducer, ...] = ()
     subscriptions: dict[str, RemoteSubscription] = {}
     auto_scale: RemoteAutoScale = RemoteAutoScale()
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "subscriptions", clean_keys(self.subscriptions))
 
     @property
     def is_complete(self) -> bool:

@@ -3,6 +3,7 @@
 See docs/design/attached-clusters.md.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 
 from scalable.domain.attached import (
@@ -18,15 +19,24 @@ from scalable.domain.topics import Layout, Segment
 MAX_NAMED_CLIENTS = 3
 NO_UNDO = "The figures are estimates, in entries, each of which can be a batch. Pulsar has no undo."
 
+_SENDABLE_NAME = re.compile(r"[\w.:=@,-]+", re.ASCII)
+
+
+def is_sendable(subscription: str) -> bool:
+    """Return whether a subscription's name may be part of a request to Pulsar, or of a command for it.
+
+    Brokers pass the name on to each other, and can then take other characters for a part of the URL.
+    """
+    return _SENDABLE_NAME.fullmatch(subscription) is not None and subscription not in {".", ".."}
+
 
 def validate_subscription(name: str) -> str:
-    """Return the name of a subscription that users may change, or raise InvalidName."""
-    validate_part(name, "subscription")
-    if "%" in name or "+" in name:
-        problem = "Pulsar's brokers may decode '%' or '+', and would then change another subscription"
-        raise InvalidName(field="subscription", value=name, problem=problem)
-    if not {".", ".."}.isdisjoint(name.split("/")):
-        problem = "Pulsar's brokers may take '.' or '..' between slashes for a relative path"
+    """Return a subscription's name if it `is_sendable`, whoever has chosen it. Raises InvalidName."""
+    if not is_sendable(validate_part(name, "subscription")):
+        problem = (
+            "Pulsar's brokers could take it for another name, so this server sends only names of ASCII"
+            " letters, digits and the characters -_.:=@,"
+        )
         raise InvalidName(field="subscription", value=name, problem=problem)
     return name
 

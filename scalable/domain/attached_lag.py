@@ -7,13 +7,14 @@ own stats. Together, they give a lower bound of the lag, or the broker's own fig
 
 from collections.abc import Mapping
 from itertools import islice
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
-from msgspec import Struct
-from msgspec.structs import replace
+from msgspec import Meta, Struct
+from msgspec.structs import force_setattr, replace
 
 from scalable.domain.names import strip_segment_suffix
 from scalable.domain.subscriptions.lag import Cause
+from scalable.domain.untrusted import Amount, Rate, clean_fields, clean_keys
 
 FIRST_INSPECTION_MS = 15_000
 INSPECTION_INTERVAL_MS = 25_000
@@ -39,18 +40,24 @@ class CursorConsumer(_Struct, frozen=True):
     blocked_consumer_on_unacked_msgs: bool = False
     last_acked_time: str | None = None
 
+    def __post_init__(self) -> None:
+        clean_fields(self, "consumer_name", "last_acked_time")
+
 
 class RemoteCursor(_Struct, frozen=True):
     """A subscription in one segment. `backlog_size` has all bytes from its oldest unacknowledged entry on."""
 
     type: str | None = None
     msg_backlog: int = 0
-    backlog_size: int = 0
+    backlog_size: Amount = 0
     unacked_messages: int = 0
-    oldest_backlog_message_age_seconds: int = -1
+    oldest_backlog_message_age_seconds: Annotated[int, Meta(le=10**10)] = -1
     blocked_subscription_on_unacked_msgs: bool = False
     last_acked_time: str | None = None
     consumers: tuple[CursorConsumer, ...] = ()
+
+    def __post_init__(self) -> None:
+        clean_fields(self, "last_acked_time")
 
     @property
     def withholds_messages(self) -> bool:
@@ -79,8 +86,11 @@ class RemoteCursor(_Struct, frozen=True):
 
 
 class RemoteSegmentStats(_Struct, frozen=True):
-    byte_rate_in: float = 0
+    byte_rate_in: Rate = 0
     subscriptions: dict[str, RemoteCursor] = {}
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "subscriptions", clean_keys(self.subscriptions))
 
 
 # What the polls remember

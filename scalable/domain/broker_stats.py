@@ -11,12 +11,11 @@ from dataclasses import astuple
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
+from msgspec.structs import force_setattr, replace
 
 from scalable.domain.attached import (
     Counters,
     Observation,
-    Rate,
     RemoteBacklog,
     RemoteClient,
     RemoteRates,
@@ -25,6 +24,7 @@ from scalable.domain.attached import (
     is_own_reader,
 )
 from scalable.domain.stats import Rates, Traffic
+from scalable.domain.untrusted import MAX_AMOUNT, MAX_RATE, Amount, Rate, clean_keys
 
 REFRESH_MS = 60_000
 """How often a broker with default settings renews its report."""
@@ -39,8 +39,8 @@ class _Struct(Struct, frozen=True, rename="camel"):
 
 
 class CursorReport(_Struct, frozen=True):
-    msg_backlog: int = 0
-    unacked_messages: int = 0
+    msg_backlog: Amount = 0
+    unacked_messages: Amount = 0
     message_ack_rate: Rate = 0
     consumers: tuple[RemoteClient, ...] = ()
 
@@ -56,11 +56,14 @@ class SegmentReport(_Struct, frozen=True):
     bytes_in_count: Count = 0
     msg_out_count: Count = 0
     bytes_out_count: Count = 0
-    storage_size: int = 0
-    backlog_size: int = 0
+    storage_size: Amount = 0
+    backlog_size: Amount = 0
     producer_count: int = 0
     publishers: tuple[RemoteClient, ...] = ()
     subscriptions: dict[str, CursorReport] = {}
+
+    def __post_init__(self) -> None:
+        force_setattr(self, "subscriptions", clean_keys(self.subscriptions))
 
     @property
     def rates(self) -> Rates:
@@ -148,11 +151,11 @@ def update_rates(stats: RemoteStats, report: TopicReport) -> RemoteStats:
         for segment_id, segment in stats.layout.segments.items()
     }
     by_segment = (segment.rates for segment in report.segments.values())
-    totals = Rates(*(round(sum(rates), 3) for rates in zip(*by_segment, strict=True)))
+    totals = Rates(*map(_add_rates, zip(*by_segment, strict=True)))
 
     subscriptions = dict(stats.subscriptions)
     for name, cursors in report.list_cursors().items():
-        ack_rate = round(sum(cursor.message_ack_rate for cursor in cursors.values()), 3)
+        ack_rate = _add_rates(cursor.message_ack_rate for cursor in cursors.values())
         subscriptions[name] = replace(subscriptions[name], message_ack_rate=ack_rate)
 
     layout = replace(stats.layout, segments=segments)
@@ -167,19 +170,30 @@ def update_levels(stats: RemoteStats, report: TopicReport) -> RemoteStats:
         subscriptions[name] = replace(
             subscriptions[name],
             segments=backlogs,
-            msg_backlog=sum(backlog.msg_backlog for backlog in backlogs.values()),
-            backlog_size=sum(backlog.backlog_size for backlog in backlogs.values()),
-            unacked_messages=sum(backlog.unacked_messages for backlog in backlogs.values()),
+            msg_backlog=_add_amounts(backlog.msg_backlog for backlog in backlogs.values()),
+            backlog_size=_add_amounts(backlog.backlog_size for backlog in backlogs.values()),
+            unacked_messages=_add_amounts(backlog.unacked_messages for backlog in backlogs.values()),
         )
 
-    storage_size = sum(segment.storage_size for segment in report.segments.values())
+    storage_size = _add_amounts(segment.storage_size for segment in report.segments.values())
     return replace(stats, storage_size=storage_size, subscriptions=subscriptions)
 
 
 def _to_backlog(cursor: CursorReport, segment: SegmentReport) -> RemoteBacklog:
     most_entries = max(other.msg_backlog for other in segment.subscriptions.values())
-    size_bytes = segment.backlog_size * cursor.msg_backlog // max(1, most_entries)
+    size_bytes = segment.backlog_size * max(0, cursor.msg_backlog) // max(1, most_entries)
     return RemoteBacklog(cursor.msg_backlog, size_bytes, cursor.unacked_messages)
+
+
+# A total must stay within the bounds of its type, or the stored observation could not be read again.
+
+
+def _add_rates(rates: Iterable[float]) -> float:
+    return min(round(sum(rates), 3), MAX_RATE)
+
+
+def _add_amounts(amounts: Iterable[int]) -> int:
+    return max(-MAX_AMOUNT, min(sum(amounts), MAX_AMOUNT))
 
 
 # Traffic

@@ -4,11 +4,12 @@ import shlex
 from collections.abc import Collection
 from enum import StrEnum
 from typing import NamedTuple
+from urllib.parse import quote
 
 from scalable.domain.access import Permission, Scope
 from scalable.domain.attached import Allowance, is_attached, split_tenant
 from scalable.domain.attached_obstacles import VersionObstacle, forbids_all_changes, refuse
-from scalable.domain.errors import NotAllowedByCluster, OwnedByPulsar, ScalableError
+from scalable.domain.errors import NamespaceNotFound, NotAllowedByCluster, OwnedByPulsar, ScalableError
 
 
 class Capability(StrEnum):
@@ -49,7 +50,8 @@ class _Rule(NamedTuple):
 
     Attributes:
         action: Completes "this server cannot".
-        remedy: It can contain Pulsar's full names of the `{namespace}` and the `{topic}`.
+        remedy: It can contain Pulsar's full names of the `{namespace}` and the `{topic}` for a shell, and
+            the topic's `{path}` for a URL.
         allowance: What the cluster must allow. With None, the action is always refused.
     """
 
@@ -80,12 +82,12 @@ _RULES = {
     ),
     Capability.CREATE_SUBSCRIPTION: _Rule(
         "create subscriptions",
-        "Send `PUT /admin/v2/scalable/{topic}/subscriptions/NAME?type=STREAM` (or QUEUE) to Pulsar.",
+        "Send `PUT /admin/v2/scalable/{path}/subscriptions/NAME?type=STREAM` (or QUEUE) to Pulsar.",
         "subscriptions",
     ),
     Capability.DELETE_SUBSCRIPTION: _Rule(
         "delete subscriptions",
-        "Stop the consumers, and send `DELETE /admin/v2/scalable/{topic}/subscriptions/NAME` to Pulsar.",
+        "Stop the consumers, and send `DELETE /admin/v2/scalable/{path}/subscriptions/NAME` to Pulsar.",
         "subscriptions",
     ),
     Capability.SEEK: _Rule(
@@ -161,10 +163,19 @@ _CLIENT_CAPABILITIES = {
 
 
 class ClusterAccess(NamedTuple):
-    """What decides the capabilities in an attached cluster."""
+    """What decides the capabilities in an attached cluster. An empty `namespaces` selects all of them."""
 
     allows: Collection[Allowance] = ()
     obstacle: VersionObstacle | None = None
+    namespaces: Collection[str] = ()
+
+
+def find_deselection(scope: Scope, access: ClusterAccess) -> NamespaceNotFound | None:
+    """A namespace is closed as soon as it is not selected, although its mirrors wait for a poll."""
+    _, tenant = split_tenant(scope.tenant)
+    if scope.namespace and access.namespaces and f"{tenant}/{scope.namespace}" not in access.namespaces:
+        return NamespaceNotFound(namespace=f"{scope.tenant}/{scope.namespace}")
+    return None
 
 
 def find_refusal(capability: Capability, scope: Scope, access: ClusterAccess) -> ScalableError | None:
@@ -178,8 +189,11 @@ def find_refusal(capability: Capability, scope: Scope, access: ClusterAccess) ->
     if rule.allowance is None:
         return _refuse(capability, scope)
 
+    if deselection := find_deselection(scope, access):
+        return deselection
+
     cluster, _ = split_tenant(scope.tenant)
-    allows, obstacle = access
+    allows, obstacle = access.allows, access.obstacle
     if rule.allowance != "messages" and obstacle and forbids_all_changes(obstacle):
         return refuse(obstacle, cluster, action=rule.action)
     if rule.allowance in allows:
@@ -214,5 +228,9 @@ def _refuse(capability: Capability, scope: Scope) -> OwnedByPulsar:
     topic = f"{namespace}/{scope.topic or 'TOPIC'}"
 
     # Users paste these commands into a shell, and whoever creates a topic chooses its name.
-    remedy = rule.remedy.format(namespace=shlex.quote(namespace), topic=shlex.quote(topic))
+    # A backtick would end the command early.
+    shell_topic = f"{namespace}/TOPIC" if "`" in topic else topic
+    remedy = rule.remedy.format(
+        namespace=shlex.quote(namespace), topic=shlex.quote(shell_topic), path=quote(topic, safe="/:=@,")
+    )
     return OwnedByPulsar(tenant=scope.tenant, action=rule.action, remedy=remedy)

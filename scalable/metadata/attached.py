@@ -29,6 +29,7 @@ from scalable.domain.attached_obstacles import (
     RetentionObstacle,
     VersionObstacle,
     find_version_obstacle,
+    forbids_all_changes,
 )
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.capabilities import ClusterAccess
@@ -154,7 +155,7 @@ def read_cluster(name: str) -> ClusterRecord:
 def read_access(name: str) -> ClusterAccess:
     """A cluster that is missing or detaching allows nothing."""
     rows = AttachedCluster.objects.filter(name=name, detaching=False)
-    row: Any = rows.values_list("allows", "version_obstacle").first()
+    row: Any = rows.values_list("allows", "version_obstacle", "namespaces").first()
     return ClusterAccess(*row) if row else ClusterAccess()
 
 
@@ -176,6 +177,7 @@ def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
         token=token,
         tls_ca_pem=row.ca_certificate,
         broker_hosts=hosts,
+        may_be_outdated=forbids_all_changes(cast(VersionObstacle | None, row.version_obstacle)),
     )
 
 

@@ -10,7 +10,7 @@ import httpx
 
 from scalable.domain.errors import PulsarRefused, PulsarUnavailable
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.scalable_topics import parsing
+from scalable.pulsar.scalable_topics import encode_name, parsing
 
 T = TypeVar("T")
 BrokerUrls = Mapping[str, httpx.URL | None]
@@ -57,7 +57,7 @@ def _find_urls(admin: PulsarAdmin, brokers: Sequence[str]) -> BrokerUrls:
 
     # A broker's id has its plain port, if it has one. Only a redirect to that broker tells its TLS port.
     with parsing("clusters"):
-        cluster = quote(admin.get("clusters")[0])
+        cluster = encode_name(admin.get("clusters")[0], "cluster")
     ports = {}
     for broker, url in urls.items():
         target = admin.find_redirect(f"brokers/{cluster}/{quote(broker)}/ownedNamespaces")

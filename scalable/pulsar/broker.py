@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 from django.http.request import split_domain_port
 
 from scalable.domain.errors import FrameInvalid, FrameUnknownType, PulsarRefused, PulsarUnavailable
+from scalable.domain.untrusted import clean_text
 from scalable.pulsar.admin import (
     MAX_REASON_LENGTH,
     MAX_REDIRECTS,
@@ -51,7 +52,7 @@ class Broker:
         timeout_seconds: float = TIMEOUT_SECONDS,
     ) -> None:
         self._timeout_seconds = timeout_seconds
-        self._address = address
+        self._address = clean_text(address)
         self._token = config.token
         self._buffer = bytearray()
 
@@ -198,8 +199,8 @@ class Brokers(ExitStack):
         host, _ = split_domain_port(address)
         if not host or not self._admin.is_broker_host(host.strip("[]")):
             raise PulsarUnavailable(
-                problem=f"a lookup led to {address}, which the cluster does not list as a broker. "
-                "If it is one, add it to PULSAR_BROKER_HOSTS"
+                problem=f"a lookup led to {clean_text(address)}, which the cluster does not list as a "
+                "broker. If it is one, add its host to PULSAR_BROKER_HOSTS"
             )
 
 
@@ -221,7 +222,7 @@ def _address(url: str) -> str:
 def _raise_for_error(request: str, response: Any, token: str) -> None:
     if hasattr(response, "error") and response.HasField("error"):
         message = response.message.replace(token, "***") if token else response.message
-        reason = message[:MAX_REASON_LENGTH].rstrip(".")
+        reason = clean_text(message, MAX_REASON_LENGTH).rstrip(".")
         if status := _REFUSALS.get(response.error):
             raise PulsarRefused(request=request, status=status.value, problem=reason)
         raise PulsarUnavailable(problem=f"{request} failed ({reason})")

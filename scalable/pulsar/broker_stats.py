@@ -10,7 +10,7 @@ import msgspec
 
 from scalable.domain.broker_stats import SegmentReport, TopicReport
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME
-from scalable.pulsar.admin import PulsarAdmin
+from scalable.pulsar.admin import PulsarAdmin, has_too_many_values
 from scalable.pulsar.all_brokers import BrokerUrls, ask_brokers
 from scalable.pulsar.scalable_topics import parsing
 
@@ -63,10 +63,12 @@ class BrokerStats:
         brokers = {entry.segment_id: entry.broker for entry in entries}
         if not entries or len(brokers) < len(entries):
             return None
+        if has_too_many_values(b"".join(entry.body for entry in entries)):
+            return None
 
         try:
             return TopicReport({entry.segment_id: _SEGMENT.decode(entry.body) for entry in entries}, brokers)
-        except msgspec.DecodeError:
+        except (ValueError, RecursionError):
             return None  # The topic is then read on its own.
 
 

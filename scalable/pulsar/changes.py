@@ -6,7 +6,6 @@ Every function raises PulsarRefused, or PulsarUnavailable if its outcome is unkn
 
 import time
 from collections.abc import Mapping
-from urllib.parse import quote
 
 from scalable.domain.attached import PulsarId
 from scalable.domain.names import TopicName
@@ -15,7 +14,7 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import SCHEMA_VERSION_BYTES, describe_record, join_entry
-from scalable.pulsar.scalable_topics import parsing, topic_path
+from scalable.pulsar.scalable_topics import encode_subscription, read_segment_stats, topic_path
 from scalable.wire.records.batch import Record
 
 # Topics
@@ -50,9 +49,8 @@ def delete_subscription(admin: PulsarAdmin, topic: TopicName, subscription: str)
 
 def is_shared(admin: PulsarAdmin, topic: TopicName, segment_id: int, subscription: str) -> bool:
     """Return whether the subscription's consumers in a segment are queue consumers."""
-    path = f"{topic_path(topic)}/segments/{segment_id}/stats"
-    with parsing(path):
-        return bool(admin.get(path)["subscriptions"].get(subscription, {}).get("type") == "Shared")
+    cursor = read_segment_stats(admin, topic, segment_id).subscriptions.get(subscription)
+    return cursor is not None and cursor.type == "Shared"
 
 
 def seek(admin: PulsarAdmin, topic: TopicName, subscription: str, time_ms: int) -> None:
@@ -65,7 +63,7 @@ def clear_backlog(admin: PulsarAdmin, topic: TopicName, subscription: str) -> No
 
 
 def subscription_path(topic: TopicName, subscription: str) -> str:
-    return f"{topic_path(topic)}/subscriptions/{quote(subscription, safe='')}"
+    return f"{topic_path(topic)}/subscriptions/{encode_subscription(subscription)}"
 
 
 # Messages

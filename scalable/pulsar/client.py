@@ -23,6 +23,7 @@ class PulsarConfig:
         tls_cert: The path of a client certificate.
         tls_key: The path of that certificate's key.
         broker_hosts: Hosts to which the cluster may redirect, besides the brokers that it lists itself.
+        may_be_outdated: Whether an attached cluster has a broker before Pulsar 5.0.2, or no known version.
     """
 
     admin_url: str
@@ -33,6 +34,7 @@ class PulsarConfig:
     tls_cert: str = ""
     tls_key: str = ""
     broker_hosts: tuple[str, ...] = ()
+    may_be_outdated: bool = False
 
     @classmethod
     def from_settings(cls) -> Self:

@@ -4,11 +4,10 @@ Every function raises PulsarUnavailable or PulsarRefused, and is safe to repeat.
 """
 
 from http import HTTPStatus
-from urllib.parse import quote
 
 from scalable.domain.names import SegmentName
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.scalable_topics import topic_path
+from scalable.pulsar.scalable_topics import encode_subscription, topic_path
 
 
 def may_change_cursors(admin: PulsarAdmin, segment: SegmentName, subscription: str) -> bool:
@@ -25,4 +24,4 @@ def create_cursor(admin: PulsarAdmin, segment: SegmentName, subscription: str) -
 
 def _cursor_path(segment: SegmentName, subscription: str) -> str:
     topic = topic_path(segment.topic).removeprefix("scalable/")
-    return f"segments/{topic}/{segment.descriptor}/subscription/{quote(subscription, safe='')}"
+    return f"segments/{topic}/{segment.descriptor}/subscription/{encode_subscription(subscription)}"

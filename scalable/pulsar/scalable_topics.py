@@ -1,27 +1,46 @@
 """Calls to the scalable topics API of Pulsar 5. None of them deletes a topic, subscription or message.
 
-Every function raises PulsarUnavailable or PulsarRefused. Those that take a topic also raise InvalidName.
+Every function raises PulsarUnavailable or PulsarRefused.
 """
 
+import json
+import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any
+from typing import Any, cast
 from urllib.parse import quote
 
+import httpx
 import msgspec
 
 from scalable.domain.attached import Override, RemoteStats
+from scalable.domain.attached_changes import validate_subscription
 from scalable.domain.attached_lag import RemoteSegmentStats
 from scalable.domain.errors import InvalidName, InvalidRange, PulsarUnavailable, SchemaInvalid
-from scalable.domain.names import SegmentName, TopicName
+from scalable.domain.names import TOPIC_SCHEME, NamespaceName, SegmentName, TopicName, validate_part
 from scalable.domain.operations import OperationKind
 from scalable.domain.schemas import Schema, SchemaVersion
 from scalable.domain.segments import bucket_count
 from scalable.domain.topics import Layout, LayoutChange, layout_from_json
-from scalable.pulsar.admin import PulsarAdmin
+from scalable.domain.untrusted import clean_properties
+from scalable.pulsar.admin import PulsarAdmin, parse_json
 from scalable.wire.schemas.values import parse_schema
+
+MAX_OVERRIDE_BYTES = 8 * 1024
+
+_PARSING_ERRORS = (
+    ValueError,
+    LookupError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    RecursionError,
+    httpx.InvalidURL,
+    InvalidName,
+    InvalidRange,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,17 +54,28 @@ class RemoteTopic:
 
 
 def list_tenants(admin: PulsarAdmin) -> list[str]:
-    return _list(admin, "tenants")
+    """Leave out any whose name is not valid here."""
+    tenants = []
+    for name in _list(admin, "tenants"):
+        with suppress(InvalidName):
+            tenants.append(validate_part(name, "tenant"))
+    return tenants
 
 
 def list_namespaces(admin: PulsarAdmin, tenant: str) -> list[str]:
-    """Return names of the form `tenant/namespace`."""
-    return _list(admin, f"namespaces/{quote(tenant)}")
+    """Return the valid names, of the form `tenant/namespace`."""
+    namespaces = []
+    for name in _list(admin, f"namespaces/{encode_name(tenant, 'tenant')}"):
+        with suppress(InvalidName):
+            if NamespaceName.parse(name).tenant == tenant:
+                namespaces.append(name)
+    return namespaces
 
 
 def list_topics(admin: PulsarAdmin, namespace: str) -> list[str]:
-    """Return full topic names. A missing namespace has none."""
-    return _list(admin, f"scalable/{quote(namespace)}")
+    """Return full topic names, which `TopicName.parse` may reject. A missing namespace has none."""
+    names = _list(admin, f"scalable/{_encode_namespace(NamespaceName.parse(namespace))}")
+    return [name for name in names if name.startswith(f"{TOPIC_SCHEME}{namespace}/")]
 
 
 def read_topic(admin: PulsarAdmin, name: TopicName) -> RemoteTopic | None:
@@ -54,27 +84,55 @@ def read_topic(admin: PulsarAdmin, name: TopicName) -> RemoteTopic | None:
         body = _find(admin, topic_path(name))
         if body is None:
             return None
-        properties = msgspec.convert(body.get("properties") or {}, dict[str, str])
+        properties = clean_properties(msgspec.convert(body.get("properties") or {}, dict[str, str]))
+        override = _check_override(body.get("autoScalePolicy"))
         layout = layout_from_json(body)
 
         segment_topics = {}
         for segment_id, segment in layout.segments.items():
             # The partitions of a migrated topic keep their names.
-            legacy_name = body["segments"][str(segment_id)].get("legacyTopicName")
-            segment_topics[segment_id] = str(legacy_name or SegmentName(name, segment.hash_range, segment_id))
-        return RemoteTopic(layout, properties, body.get("autoScalePolicy"), segment_topics)
+            if legacy_name := body["segments"][str(segment_id)].get("legacyTopicName"):
+                segment_topics[segment_id] = _check_partition(legacy_name, name)
+            else:
+                segment_topics[segment_id] = str(SegmentName(name, segment.hash_range, segment_id))
+        return RemoteTopic(layout, properties, override, segment_topics)
+
+
+def _check_override(override: Any) -> Override:
+    """An override is written back as it was, so it can be neither shortened nor cleaned."""
+    encoded = json.dumps(override, ensure_ascii=False, allow_nan=False).encode()
+    if len(encoded) > MAX_OVERRIDE_BYTES or rb"\u0000" in encoded:
+        raise ValueError("the override cannot be stored")
+    return cast(Override, msgspec.convert(override, Override))
+
+
+def _check_partition(partition: str, topic: TopicName) -> str:
+    """Any other name would let the topic's readers and producers reach another topic."""
+    if not re.fullmatch(rf"persistent://{re.escape(topic.path)}(-partition-[0-9]{{1,9}})?", partition):
+        raise ValueError("the partition belongs to another topic")
+    return partition
+
+
+def require_stats(admin: PulsarAdmin, name: TopicName) -> None:
+    """Pulsar 5.0.1 does not decode the name in a stats request, and starts a controller for another topic."""
+    if admin.config.may_be_outdated and _encode(name.name) != name.name:
+        raise PulsarUnavailable(
+            problem=f"the name of {name} needs URL encoding, so all brokers must run Pulsar 5.0.2 or later"
+        )
 
 
 def read_stats(admin: PulsarAdmin, name: TopicName) -> RemoteStats:
+    require_stats(admin, name)
     path = f"{topic_path(name)}/stats"
     with parsing(path):
-        return msgspec.json.decode(admin.request("GET", path).content, type=RemoteStats)
+        return cast(RemoteStats, parse_json(admin.request("GET", path), RemoteStats))
 
 
 def read_segment_stats(admin: PulsarAdmin, name: TopicName, segment_id: int) -> RemoteSegmentStats:
+    require_stats(admin, name)
     path = f"{topic_path(name)}/segments/{segment_id}/stats"
     with parsing(path):
-        return msgspec.json.decode(admin.request("GET", path).content, type=RemoteSegmentStats)
+        return cast(RemoteSegmentStats, parse_json(admin.request("GET", path), RemoteSegmentStats))
 
 
 class _RemoteSchema(msgspec.Struct):
@@ -87,7 +145,7 @@ class _RemoteSchema(msgspec.Struct):
 
 def read_schemas(admin: PulsarAdmin, name: TopicName) -> list[SchemaVersion]:
     """Return the versions that are not deleted, oldest first. Their definitions are not checked."""
-    path = f"schemas/{quote(name.path)}/schemas"
+    path = schemas_path(name)
     with parsing(path):
         body = _find(admin, path)
         listed = msgspec.convert(body["getSchemaResponses"] if body else [], list[_RemoteSchema])
@@ -117,10 +175,32 @@ def change_layout(admin: PulsarAdmin, name: TopicName, plan: LayoutChange) -> No
 
 
 def topic_path(name: TopicName) -> str:
-    # Pulsar 5.0.1 does not decode the name in a stats request, and starts a controller for the wrong topic.
-    if quote(name.name, safe=":=@,") != name.name:
-        raise InvalidName(field="topic", value=str(name), problem="Pulsar has no stats for URL-encoded names")
-    return f"scalable/{quote(name.tenant)}/{quote(name.namespace)}/{name.name}"
+    return f"scalable/{_encode_namespace(name)}/{_encode(name.name)}"
+
+
+def schemas_path(name: TopicName) -> str:
+    # Pulsar decodes the name twice here, so that `a+b` would get the schemas of the topic `a b`.
+    escaped_name = name.name.replace("%", "%25").replace("+", "%2B")
+    return f"schemas/{_encode_namespace(name)}/{_encode(escaped_name)}/schemas"
+
+
+def encode_name(name: str, field: str) -> str:
+    """Return a name as one part of a path, or raise InvalidName."""
+    return _encode(validate_part(name, field))
+
+
+def encode_subscription(name: str) -> str:
+    """Every subscription's name enters a path through this function. Raises InvalidName."""
+    return _encode(validate_subscription(name))
+
+
+def _encode_namespace(name: NamespaceName | TopicName) -> str:
+    return f"{_encode(name.tenant)}/{_encode(name.namespace)}"
+
+
+def _encode(part: str) -> str:
+    # These characters mean nothing in a path, and Pulsar 5.0.1 does not always decode them.
+    return quote(part, safe=":=@,")
 
 
 def _list(admin: PulsarAdmin, path: str) -> list[str]:
@@ -130,7 +210,7 @@ def _list(admin: PulsarAdmin, path: str) -> list[str]:
 
 def _find(admin: PulsarAdmin, path: str) -> Any:
     response = admin.request("GET", path, allow=(HTTPStatus.NOT_FOUND,))
-    body = response.json()
+    body = parse_json(response)
     if response.is_success:
         return body
 
@@ -144,6 +224,6 @@ def _find(admin: PulsarAdmin, path: str) -> Any:
 def parsing(path: str) -> Iterator[None]:
     try:
         yield
-    except (msgspec.DecodeError, ValueError, LookupError, TypeError, AttributeError, InvalidRange):
+    except _PARSING_ERRORS:
         problem = f"the response to GET {path} is not that of Pulsar 5 with scalable topics enabled"
         raise PulsarUnavailable(problem=problem) from None

@@ -24,6 +24,7 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker, connect_to_any
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import SCHEMA_VERSION_BYTES
+from scalable.pulsar.scalable_topics import schemas_path
 
 SUBSCRIPTION_PREFIX = "scalable-migration-"
 """Starts the names of the subscriptions that migrations create in Pulsar."""
@@ -107,7 +108,7 @@ class SourceTopic:
         self.config = admin.config
         self.name = source_name(name)
         self._namespace_path = "namespaces/" + quote(f"{name.tenant}/{name.namespace}")
-        self._schemas_path = f"schemas/{quote(name.path)}/schemas"
+        self._schemas_path = schemas_path(name)
 
     def partition_names(self) -> list[str]:
         """Return the names in partition order. Raises SourceNotFound."""

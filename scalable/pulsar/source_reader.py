@@ -23,6 +23,7 @@ from scalable.domain.errors import (
     SourceNotMigratable,
 )
 from scalable.domain.migration import Position
+from scalable.pulsar.admin import MAX_RESPONSE_BYTES
 from scalable.pulsar.broker import Broker, Brokers
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import (
@@ -37,6 +38,7 @@ from scalable.pulsar.source import EARLIEST, SUBSCRIPTION_PREFIX, Partition, Sou
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.records.validation import validate_batch
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 PAGE_BYTES = 8 * 1024 * 1024
 PAGE_MESSAGES = 5_000
@@ -143,7 +145,11 @@ class PartitionReader:
     def _has_messages(self, position: Position) -> bool:
         name = self._partition.name
         path = f"{admin_path(name)}/ledger/{position.ledger_id}/entry/{position.entry_id}"
-        response = self._source.admin.request("GET", path, allow=[HTTPStatus.NOT_FOUND])
+        # The response has the whole entry, which must also get through a slow link.
+        extra_seconds = MAX_RESPONSE_BYTES / MIN_BYTES_PER_SECOND
+        response = self._source.admin.request(
+            "GET", path, allow=[HTTPStatus.NOT_FOUND], extra_seconds=extra_seconds
+        )
         if not response.is_success:  # If the entry was deleted, the next snapshot shows that.
             raise PulsarUnavailable(problem=f"entry {position} of {name} was not found")
         headers = response.headers

@@ -4,7 +4,7 @@ import re
 
 from scalable.domain.access import Scope
 from scalable.domain.attached import CLUSTER_PATTERN, is_attached, split_tenant
-from scalable.domain.capabilities import Capability, ClusterAccess, find_refusal
+from scalable.domain.capabilities import Capability, ClusterAccess, find_deselection, find_refusal
 from scalable.domain.errors import ScalableError
 from scalable.metadata import attached
 
@@ -20,6 +20,12 @@ def require(capability: Capability, scope: Scope) -> None:
     """Raise the error that `list_refusals` has for a capability, if any."""
     if refusal := find_refusal(capability, scope, _read_access(scope)):
         raise refusal
+
+
+def require_selected(scope: Scope) -> None:
+    """For a request to Pulsar that needs no allowance. Raises NamespaceNotFound."""
+    if deselection := find_deselection(scope, _read_access(scope)):
+        raise deselection
 
 
 def _read_access(scope: Scope) -> ClusterAccess:

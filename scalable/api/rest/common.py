@@ -40,9 +40,9 @@ NAMESPACE = "admin/v2/namespaces/<str:tenant>/<str:namespace>"
 
 TOTAL_HEADER = "X-Scalable-Total"
 
-BACKEND_ERRORS = (NotAllowedByCluster, CredentialUnreadable, PulsarRefused, PulsarUnavailable)
+BACKEND_ERRORS = (NotAllowedByCluster, CredentialUnreadable, PulsarRefused, PulsarUnavailable, TopicDeleted)
 """The errors of an endpoint that calls the cluster of an attached topic."""
-BACKEND_CHANGE_ERRORS = (*BACKEND_ERRORS, TopicDeleted, PulsarOutcomeUnknown, PulsarChangeIgnored)
+BACKEND_CHANGE_ERRORS = (*BACKEND_ERRORS, PulsarOutcomeUnknown, PulsarChangeIgnored)
 
 MAX_BIGINT = 2**63 - 1
 MAX_PAGE = 1_000

@@ -128,7 +128,6 @@ class BrowseQuery(ScanQuery):
     Permission.READ,
     errors=[
         TopicNotFound,
-        TopicDeleted,
         SegmentNotFound,
         DatabaseRolledBack,
         StoredBatchLost,

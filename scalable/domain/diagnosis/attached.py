@@ -4,6 +4,7 @@ import shlex
 from typing import Literal
 
 from scalable.domain.attached import MissingCursors, RemoteSubscription
+from scalable.domain.attached_changes import is_sendable
 from scalable.domain.attached_obstacles import OLDEST_SAFE_VERSION, Obstacle, explain
 from scalable.domain.diagnosis.problems import Finding, Problem, Resource, Severity
 
@@ -117,6 +118,9 @@ def describe_missing_cursors(
         "Create the subscription again before its consumers start. That adds the cursors at the start of the"
         f" segments, and moves no other: {command}"
     )
+    if not is_sendable(name):
+        fix = "Let its consumers subscribe at the earliest position. Its name is not safe to send to Pulsar."
+
     details = {"cause": "missing_cursors", "segmentIds": list(segment_ids), "type": subscription.type.value}
     severity: Severity = "warning" if subscription.consumers else "critical"
     return Finding("lag", severity, resource, summary, fix, details, name, missing.since_ms)

@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from msgspec import to_builtins
 
+from scalable.domain.attached_changes import is_sendable
 from scalable.domain.failover import SETTINGS_FIX, Difference
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.names import TOPIC_SCHEME, TopicName
@@ -399,12 +400,15 @@ def describe_attached_lag(
 ) -> Finding:
     """Describe the lag of an attached topic's subscription, with fixes that work in Pulsar."""
     clear_backlog = ("clear-backlog", remote_name.path, f"--subscription={subscription}")
+    start_or_clear = "Start a consumer."
+    if is_sendable(subscription):
+        start_or_clear += (
+            " If nobody needs the messages, clear the backlog:"
+            f" pulsar-admin scalable-topics {shlex.join(clear_backlog)}"
+        )
+
     reason, fix = {
-        "no_consumers": (
-            "",
-            "Start a consumer. If nobody needs the messages, clear the backlog:"
-            f" pulsar-admin scalable-topics {shlex.join(clear_backlog)}",
-        ),
+        "no_consumers": ("", start_or_clear),
         "disconnected_consumer": (
             f"Consumer {explanation.consumer} has disconnected, and Pulsar keeps its segments for it.",
             "Start it again under the same name, or wait for the end of Pulsar's grace period.",

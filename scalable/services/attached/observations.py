@@ -1,13 +1,13 @@
 """Store what a poll has found, with the history and the load samples that follow from it."""
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass, field
-from itertools import islice
 from operator import add
 
 from django.conf import settings
-from django.db import transaction
+from django.db import InterfaceError, OperationalError, transaction
 from msgspec.structs import replace
 
 from scalable.domain.attached import (
@@ -15,13 +15,14 @@ from scalable.domain.attached import (
     Counters,
     Observation,
     RemoteStats,
+    RemoteSubscription,
     follow_backlogs,
     observe,
     user_subscriptions,
 )
 from scalable.domain.attached_cursors import follow_missing_cursors
 from scalable.domain.broker_stats import REFRESH_MS, settle_counters, spread
-from scalable.domain.names import MAX_NAME_LENGTH
+from scalable.domain.errors import LeaseLost
 from scalable.domain.stats import STEP_MS, Gap, Traffic, step_start
 from scalable.domain.topics import Layout
 from scalable.metadata import attached, gaps, topics
@@ -40,7 +41,11 @@ from scalable.wire.load import (
     encode_sample_message,
 )
 
+logger = logging.getLogger(__name__)
+
 MAX_SUBSCRIPTIONS = 1_000
+MAX_CONSUMERS = 2_000
+"""For all subscriptions of a topic together."""
 MAX_PRODUCERS = 1_000
 TOPICS_PER_TRANSACTION = 200
 MAX_SAMPLE_MS = 3_600_000
@@ -66,15 +71,37 @@ class Reading:
     is_direct: bool = False
 
 
-def record_readings(lease: PollLease, readings: Sequence[Reading], *, at_ms: int) -> None:
-    """Store successful polls, and publish samples for the time since the last ones. Raises LeaseLost."""
+def record_readings(lease: PollLease, readings: Sequence[Reading], *, at_ms: int) -> list[Attachment]:
+    """Store successful polls, and publish samples for the time since the last ones.
+
+    Return the topics whose readings could not be stored. Raises LeaseLost.
+    """
+    failed = []
     for start in range(0, len(readings), TOPICS_PER_TRANSACTION):
+        failed += _record_batch(lease, readings[start : start + TOPICS_PER_TRANSACTION], at_ms)
+    return failed
+
+
+def _record_batch(lease: PollLease, readings: Sequence[Reading], at_ms: int) -> list[Attachment]:
+    batch = _Batch(at_ms)
+    try:
         with transaction.atomic():
             attached.renew_lease(lease)
-            batch = _Batch(at_ms)
-            batch.add_all(readings[start : start + TOPICS_PER_TRANSACTION])
+            batch.add_all(readings)
             batch.store()
-        _publish_samples(lease, batch.samples, at_ms=at_ms)
+    except (LeaseLost, InterfaceError, OperationalError):
+        raise  # No topic's data has caused these.
+    except Exception:
+        if len(readings) == 1:
+            logger.exception("Could not store the stats of %s", readings[0].attachment.remote_name)
+            return [readings[0].attachment]
+
+        # Halving finds the topic that is to blame, and stores the others.
+        middle = len(readings) // 2
+        return _record_batch(lease, readings[:middle], at_ms) + _record_batch(lease, readings[middle:], at_ms)
+
+    _publish_samples(lease, batch.samples, at_ms=at_ms)
+    return []
 
 
 class _Batch:
@@ -109,7 +136,7 @@ class _Batch:
         incarnation = attachment.incarnation
         previous = Observation() if attachment.stale else last
 
-        stats = _truncate_stats(reading.stats) if reading.is_direct else reading.stats
+        stats = reading.stats
         current = observe(stats, layout, previous=previous, at_ms=self.at_ms, counters=reading.counters)
         current = self._add_history(attachment, follow_backlogs(current, last.waits), last, previous)
 
@@ -199,10 +226,32 @@ def _figures(observation: Observation) -> tuple[object, ...]:
     return observation.rates, stats.storage_size, stats.subscriptions, observation.missing_cursors.keys()
 
 
-def _truncate_stats(stats: RemoteStats) -> RemoteStats:
-    names = (name for name in sorted(user_subscriptions(stats)) if len(name) <= MAX_NAME_LENGTH)
-    subscriptions = {name: stats.subscriptions[name] for name in islice(names, MAX_SUBSCRIPTIONS)}
-    return replace(stats, subscriptions=subscriptions, producers=stats.producers[:MAX_PRODUCERS])
+def truncate_stats(stats: RemoteStats) -> RemoteStats:
+    """Return the part of a topic's own stats that is stored."""
+    names = sorted(user_subscriptions(stats))[:MAX_SUBSCRIPTIONS]
+
+    # Short lists of consumers stay complete, and the long ones share the remaining room.
+    subscriptions: dict[str, RemoteSubscription] = {}
+    room = MAX_CONSUMERS
+    for name in sorted(names, key=lambda name: len(stats.subscriptions[name].consumers)):
+        share = room // (len(names) - len(subscriptions))
+        subscriptions[name] = _truncate_consumers(stats.subscriptions[name], share)
+        room -= len(subscriptions[name].consumers)
+
+    in_order = {name: subscriptions[name] for name in names}
+    return replace(stats, subscriptions=in_order, producers=stats.producers[:MAX_PRODUCERS])
+
+
+def _truncate_consumers(subscription: RemoteSubscription, limit: int) -> RemoteSubscription:
+    if len(subscription.consumers) <= limit:
+        return subscription
+
+    connected_first = sorted(subscription.consumers, key=lambda consumer: not consumer.connected)
+    return replace(
+        subscription,
+        consumers=tuple(connected_first[:limit]),
+        full_consumer_count=subscription.consumer_count,
+    )
 
 
 def _sample(

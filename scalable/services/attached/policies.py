@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from scalable.domain.access import Scope
 from scalable.domain.attached import split_tenant
 from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies
 from scalable.domain.configuration.settings import Setting
@@ -16,6 +17,7 @@ from scalable.domain.names import NamespaceName
 from scalable.metadata import namespaces
 from scalable.pulsar import policies as calls
 from scalable.pulsar.admin import PulsarAdmin
+from scalable.services import capabilities
 from scalable.services.attached.changes import Attempt, connect
 
 
@@ -65,6 +67,7 @@ def _write(
 
 def _locate(namespace: NamespaceName) -> tuple[str, NamespaceName]:
     """A namespace that is not shown here may be one that the cluster's settings leave out."""
+    capabilities.require_selected(Scope(namespace.tenant, namespace.namespace))
     namespaces.read(namespace.tenant, namespace.namespace)
     cluster, tenant = split_tenant(namespace.tenant)
     return cluster, replace(namespace, tenant=tenant)

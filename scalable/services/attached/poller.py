@@ -1,7 +1,7 @@
 """Poll attached clusters. No transaction is open during a request to Pulsar."""
 
 import logging
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -11,11 +11,21 @@ from time import monotonic
 from typing import NamedTuple
 
 from django.conf import settings
-from django.db import connections
+from django.db import connections, transaction
 
-from scalable.domain.attached import MAX_DIRECT_TOPICS, MAX_TOPICS, Attachment, RemoteStats
-from scalable.domain.errors import LeaseLost, PulsarRefused, PulsarUnavailable, ScalableError
+from scalable.domain.attached import (
+    ACTOR,
+    MAX_DIRECT_TOPICS,
+    MAX_TOPICS,
+    Attachment,
+    RemoteStats,
+    local_name,
+    tenant_prefix,
+)
+from scalable.domain.attached_obstacles import forbids_all_changes
+from scalable.domain.errors import InvalidName, LeaseLost, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.domain.names import TopicName
+from scalable.domain.untrusted import clean_text
 from scalable.metadata import attached
 from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, milliseconds
@@ -30,9 +40,10 @@ from scalable.services.attached.clusters import MAX_CLUSTERS
 from scalable.services.attached.handover import abandon, hand_back, take_over
 from scalable.services.attached.holds import release_hold
 from scalable.services.attached.inspection import inspect_segments
-from scalable.services.attached.observations import Reading, record_readings
+from scalable.services.attached.observations import Reading, record_readings, truncate_stats
 from scalable.services.attached.obstacles import check_retention, record_versions
 from scalable.services.attached.planning import plan_poll
+from scalable.services.webhooks.lifecycle import delete_webhooks_of_tenants
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +53,8 @@ LISTING_SECONDS = 20.0
 THREADS = 4
 """The requests for lists and topics that a poll has under way at once."""
 LEASING_SECONDS = 1.0
+MAX_ERROR_LENGTH = 2_000
+SEE_LOG = "The poll failed. See the worker log for details."
 
 
 def poll_due_clusters() -> None:
@@ -134,25 +147,37 @@ class _Poll:
         attached.release_lease(
             self.lease,
             reachable=reachable,
-            error=min(self.problems, default=None),
+            error=clean_text(min(self.problems), MAX_ERROR_LENGTH) if self.problems else None,
             topic_limit=self.topic_limit,
             omitted_topics=self.omitted_topics,
         )
 
     def _poll_topics(self, admin: PulsarAdmin) -> None:
-        namespaces, listed = self._list_topics(admin)
+        try:
+            namespaces, listed = self._list_topics(admin)
+        except (PulsarUnavailable, PulsarRefused):
+            # A mirror that is no longer selected needs Pulsar only if it has an override to restore.
+            deselected = [
+                name for name, attachment in self.mirrors.items() if not self._is_wanted(attachment)
+            ]
+            self._release_topics(
+                admin, [name for name in deselected if not self.mirrors[name].override_saved]
+            )
+            raise
+
         if not self.lease.detaching:
             self._ask_brokers(admin, namespaces)
 
         wanted = {
             name: attachment for name, attachment in self.mirrors.items() if self._is_wanted(attachment)
         }
-        plan = plan_poll(wanted, self.brokers, listed=listed, new_names=self._admit(listed), at_ms=self.at_ms)
+        new_names = self._admit(admin, listed)
+        plan = plan_poll(wanted, self.brokers, listed=listed, new_names=new_names, at_ms=self.at_ms)
 
         # The topics that need no request go first, so that no request can delay them.
         reserve = {name: plan.reported.pop(name) for name in plan.direct if name in plan.reported}
         attached.confirm_resting(self.lease, plan.resting, at_ms=self.at_ms)
-        record_readings(self.lease, list(plan.reported.values()), at_ms=self.at_ms)
+        self._record_readings(list(plan.reported.values()))
 
         deadline = max(self.started_at + WORK_SECONDS, monotonic() + WORK_SECONDS / 2)
         answered, hanging = self._read_topics(admin, plan.direct, deadline)
@@ -160,7 +185,7 @@ class _Poll:
         # A topic that keeps hanging must go stale. It counts as just read, so no report renews its backlog.
         covered = reserve.keys() - answered - hanging
         self.readings += [reserve[name] for name in covered]
-        record_readings(self.lease, self.readings, at_ms=self.at_ms)
+        self._record_readings(self.readings)
         self._report_unread(set(plan.direct) - answered - covered)
 
         self._release_topics(admin, self.mirrors.keys() - wanted.keys() - set(plan.direct))
@@ -172,6 +197,14 @@ class _Poll:
         self.brokers = read_broker_stats(admin, urls)
         with suppress(PulsarUnavailable):  # The last versions stay. A layout change asks for them again.
             record_versions(self.lease.cluster, versions.result())
+
+        # The rest of this poll goes by the versions that it has just found.
+        obstacle = attached.read_access(self.lease.cluster).obstacle
+        admin.config = replace(admin.config, may_be_outdated=forbids_all_changes(obstacle))
+
+    def _record_readings(self, readings: Sequence[Reading]) -> None:
+        if failed := record_readings(self.lease, readings, at_ms=self.at_ms):
+            self._record_error([str(attachment.remote_name) for attachment in failed], SEE_LOG)
 
     # Finding the topics
 
@@ -190,19 +223,32 @@ class _Poll:
                 )
                 namespaces = list(chain.from_iterable(lists))
 
-            lists = self.threads.map(
-                partial(scalable_topics.list_topics, admin), namespaces, timeout=deadline - monotonic()
-            )
-            return namespaces, set(chain.from_iterable(lists))
+            return namespaces, self._list_topics_of(admin, namespaces, deadline)
         except TimeoutError:
             raise PulsarUnavailable(
                 problem="listing its topics took too long; select fewer namespaces"
             ) from None
 
-    def _admit(self, listed: set[str]) -> list[str]:
+    def _list_topics_of(self, admin: PulsarAdmin, namespaces: Sequence[str], deadline: float) -> set[str]:
+        """The mirrors of a namespace that cannot be listed are read on their own, like any unlisted ones."""
+        requests = [self.threads.submit(scalable_topics.list_topics, admin, name) for name in namespaces]
+        listed = set()
+        errors = []
+        for request in requests:
+            try:
+                listed.update(request.result(deadline - monotonic()))
+            except (PulsarUnavailable, PulsarRefused) as error:
+                errors.append(error)
+
+        if errors and len(errors) == len(requests):
+            raise errors[0]
+        self.problems += [error.reason for error in errors]
+        return listed
+
+    def _admit(self, admin: PulsarAdmin, listed: set[str]) -> list[str]:
         """Return the topics without a mirror for which there is room."""
         self.topic_limit = MAX_TOPICS if self.brokers.answered else min(MAX_TOPICS, MAX_DIRECT_TOPICS)
-        new_names = sorted(listed - self.mirrors.keys())
+        new_names = [name for name in sorted(listed - self.mirrors.keys()) if self._can_mirror(admin, name)]
         room = max(0, self.topic_limit - len(self.mirrors))
 
         self.omitted_topics = len(new_names[room:])
@@ -216,6 +262,16 @@ class _Poll:
                 )
             self.problems.append(problem)
         return new_names[:room]
+
+    def _can_mirror(self, admin: PulsarAdmin, name: str) -> bool:
+        try:
+            topic = TopicName.parse(name)
+            local_name(self.lease.cluster, topic)
+            scalable_topics.require_stats(admin, topic)
+        except (InvalidName, PulsarUnavailable) as error:
+            self.problems.append(f"A topic is not shown. {error.reason}")
+            return False
+        return True
 
     def _is_wanted(self, attachment: Attachment) -> bool:
         name, selected = attachment.remote_name, self.lease.namespaces
@@ -283,9 +339,8 @@ class _Poll:
 
         last = attached.read_observation(attachment.incarnation)
         report = self.brokers.find(name)
-        self.readings.append(
-            Reading(attachment, last, stats, report.counters if report else {}, is_direct=True)
-        )
+        counters = report.counters if report else {}
+        self.readings.append(Reading(attachment, last, truncate_stats(stats), counters, is_direct=True))
 
     def _report_unread(self, names: Collection[str]) -> None:
         if any(self.mirrors[name].stale for name in names if name in self.mirrors):
@@ -319,7 +374,11 @@ class _Poll:
         if attached.list_mirrors(self.lease.cluster):
             return False
         mirror.delete_empty_namespaces(self.lease, keep=())
-        self.lease.delete()
+
+        with transaction.atomic():
+            self.lease.delete()
+            # They would otherwise report on whichever cluster gets this name next.
+            delete_webhooks_of_tenants(prefix=tenant_prefix(self.lease.cluster), actor=ACTOR)
         return True
 
     @contextmanager
@@ -333,9 +392,9 @@ class _Poll:
             self._record_error(names, error.reason)
         except Exception:
             logger.exception("Could not poll Pulsar cluster %s", self.lease.cluster)
-            self._record_error(names, "The poll failed. See the worker log for details.")
+            self._record_error(names, SEE_LOG)
 
     def _record_error(self, names: Collection[str], reason: str) -> None:
         self.problems.append(reason)
         if attachments := [self.mirrors[name] for name in self.mirrors.keys() & names]:
-            mirror.mark_stale(self.lease, attachments, reason)
+            mirror.mark_stale(self.lease, attachments, clean_text(reason, MAX_ERROR_LENGTH))

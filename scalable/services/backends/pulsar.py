@@ -20,7 +20,6 @@ from scalable.domain.errors import (
     SubscriptionNotFound,
     TooManyRequests,
     TopicDeleted,
-    TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.schemas import Schema, SchemaVersion
@@ -30,6 +29,7 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Brokers
+from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.pulsar.segments import SegmentReader
 from scalable.services import capabilities
 from scalable.services.access import authorization
@@ -48,6 +48,8 @@ from scalable.storage.types import TransactionRef
 from scalable.utils.threads import ConcurrencyLimit, release_before_waiting
 
 REQUEST_SECONDS = 30
+CHECK_SECONDS = 2
+"""What remains for checking the topic after a read that has taken all its time."""
 AGE_MARGIN_MS = 2_000
 """Pulsar rounds a backlog's age to seconds, and measures it a moment before its answer arrives."""
 
@@ -72,22 +74,22 @@ class PulsarBackend:
             problem = "Pulsar's messages have no offsets, so use a time or pulsarId"
             raise InvalidParameter(parameter="offset", value=request.filters.offset, problem=problem)
 
-        with self._connect() as admin:
-            return self._read_page(admin, request)
+        with self._reading() as (admin, topic):
+            return self._read_page(admin, topic, request)
 
     def peek(self, subscription: str, *, count: int, heads: bool) -> PeekResult:
         """Start at the time of the oldest unacknowledged message, in its segment.
 
         Only a consumer of the subscription could learn the exact position, so `heads` has no effect.
         """
-        with self._connect() as admin:
+        with self._reading() as (admin, topic):
             oldest = self._find_oldest_backlog(admin, validate_part(subscription, "subscription"))
             if oldest is None:
                 return PeekResult((), complete=True)
 
             since_ms, segment_id = oldest
             request = PageRequest(filters=Filters(segment_id, since_ms=since_ms), count=count)
-            page = self._read_page(admin, request)
+            page = self._read_page(admin, topic, request)
 
         return PeekResult(tuple(map(_to_peeked, page.messages)), complete=False, since_ms=since_ms)
 
@@ -115,12 +117,7 @@ class PulsarBackend:
             starts.append((max(0, asked_at_ms - age_seconds * 1_000 - AGE_MARGIN_MS), segment_id))
         return min(starts, default=None)
 
-    def _read_page(self, admin: PulsarAdmin, request: PageRequest) -> MessagePage:
-        # The mirror's layout can be a poll behind, and would then lack the segments with the newest messages.
-        topic = scalable_topics.read_topic(admin, self._mirror.remote_name)
-        if topic is None:
-            raise TopicNotFound(topic=str(self._name))
-
+    def _read_page(self, admin: PulsarAdmin, topic: RemoteTopic, request: PageRequest) -> MessagePage:
         list_versions = cache(partial(scalable_topics.read_schemas, admin, self._mirror.remote_name))
 
         @cache
@@ -157,7 +154,7 @@ class PulsarBackend:
         return registry.check_all(self._read_schemas())
 
     def _read_schemas(self) -> list[SchemaVersion]:
-        with self._connect() as admin:
+        with self._reading() as (admin, _):
             return scalable_topics.read_schemas(admin, self._mirror.remote_name)
 
     def _select(self, versions: list[SchemaVersion], version: int | None) -> SchemaVersion:
@@ -168,11 +165,20 @@ class PulsarBackend:
         return registry.check_all(matching[-1:])[0]
 
     @contextmanager
-    def _connect(self) -> Iterator[PulsarAdmin]:
+    def _reading(self) -> Iterator[tuple[PulsarAdmin, RemoteTopic]]:
+        """Yield the topic as it is now, because the mirror can lack the segments with the newest messages.
+
+        Raises TopicDeleted if it is not the mirrored topic, before or after the read.
+        """
         config = attached.read_config(self._mirror.cluster)
-        with _reads.slot(self._mirror.cluster, _too_many_reads), PulsarAdmin(config) as admin:
+        with (
+            _reads.slot(self._mirror.cluster, _too_many_reads),
+            PulsarAdmin(config, deadline=self._deadline + CHECK_SECONDS) as admin,
+        ):
             release_before_waiting()
-            yield admin
+            yield admin, changes.read_topic(admin, self._mirror)
+            # A topic that was created again during the read has segments and schemas of the same names.
+            changes.read_topic(admin, self._mirror)
 
     # Changes
 

@@ -22,7 +22,7 @@ def list_consumers(subscription: RemoteSubscription) -> list[ConnectedClient]:
 
 def _to_client(name: str, client: RemoteClient) -> ConnectedClient:
     connected_at_ms = 0
-    with suppress(ValueError):
+    with suppress(ValueError, OverflowError):
         connected_at_ms = round(datetime.fromisoformat(client.connected_since or "").timestamp() * 1000)
 
     # Java writes a socket's address as `host name/IP address:port`, usually without the name.

@@ -83,6 +83,15 @@ def delete_webhook(*, name: str) -> None:
 
 
 @transaction.atomic
+def delete_webhooks_of_tenants(*, prefix: str, actor: str) -> None:
+    """Delete the webhooks whose scope is in a tenant whose name begins with `prefix`."""
+    for webhook in webhooks.list_webhooks(lock=True):
+        if webhook.scope.startswith(prefix):
+            webhooks.delete(webhook.webhook_id)
+            audit.record("webhook.delete", _target(webhook.name), actor=actor, before=_describe(webhook))
+
+
+@transaction.atomic
 def rotate_secret(*, name: str) -> str:
     """Replace the signing secret, and return the new one."""
     secret = _create_secret()

@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 
@@ -13,6 +14,7 @@ from scalable.models import AuditEvent
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker
 from scalable.pulsar.protocol import commands
+from scalable.services.backends.pulsar_pages import read_page
 from tests.support.attached import poll
 from tests.support.binary import RawClient
 from tests.support.pulsar import PulsarCluster
@@ -136,6 +138,56 @@ def test_grants_of_a_topic_do_not_reach_its_successor(rest: Rest, orders: Orders
     assert rest.error("POST", f"{orders.mirror}/messages", {"value": 1}) == (404, "topic_deleted")
 
 
+@pytest.mark.parametrize(
+    "path", ["{mirror}/messages", "{mirror}/subscriptions/billing/peek", "{schemas}/schemas"]
+)
+def test_successor_of_a_topic_is_not_read(rest: Rest, orders: Orders, path: str) -> None:
+    url = path.format(
+        mirror=orders.mirror, schemas=f"/admin/v2/schemas/pulsar.prod.{orders.namespace}/orders"
+    )
+    rest.json(url)
+
+    orders.in_pulsar("DELETE", "?force=true")
+    orders.in_pulsar("PUT")
+    assert rest.error("GET", url) == (404, "topic_deleted")
+
+
+def test_topic_that_is_replaced_during_a_read_is_not_shown(
+    rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replace_and_read(*arguments: Any, **options: Any) -> Any:
+        orders.in_pulsar("DELETE", "?force=true")
+        orders.in_pulsar("PUT")
+        return read_page(*arguments, **options)
+
+    monkeypatch.setattr("scalable.services.backends.pulsar.read_page", replace_and_read)
+    assert rest.error("GET", f"{orders.mirror}/messages") == (404, "topic_deleted")
+
+
+def test_topics_whose_names_need_encoding_work_and_stay_apart(rest: Rest, orders: Orders) -> None:
+    names = ["eu+us", "eu us", "eu%20us", "café?"]
+    mirrors = [f"{ROOT}/pulsar.prod.{orders.namespace}/{quote(name, safe='')}" for name in names]
+    for number, (name, mirror) in enumerate(zip(names, mirrors, strict=True)):
+        orders.admin.request("PUT", f"scalable/{orders.namespace}/{quote(name, safe='')}")
+        poll()
+        orders.change("PUT", f"{mirror}/subscriptions/only-{number}?type=QUEUE")
+        orders.change("POST", f"{mirror}/messages", {"key": name, "value": 1})
+
+        definition = json.dumps({"type": "record", "name": f"Only{number}", "fields": []})
+        schema = commands.Schema(name="order", type=4, schema_data=definition.encode())
+        segment = f"segment://{orders.namespace}/{name}/0000-ffff-0"
+        with RawClient(orders.cluster.service_url) as client:
+            producer = commands.Producer(topic=segment, producer_id=1, request_id=1, schema=schema)
+            client.request(producer, commands.ProducerSuccess)
+
+    poll()
+    assert (rest.json(CLUSTER)["error"], rest.json(CLUSTER)["staleTopics"]) == (None, 0)
+    for number, (name, mirror) in enumerate(zip(names, mirrors, strict=True)):
+        assert list(rest.json(f"{mirror}/stats")["subscriptions"]) == [f"only-{number}"]
+        assert [message["key"] for message in rest.json(f"{mirror}/messages")["messages"]] == [name]
+        assert f"Only{number}" in rest.json(f"{mirror.replace(ROOT, '/admin/v2/schemas')}/schema")["data"]
+
+
 def test_message_goes_to_the_segment_of_its_key_before_the_next_poll(rest: Rest, orders: Orders) -> None:
     orders.in_pulsar("POST", "/split/0")
     path = f"{orders.mirror}/messages"
@@ -183,11 +235,11 @@ def test_new_subscription_starts_where_it_is_asked_to_even_in_sealed_segments(
     orders.send(4)
 
     path = f"{orders.mirror}/subscriptions"
-    orders.change("PUT", f"{path}/all of it")
+    orders.change("PUT", f"{path}/all-of-it")
     orders.change("PUT", f"{path}/later?timestamp={after_two_ms}")
     orders.change("PUT", f"{path}/new?initialPosition=latest")
     orders.change("PUT", f"{path}/later?initialPosition=latest")
-    assert orders.backlogs() == {"billing": 9, "all of it": 9, "later": 7, "new": 0}
+    assert orders.backlogs() == {"billing": 9, "all-of-it": 9, "later": 7, "new": 0}
     assert rest.json(f"{path}/later")["msgBacklog"] == 7
 
     assert rest.error("PUT", f"{path}/new?type=QUEUE") == (409, "subscription_type_mismatch")

@@ -320,6 +320,17 @@ def test_operation_reads_the_layout_before_each_attempt(rest: Rest, remote: Remo
     assert remote.layout_changes == ["POST split/1"]
 
 
+def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote) -> None:
+    rest.call("POST", CLUSTER, {"allows": ["topics"]})
+    set_mode(rest, "manage")
+    key = request_split(rest, remote, 0)
+    assert rest.error("DELETE", remote.mirror) == (409, "segment_claimed")
+
+    drive(key)
+    assert remote.call("GET")["epoch"] == 1
+    assert rest.call("DELETE", remote.mirror).status_code == 204
+
+
 @pytest.mark.parametrize("override", [None, {}, {"enabled": False}, {"enabled": True, "maxSegments": 7}])
 def test_override_is_restored_despite_crashes_and_an_outage(
     rest: Rest, remote: Remote, override: Any

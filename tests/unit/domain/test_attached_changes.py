@@ -6,11 +6,11 @@ from scalable.domain.attached_changes import validate_subscription
 from scalable.domain.errors import InvalidName
 
 
-@pytest.mark.parametrize("name", ["a/../../other", "a/./b", "../other"])
-def test_relative_path_is_refused(name: str) -> None:
-    with pytest.raises(InvalidName, match="relative path"):
-        validate_subscription(name)
+@pytest.mark.parametrize("character", "/\\%+?#;& é")
+def test_name_with_a_character_outside_the_safe_set_is_refused(character: str) -> None:
+    with pytest.raises(InvalidName, match="only names of ASCII"):
+        validate_subscription(f"a{character}b")
 
 
-def test_slashes_and_dots_are_allowed() -> None:
-    assert validate_subscription("team/billing..v2") == "team/billing..v2"
+def test_usual_punctuation_is_allowed() -> None:
+    assert validate_subscription("team:billing_eu-1..v2") == "team:billing_eu-1..v2"
