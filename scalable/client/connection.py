@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.exceptions import ConnectionClosed, InvalidStatus, InvalidURI, WebSocketException
 from websockets.protocol import State
 from websockets.typing import Subprotocol
 
@@ -270,9 +270,9 @@ class ConnectionLost(ConnectionError):
         self._reason = reason or f"close code {code}"
         super().__init__(f"Connection lost: {self._reason}")
 
-    def __reduce__(self) -> tuple[type[ConnectionLost], tuple[int, str]]:
+    def __reduce__(self) -> tuple[Any, ...]:
         """A process pool pickles the errors of its tasks."""
-        return type(self), (self.close_code, self._reason)
+        return type(self), (self.close_code, self._reason), vars(self)
 
 
 def describe_failure(error: Exception) -> str:
@@ -287,6 +287,9 @@ class FrameOverLimit(Exception):
 
     def __init__(self) -> None:
         super().__init__(f"A frame exceeded the server's size limit (close code {CLOSE_TOO_BIG}).")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (), vars(self)
 
 
 class SilentNodes:
@@ -654,6 +657,8 @@ async def _open_socket(
         )
     except InvalidStatus as rejection:
         raise handshake_error(rejection) from rejection
+    except InvalidURI as error:  # Our own URL is valid, so websockets has tried to follow a redirect.
+        raise foreign_answer_error("The WebSocket upgrade", describe_redirect(error.uri)) from None
     except TimeoutError:
         silent_nodes.add(node_url)
         raise
@@ -741,6 +746,19 @@ async def _discard_socket(opening: asyncio.Task[ClientConnection | None]) -> Non
     socket = opening.result()
     if socket is not None:
         await socket.close()
+
+
+def foreign_answer_error(request: str, answer: str) -> ConnectionLost:
+    return ConnectionLost(
+        1006,
+        f"{request} was answered with {answer}, and not by a node."
+        " Check the URL. A gateway with its own login must let requests with a bearer token through.",
+    )
+
+
+def describe_redirect(location: str) -> str:
+    target, _, _ = location.partition("?")  # The query of a sign-in page is long, and can hold secrets.
+    return f"a redirect to {target}"
 
 
 def handshake_error(rejection: InvalidStatus) -> Exception:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, time, timedelta
 from decimal import Decimal
+from functools import partial
 from importlib import import_module
 from types import UnionType
 from typing import Any, Generic, cast, overload
@@ -37,6 +38,8 @@ class Serializer(Generic[ValueT]):
     A type checker infers the value type of a producer or consumer from its serializer. If a topic has null
     values, include `None` in that type, as in `Serializer[Order | None]`.
 
+    A serializer can be pickled, for example for a process pool, if its functions or its value type can.
+
     Attributes:
         encode: Converts an application value to bytes or a string.
         decode: Converts the stored bytes to an application value.
@@ -56,7 +59,7 @@ class Serializer(Generic[ValueT]):
             TypeError: msgspec does not support the type.
         """
         try:
-            return Serializer(encode_json, msgspec.json.Decoder(value_type).decode)
+            return Serializer(encode_json, _JsonDecoder(value_type))
         except TypeError as error:
             error.add_note("For a union of classes, use msgspec.Struct with tag=True, or Serializer.avro.")
             raise
@@ -111,18 +114,38 @@ class Serializer(Generic[ValueT]):
         return _build_protobuf(message_type)
 
 
+class _JsonDecoder(Generic[T]):
+    """Unlike the decoder of msgspec, this one can be pickled."""
+
+    def __init__(self, value_type: type[T]) -> None:
+        self._value_type = value_type
+        self._decode = msgspec.json.Decoder(value_type).decode
+
+    def __call__(self, value: bytes) -> T:
+        return self._decode(value)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self._value_type,)
+
+
 @dataclass(frozen=True, slots=True)
 class TypedSerializer(Serializer[ValueT]):
     """A serializer with a schema. `resolve` takes a writer's schema, and returns the decoder of its values.
 
     A producer's own copy has the schema's `version` in its topic. That of a consumer has `read`, which
     decodes the value of a message.
+
+    The functions are closures, which cannot be pickled. Unpickling therefore calls `rebuild`.
     """
 
     schema: Schema
     resolve: Callable[[Schema], Callable[[bytes], ValueT]]
+    rebuild: Callable[[], TypedSerializer[ValueT]]
     version: int | None = None
     read: Callable[[Any], ValueT] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.rebuild, ()
 
 
 def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
@@ -130,6 +153,8 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
     from scalable.wire.schemas.avro.decoding import build_avro_decoder
     from scalable.wire.schemas.avro.definitions import Definition, derive_definition
     from scalable.wire.schemas.avro.encoding import AvroEncoder, Form
+
+    rebuild = partial(_build_avro, schema, value_type)
 
     is_pulsar_record = isinstance(schema, type) and hasattr(schema, "schema_info")
     if not isinstance(schema, str | Mapping | list):
@@ -155,7 +180,7 @@ def _build_avro(schema: Any, value_type: Any) -> TypedSerializer:
         return lambda value: convert(decode(value))
 
     own_schema = Schema(SchemaType.AVRO, definition.encode())
-    return TypedSerializer(encode, resolve(own_schema), own_schema, resolve)
+    return TypedSerializer(encode, resolve(own_schema), own_schema, resolve, rebuild)
 
 
 def _build_protobuf(message_type: Any) -> TypedSerializer:
@@ -175,7 +200,8 @@ def _build_protobuf(message_type: Any) -> TypedSerializer:
         return message_type.FromString
 
     schema = Schema(SchemaType.PROTOBUF_NATIVE, describe_protobuf(message_type).encode())
-    return TypedSerializer(encode, message_type.FromString, schema, resolve)
+    rebuild = partial(_build_protobuf, message_type)
+    return TypedSerializer(encode, message_type.FromString, schema, resolve, rebuild)
 
 
 def _to_builtin(value: object) -> object:

@@ -82,7 +82,7 @@ class Site:
                 request.headers.get("Content-Type", ""),
                 headers={"Authorization": request.headers.get("Authorization", "")},
             )
-        return httpx.Response(response.status_code, content=response.content)
+        return httpx.Response(response.status_code, headers=dict(response.items()), content=response.content)
 
     def replicate_to(self, peer: Site, scope: SettingScope = NAMESPACE) -> Link:
         """Register the peer with a token that may only replicate, and replicate the scope."""

@@ -47,7 +47,7 @@ class CapacityAdmin(RestClient):
         Raises:
             CapacityReportNotFound: There is no report yet.
         """
-        return self._call("GET", f"{CAPACITY_ROOT}/outlooks.csv", params=_select(scope)).content
+        return self._download(f"{CAPACITY_ROOT}/outlooks.csv", params=_select(scope)).content
 
     def list_usage(
         self,
@@ -92,7 +92,7 @@ class CapacityAdmin(RestClient):
             CapacityReportNotFound: There is no report yet.
         """
         params = _select_usage(scope, group_by, activity, sort, rank_by)
-        return self._call("GET", f"{CAPACITY_ROOT}/usage.csv", params=params).content
+        return self._download(f"{CAPACITY_ROOT}/usage.csv", params=params).content
 
 
 def _select(scope: TopicName | str | None) -> Json:

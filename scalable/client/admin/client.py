@@ -521,7 +521,7 @@ class Admin(
         params = {"offset": offset, "maxBytes": max_bytes}
         if incarnation is not None:
             params["incarnation"] = incarnation
-        response = self._call("GET", topic_path(topic, "segments", segment_id, "batches"), params=params)
+        response = self._download(topic_path(topic, "segments", segment_id, "batches"), params=params)
 
         headers = response.headers
         return BatchPage(

@@ -15,7 +15,15 @@ from urllib.parse import quote
 import httpx
 
 from scalable.client.admin.liveness import NodeMonitor
-from scalable.client.connection import CLOSE_TOO_BIG, ConnectionLost, ServiceAddress, Urls, silent_nodes
+from scalable.client.connection import (
+    CLOSE_TOO_BIG,
+    ConnectionLost,
+    ServiceAddress,
+    Urls,
+    describe_redirect,
+    foreign_answer_error,
+    silent_nodes,
+)
 from scalable.client.credentials import Token, has_expired, mask
 from scalable.client.fork import PerProcess
 from scalable.client.interrupts import raise_if_interrupted
@@ -53,6 +61,8 @@ TRANSIENT_STATUSES = frozenset({429, 500, 502, 503, 504})
 MIN_BACKOFF_SECONDS = 0.1
 MAX_BACKOFF_SECONDS = 5.0
 MAX_RESPONSE_BYTES = 256 * 1024 * 1024
+JSON_TYPE = "application/json"
+BINARY_TYPE = "application/octet-stream"
 
 Json = dict[str, Any]
 ResultT = TypeVar("ResultT")
@@ -101,8 +111,14 @@ class RestClient:
     def _json(self, method: str, path: str, **request: Any) -> Any:
         return decode_body(self._call(method, path, **request))
 
-    def _call(self, method: str, path: str, **request: Any) -> httpx.Response:
-        """Send a request. Repeat it while it is throttled, if the limit will have room within the timeout."""
+    def _download(self, path: str, **request: Any) -> httpx.Response:
+        return self._call("GET", path, media_type=BINARY_TYPE, **request)
+
+    def _call(self, method: str, path: str, *, media_type: str = JSON_TYPE, **request: Any) -> httpx.Response:
+        """Send a request. Repeat it while it is throttled, if the limit will have room within the timeout.
+
+        `media_type` is that of a node's successful response, if the response has a body.
+        """
         # All attempts share one key, because an attempt that seemed lost can still reach its node.
         headers = {**(request.get("headers") or {}), **_idempotency_header(method, path)}
         request = {**request, "headers": headers}
@@ -111,6 +127,7 @@ class RestClient:
         while True:
             response = self._send_with_backoff(method, path, request)
             if not response.is_error:
+                _require_node_response(response, media_type)
                 return response
 
             error = _to_exception(response)
@@ -259,6 +276,21 @@ def _idempotency_header(method: str, path: str) -> dict[str, str]:
     if _is_idempotent(method, path) or (method, path) == ("POST", TOKENS_PATH):
         return {}
     return {KEY_HEADER: str(uuid.uuid4())}
+
+
+def _require_node_response(response: httpx.Response, expected_type: str) -> None:
+    """Raise ConnectionLost for a redirect or a foreign page, such as the sign-in page of a gateway."""
+    status = response.status_code
+    media_type = response.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    has_no_body = status == httpx.codes.NO_CONTENT or (status == httpx.codes.ACCEPTED and not media_type)
+    if has_no_body or (response.is_success and media_type == expected_type):
+        return
+
+    if response.has_redirect_location:
+        answer = describe_redirect(response.headers["Location"])
+    else:
+        answer = f"HTTP {status} and {media_type or 'no content type'}"
+    raise foreign_answer_error(f"{response.request.method} {response.url}", answer)
 
 
 def decode_body(response: httpx.Response) -> Any:

@@ -71,4 +71,4 @@ class JobAdmin(RestClient):
             JobNotFound: The job does not exist.
             JobFileNotFound: The job produced no such file.
         """
-        return self._call("GET", f"{JOB_ROOT}/{join_path(job_id, 'files', file)}").content
+        return self._download(f"{JOB_ROOT}/{join_path(job_id, 'files', file)}").content

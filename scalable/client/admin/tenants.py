@@ -201,7 +201,7 @@ class TenantAdmin(RestClient):
 
     def get_metrics(self) -> str:
         """Return the current node's metrics in the Prometheus text format."""
-        return self._call("GET", "/metrics").text
+        return self._call("GET", "/metrics", media_type="text/plain").text
 
 
 def _tenant_path(tenant: str) -> str:

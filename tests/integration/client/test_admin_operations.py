@@ -391,7 +391,7 @@ class _Recorder(BaseHTTPRequestHandler):
         self.requests.append((self.command, self.path))
         body = SPECIAL_BODIES.get(self.path.partition("?")[0].rpartition("/")[2], BODY)
         self.send_response(200)
-        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Type", find_media_type(self.command, self.path))
         self.send_header("Content-Length", str(len(body)))
         for name in ("Start-Offset", "Next-Offset", "Stable-Offset", "End-Offset", "Terminated"):
             self.send_header(f"X-Scalable-{name}", "0")
@@ -428,6 +428,13 @@ def match_operation(method: str, address: str) -> str:
             assert used <= known, (name, used - known)
             return name
     raise AssertionError(f"{method} {path} matches no operation")
+
+
+def find_media_type(method: str, address: str) -> str:
+    """Return the type of a successful response. `Admin` takes any other for a gateway's page."""
+    _, _, operation = OPERATIONS[match_operation(method, address)]
+    content = operation["responses"].get("200", {}).get("content", ["application/json"])
+    return str(next(iter(content)))
 
 
 def test_every_stable_operation_has_a_method() -> None:

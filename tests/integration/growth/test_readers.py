@@ -36,7 +36,7 @@ OPTIONS = ReadOptions(url=None, token=None)
 def serve(_: object, request: httpx.Request) -> httpx.Response:
     path, headers = request.url.raw_path.decode(), {"Authorization": request.headers["Authorization"]}
     response = Client().generic(request.method, path, request.read(), "application/json", headers=headers)
-    return httpx.Response(response.status_code, content=response.content)
+    return httpx.Response(response.status_code, headers=dict(response.items()), content=response.content)
 
 
 @pytest.fixture

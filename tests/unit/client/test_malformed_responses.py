@@ -29,6 +29,7 @@ def serve() -> Iterator[Serve]:
         def do_GET(self) -> None:
             status, body = responses[-1]
             self.send_response(status)
+            self.send_header("Content-Type", "application/json")
             self.send_header("Content-Length", str(len(body)))
             self.send_header("Connection", "close")
             self.end_headers()
