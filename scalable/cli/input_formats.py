@@ -29,7 +29,7 @@ MAX_LINE_BYTES = 64 * 1024 * 1024
 """Larger than the largest message, even with JSON escaping."""
 MAX_DOCUMENT_BYTES = MAX_LINE_BYTES
 """A JSON document is checked as a whole before any of it is sent."""
-DOCUMENT_START = re.compile(rb'(\xef\xbb\xbf)?[\s\[]*[\[{]\s*("|\Z)')
+DOCUMENT_START = re.compile(rb'[\s\[]*[\[{]\s*("|\Z)')
 EPOCH = datetime.fromtimestamp(0, UTC)
 
 Lines = Iterable[tuple[int, bytes]]
@@ -86,7 +86,7 @@ class PrintedMessage(JsonMessage):
 def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:
     """Yield numbered lines, rejecting oversized ones without reading them in full.
 
-    With an `encoding`, the lines are converted to UTF-8.
+    With an `encoding`, the lines are converted to UTF-8. A byte order mark is dropped.
     """
     if encoding:
         lines = _transcode(source, encoding)
@@ -96,7 +96,10 @@ def read_lines(source: IO[bytes], encoding: str | None = None) -> Lines:
     for number, line in enumerate(lines, start=1):
         if len(line) > MAX_LINE_BYTES:
             raise BadLine(number, f"is longer than {MAX_LINE_BYTES:,} bytes")
-        yield number, line
+        if number == 1:
+            line = line.removeprefix(codecs.BOM_UTF8)
+        if line:  # An empty file can consist of the mark.
+            yield number, line
 
 
 def _transcode(source: IO[bytes], encoding: str) -> Iterator[bytes]:
@@ -317,9 +320,6 @@ def _non_blank(lines: Lines) -> Iterator[tuple[int, str]]:
 
 
 def _decode(number: int, line: bytes) -> str:
-    if number == 1:
-        line = line.removeprefix(codecs.BOM_UTF8)
-
     try:
         return line.decode()
     except UnicodeDecodeError as error:

@@ -56,7 +56,7 @@ def read_config(path: Path, output: Output, *, required: bool) -> dict[str, str]
         return {}
 
     try:
-        values = tomllib.loads(path.read_text(encoding="utf-8"))
+        values = tomllib.loads(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError, RecursionError) as error:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
 

@@ -255,12 +255,12 @@ def private_file(path: str) -> Iterator[IO[str]]:
     The file is deleted if the block raises, so that no partial output remains.
     """
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        file = _create_private(path)
     except OSError as error:
         raise click.UsageError(f"Cannot create {path}: {error.strerror}") from error
 
     try:
-        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+        with file:
             yield file
     except BaseException:
         Path(path).unlink()
@@ -271,10 +271,14 @@ def replace_private_file(path: str, content: str) -> None:
     """Replace a file atomically. Raises ClickException on failure."""
     temporary = Path(path).with_name(f".{Path(path).name}.{os.getpid()}")
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "w") as file:
+        with _create_private(temporary) as file:
             file.write(content)
         temporary.replace(path)
     except OSError as error:
         temporary.unlink(missing_ok=True)
         raise click.ClickException(f"Cannot write {path}: {error.strerror}") from error
+
+
+def _create_private(path: str | Path) -> IO[str]:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    return os.fdopen(descriptor, "w", encoding="utf-8", newline="\n")

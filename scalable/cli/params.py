@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 from datetime import UTC, date, datetime
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import click
 
@@ -27,6 +27,9 @@ from scalable.wire.rest import MessageId
 MAX_DURATION_SECONDS = 100 * 366 * 86_400
 MAX_TIMEOUT_SECONDS = 7 * 86_400.0
 
+TEXT_FILE = click.File(encoding="utf-8-sig")
+"""UTF-8 on every system. A byte order mark is dropped, and CRLF is read as LF."""
+
 _AGE = re.compile(r"[0-9.]+ *[a-zA-Z]*")
 _DEPRECATED_DURATION = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)(?P<unit>m?)")
 _DEPRECATED_SIZE = re.compile(r"(?P<number>[0-9]+(\.[0-9]+)?)((?P<prefix>[KMGT])[IB]?)?")
@@ -42,6 +45,14 @@ def is_utf8(value: str) -> bool:
     except UnicodeEncodeError:
         return False
     return True
+
+
+def read_text(file: IO[str], max_characters: int = -1) -> str:
+    """Read a `TEXT_FILE`. Raises UsageError if it has another encoding."""
+    try:
+        return file.read(max_characters)
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"{file.name} is not valid UTF-8. Save it in that encoding.") from error
 
 
 class TopicType(click.ParamType[TopicName]):

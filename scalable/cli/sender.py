@@ -8,25 +8,27 @@ from __future__ import annotations
 
 import asyncio
 import io
-import os
-import select
 import signal
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
 from typing import IO, Any
 
 import click
 
 from scalable.cli.input_formats import BadLine, InputMessage
+from scalable.cli.signals import handling_signals
 from scalable.client import AsyncProducer, ConnectionLost, MessageId
+from scalable.client.threads import DaemonExecutor
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, ScalableError
 
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_SECONDS = 0.1
+LAST_READ_SECONDS = 0.5
+"""How long to wait for input after a signal."""
 SEND_ERRORS = (ScalableError, ConnectionLost, TimeoutError)
 
 
@@ -62,6 +64,8 @@ class Sender:
         self._on_progress = on_progress
 
         self._runner = asyncio.Runner()
+        # Windows cannot poll a pipe or a console, so a thread waits for the input.
+        self._input_thread = DaemonExecutor(1, "scalable-input")
         self._parsed: deque[InputMessage] = deque()  # Read, but not yet submitted.
         self._unconfirmed: dict[int, int] = {}  # The input line of each sequence id.
         self._progress = 0  # One more than the highest confirmed sequence id.
@@ -77,13 +81,15 @@ class Sender:
 
     def open(self, source: IO[bytes]) -> IO[bytes]:
         """Wrap the input, so that sending continues while a read waits."""
-        return io.BufferedReader(_CallbackReader(partial(self._read, source.fileno())), READ_BYTES)
+        # A thread that is still waiting at exit must not hold the lock of a buffer, or Python aborts.
+        unbuffered = getattr(source, "raw", source)
+        return io.BufferedReader(_CallbackReader(partial(self._read, unbuffered)), READ_BYTES)
 
     def send(self, messages: Iterable[InputMessage]) -> None:
         """Connect, send and flush. Only a failure to connect is raised."""
         with self._runner:
             self._runner.run(self._producer.start(min(30, self._timeout_seconds)))
-            with self._handling_signals():
+            with handling_signals(self._on_signal, signal.SIGINT, signal.SIGTERM):
                 input_error = self._parse(messages)
                 self._run(self._submit_parsed())
                 self._run(self._wait_for_receipts())
@@ -105,19 +111,28 @@ class Sender:
             return error
         return None
 
-    def _read(self, descriptor: int, size_bytes: int) -> bytes:
+    def _read(self, source: IO[bytes], size_bytes: int) -> bytes:
         self._run(self._submit_parsed())
-        self._run(self._wait_for_input(descriptor))
-        if self.error or self._input_closed or not _is_readable(descriptor, 0):
+        if self.error or self._input_closed:
             raise _Stopped
 
         # Read once more after a signal, because the lines left in a pipe would be lost.
         self._input_closed = self.signal_number is not None
-        return os.read(descriptor, size_bytes)
+        reading = self._input_thread.submit(_read_blocking, source, size_bytes)
+        self._run(self._wait_for_input(reading))
+        if self.error or reading.cancelled() or not reading.done():
+            raise _Stopped
+        return reading.result()
 
-    async def _wait_for_input(self, descriptor: int) -> None:
-        while not (self.error or self.signal_number or _is_readable(descriptor, 0)):
-            await asyncio.to_thread(_is_readable, descriptor, POLL_INTERVAL_SECONDS)
+    async def _wait_for_input(self, reading: Future[bytes]) -> None:
+        arrival = asyncio.wrap_future(reading)
+        try:
+            while not (self.error or self.signal_number or arrival.done()):
+                await asyncio.wait([arrival], timeout=POLL_INTERVAL_SECONDS)
+            if self.signal_number:
+                await asyncio.wait([arrival], timeout=min(LAST_READ_SECONDS, self._flush_seconds / 2))
+        finally:
+            arrival.cancel()  # `_read` takes the result or the error from `reading`.
 
     async def _wait_for_receipts(self) -> None:
         while self._producer.pending_messages:
@@ -193,21 +208,7 @@ class Sender:
             return False
         return now > self._waiting_since + self._timeout_seconds
 
-    @contextmanager
-    def _handling_signals(self) -> Iterator[None]:
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        previous_handlers = {}
-        for number in (signal.SIGINT, signal.SIGTERM):
-            if is_main_thread and signal.getsignal(number) is not signal.SIG_IGN:
-                previous_handlers[number] = signal.signal(number, self._on_signal)
-
-        try:
-            yield
-        finally:
-            for number, handler in previous_handlers.items():
-                signal.signal(number, handler)
-
-    def _on_signal(self, number: int, _frame: object) -> None:
+    def _on_signal(self, number: int) -> None:
         # A repeated signal does not shorten the flush: `timeout` and similar wrappers send two.
         if self._flush_deadline is None:
             self._flush_deadline = time.monotonic() + self._flush_seconds
@@ -227,6 +228,10 @@ class _CallbackReader(io.RawIOBase):
         return len(data)
 
 
-def _is_readable(descriptor: int, timeout_seconds: float) -> bool:
-    readable, _, _ = select.select([descriptor], [], [], timeout_seconds)
-    return bool(readable)
+def _read_blocking(source: IO[bytes], size_bytes: int) -> bytes:
+    """Wait for data even if another process has made the shared pipe or terminal non-blocking."""
+    while True:
+        data: bytes | None = source.read(size_bytes)
+        if data is not None:
+            return data
+        time.sleep(POLL_INTERVAL_SECONDS)

@@ -1,7 +1,8 @@
-"""Handle standard streams that are closed or point to a full disk."""
+"""Write the same bytes on every system, and handle standard streams that are closed or on a full disk."""
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import sys
@@ -44,13 +45,15 @@ def _as_output_failure() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise OutputFailed(error.errno, error.strerror) from error
+        # Windows reports a pipe without a reader as an invalid argument. Click ends silently only on EPIPE.
+        is_broken_pipe = sys.platform == "win32" and error.errno == errno.EINVAL
+        raise OutputFailed(errno.EPIPE if is_broken_pipe else error.errno, error.strerror) from error
 
 
 def wrap_streams() -> None:
     """Wrap the standard streams. If closed, stdin is empty, stdout fails and stderr discards."""
     if sys.stdin is None:
-        sys.stdin = os.fdopen(os.open(os.devnull, os.O_RDONLY))
+        sys.stdin = os.fdopen(os.open(os.devnull, os.O_RDONLY), encoding="utf-8")
     sys.stdout = _wrap_stdout(sys.stdout)
     sys.stderr = _wrap_stderr(sys.stderr)
 
@@ -61,28 +64,37 @@ def wrap_streams() -> None:
 
 def _wrap_stdout(stream: TextIO | None) -> CheckedStdout:
     if stream is None:
-        stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w")
+        stream = os.fdopen(os.open(os.devnull, os.O_RDONLY), "w", encoding="utf-8")
     assert isinstance(stream, io.TextIOWrapper)
 
     # These are read first, because the stream cannot be used after `detach`.
-    encoding = stream.encoding
-    errors = stream.errors
+    encoding = _choose_encoding(stream)
     line_buffering = stream.line_buffering
     write_through = stream.write_through
     return CheckedStdout(
         stream.detach(),
         encoding=encoding,
-        errors=errors,
+        errors="backslashreplace",
+        newline="\n",
         line_buffering=line_buffering,
         write_through=write_through,
     )
 
 
 def _wrap_stderr(stream: TextIO | None) -> TextIO:
+    if sys.platform == "win32" and stream is not None and stream.isatty():
+        return stream  # Through its descriptor, a Windows console would not read the bytes as UTF-8.
+
     descriptor = os.open(os.devnull, os.O_WRONLY) if stream is None else stream.fileno()
     file = io.BufferedWriter(BestEffortStderr(descriptor, "wb", closefd=False))
-    encoding = None if stream is None else stream.encoding
-    return io.TextIOWrapper(file, encoding=encoding, errors="backslashreplace", line_buffering=True)
+    return io.TextIOWrapper(
+        file, encoding=_choose_encoding(stream), errors="backslashreplace", newline="\n", line_buffering=True
+    )
+
+
+def _choose_encoding(stream: TextIO | None) -> str:
+    """Only a terminal keeps its own encoding. For a file or a pipe, Windows would use a legacy code page."""
+    return stream.encoding if stream is not None and stream.isatty() else "utf-8"
 
 
 def drop_unwritten() -> None:

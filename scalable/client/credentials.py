@@ -54,7 +54,7 @@ class TokenFile:
         object.__setattr__(self, "path", Path(self.path).expanduser().absolute())
 
     def __call__(self) -> str:
-        return Path(self.path).read_text(encoding="utf-8").strip()
+        return Path(self.path).read_text(encoding="utf-8-sig").strip()
 
 
 def environment_token() -> Token:

@@ -19,6 +19,9 @@ from scalable.client.fork import current_process
 
 SignalHandler = Callable[[int, FrameType | None], object]
 
+VALID_SIGNALS = signal.valid_signals()
+"""On Windows, `signal.Signals` also has console events, which `signal.getsignal` rejects."""
+
 
 def is_interrupt(error: BaseException) -> bool:
     """Return whether a caught exception comes from a signal handler, or is no error at all, like Ctrl-C."""
@@ -106,7 +109,7 @@ def deferring_interrupts(on_interrupt: Callable[[], object]) -> Iterator[None]:
 
 
 def _installed_handlers() -> dict[int, SignalHandler]:
-    handlers = {number: signal.getsignal(number) for number in signal.Signals}
+    handlers = {number: signal.getsignal(number) for number in VALID_SIGNALS}
     return {number: handler for number, handler in handlers.items() if callable(handler)}
 
 

@@ -3,6 +3,7 @@
 import os
 import shlex
 import stat
+import sys
 from pathlib import Path
 
 
@@ -11,9 +12,12 @@ def describe_exposure(path: Path) -> str | None:
 
     Nobody can change a Secret that Kubernetes has mounted, because its volume is read-only.
     """
+    if sys.platform == "win32":  # Its access control lists do not show in a file's mode.
+        return None
+
     status = path.stat()
     is_exposed = stat.S_ISREG(status.st_mode) and status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
-    if not is_exposed or os.name != "posix":
+    if not is_exposed:
         return None
 
     is_read_only = os.statvfs(path).f_flag & os.ST_RDONLY

@@ -7,7 +7,6 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, TextIO, get_args
 
 import click
@@ -19,12 +18,13 @@ from scalable.cli.params import (
     INSTALLATION,
     SCOPE,
     STABLE_DURATION,
+    TEXT_FILE,
     limit_option,
     yes_option,
 )
 from scalable.client import Admin
 from scalable.client.admin.access import Action, Permissions
-from scalable.client.credentials import read_claims
+from scalable.client.credentials import TokenFile, read_claims
 from scalable.domain.errors import ScalableError, TokenNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
@@ -412,7 +412,7 @@ def rotate_token(invocation: Invocation, admin: Admin, path: str, ttl: float | N
 
 def _read_claims(path: str) -> dict[str, Any]:
     with suppress(OSError, UnicodeError):
-        claims = read_claims(Path(path).read_text().strip())
+        claims = read_claims(TokenFile(path)())
         if "sub" in claims:
             return claims
     raise click.UsageError(f"{path} does not contain a valid token.")
@@ -466,7 +466,7 @@ MAX_LINE_LENGTH = 4096
 username_argument = click.argument("username")
 password_option = click.option(
     "--password-file",
-    type=click.File(encoding="utf-8"),
+    type=TEXT_FILE,
     help="Read the password from this file (- for stdin) instead of prompting.",
 )
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import sys
 from datetime import datetime
 from typing import Any, get_args
 
@@ -18,11 +17,13 @@ from scalable.cli.params import (
     NAMESPACE,
     PAIR,
     TARGET,
+    TEXT_FILE,
     Target,
     epoch_option,
     pairs_to_dict,
     preview_option,
     read_json,
+    read_text,
     target_argument,
     target_field,
     topic_argument,
@@ -272,7 +273,7 @@ def _parse_value(text: str) -> Any:
 
 
 def _read_object(text: str) -> dict[str, Any]:
-    raw = sys.stdin.read() if text == "-" else text
+    raw = read_text(TEXT_FILE("-")) if text == "-" else text
     try:
         body = read_json(raw)
     except DuplicateKey as error:

@@ -14,7 +14,7 @@ from scalable.cli.changes import disruption_option, format_report, is_interactiv
 from scalable.cli.exit_codes import DIFFERENT
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.output import Output
-from scalable.cli.params import NAMESPACE, yes_option
+from scalable.cli.params import NAMESPACE, TEXT_FILE, yes_option
 from scalable.cli.terminal import escape_for
 from scalable.client import Admin
 from scalable.client.admin.documents import require_compared_grants
@@ -52,7 +52,7 @@ def schema(invocation: Invocation, admin: Admin) -> None:
 
 def _plan_parameters(command: Callable[..., Any]) -> Callable[..., Any]:
     parameters = (
-        click.argument("file", type=click.File(encoding="utf-8-sig")),
+        click.argument("file", type=TEXT_FILE),
         click.option("--namespace", type=NAMESPACE, help="Use this namespace instead of the file's own."),
         click.option(
             "--copy-access", is_flag=True, help="Give that namespace the grants and subscription roles too."

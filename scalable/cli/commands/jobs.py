@@ -176,7 +176,7 @@ def _row(job: rest.Job) -> dict[str, Any]:
 
 def _read_policy(path: Path) -> Any:
     try:
-        return read_json(path.read_text(encoding="utf-8"))
+        return read_json(path.read_text(encoding="utf-8-sig"))
     except (OSError, ValueError) as error:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
 

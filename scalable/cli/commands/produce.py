@@ -290,13 +290,14 @@ def _count_lines(source: IO[bytes]) -> int | None:
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         return None
 
-    position = source.tell()
+    # `Sender` bypasses the buffer of `source`, so nothing may be left in it.
+    start = os.lseek(descriptor, 0, os.SEEK_CUR)
     count = 0
     last_byte = b"\n"
-    while chunk := os.pread(descriptor, 1024 * 1024, position):
-        position += len(chunk)
+    while chunk := os.read(descriptor, 1024 * 1024):
         count += chunk.count(b"\n")
         last_byte = chunk[-1:]
+    os.lseek(descriptor, start, os.SEEK_SET)
 
     has_unterminated_line = last_byte != b"\n"
     return count + 1 if has_unterminated_line else count

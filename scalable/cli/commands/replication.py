@@ -15,8 +15,10 @@ from scalable.cli.params import (
     STABLE_DURATION,
     STABLE_SIZE,
     TARGET,
+    TEXT_FILE,
     Target,
     limit_option,
+    read_text,
     target_argument,
     target_field,
     yes_option,
@@ -29,7 +31,6 @@ from scalable.wire import rest
 
 COLUMNS = ("name", "url", "state", "msgRate", "backlogMessages", "lagSeconds", "linksWithGaps")
 MAX_FILE_CHARACTERS = 65_536
-TEXT_FILE = click.File(encoding="utf-8", errors="replace")
 
 
 @click.group()
@@ -77,8 +78,8 @@ def set_peer(
     if peer_token_file is None:
         token = str(click.prompt("Token of the peer", hide_input=True, err=True))
     else:
-        token = peer_token_file.read(MAX_FILE_CHARACTERS)
-    tls_options = {option: file.read(MAX_FILE_CHARACTERS) for option, file in files.items() if file}
+        token = read_text(peer_token_file, MAX_FILE_CHARACTERS)
+    tls_options = {option: read_text(file, MAX_FILE_CHARACTERS) for option, file in files.items() if file}
 
     admin.set_peer(name, url=peer_url, token=token.strip(), **tls_options)
     invocation.output.done(f"Saved peer {name}", peer=name)

@@ -9,10 +9,12 @@ import click
 from scalable.cli.changes import disruption_option, review, setting_change
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.params import (
+    TEXT_FILE,
     Target,
     import_object,
     limit_option,
     preview_option,
+    read_text,
     target_argument,
     topic_argument,
     yes_option,
@@ -61,7 +63,7 @@ def get(invocation: Invocation, admin: Admin, topic: TopicName, version: int | N
     required=True,
     help="One of Pulsar's types, such as AVRO, JSON, PROTOBUF_NATIVE or STRING.",
 )
-@click.option("-f", "--file", "source", type=click.File(), help="The definition, or - for stdin.")
+@click.option("-f", "--file", "source", type=TEXT_FILE, help="The definition, or - for stdin.")
 @click.option("--class", "class_name", help="Take an AVRO or PROTOBUF_NATIVE definition from module:Class.")
 @with_admin
 def register(
@@ -73,7 +75,7 @@ def register(
     class_name: str | None,
 ) -> None:
     """Add a version to a topic's schema."""
-    definition = source.read() if source else ""
+    definition = read_text(source) if source else ""
     if class_name:
         if source or schema_type not in {"AVRO", "PROTOBUF_NATIVE"}:
             raise click.UsageError("--class requires --type AVRO or PROTOBUF_NATIVE, and no --file.")

@@ -24,9 +24,11 @@ from scalable.cli.params import (
     MESSAGE_ID,
     STABLE_TIMESTAMP,
     START,
+    TEXT_FILE,
     TIMESTAMP,
     TOPIC,
     preview_option,
+    read_text,
     topic_argument,
     yes_option,
 )
@@ -683,26 +685,26 @@ def disable_replication(
 
 @subscriptions.command("export-checkpoint")
 @topic_argument
-@click.argument("file", type=click.File(errors="replace"), default="-")
+@click.argument("file", type=TEXT_FILE, default="-")
 @with_admin
 def export_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, file: IO[str]) -> None:
     """Convert a checkpoint for use on a peer.
 
     Reads a serialized checkpoint from FILE or standard input.
     """
-    click.echo(admin.export_checkpoint(topic, checkpoint_from_text(file.read())))
+    click.echo(admin.export_checkpoint(topic, checkpoint_from_text(read_text(file))))
 
 
 @subscriptions.command("import-checkpoint")
 @topic_argument
-@click.argument("file", type=click.File(errors="replace"), default="-")
+@click.argument("file", type=TEXT_FILE, default="-")
 @with_admin
 def import_checkpoint(invocation: Invocation, admin: Admin, topic: TopicName, file: IO[str]) -> None:
     """Convert an exported checkpoint to a local one.
 
     Reads the output of export-checkpoint from FILE or standard input.
     """
-    click.echo(admin.import_checkpoint(topic, file.read()).to_text())
+    click.echo(admin.import_checkpoint(topic, read_text(file)).to_text())
 
 
 def _read_peers(admin: Admin, topic: TopicName, subscription: str) -> str:

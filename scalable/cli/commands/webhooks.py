@@ -9,7 +9,7 @@ from typing import TextIO, get_args
 import click
 
 from scalable.cli.invocation import Invocation, with_admin
-from scalable.cli.params import DURATION, TIMEOUT, yes_option
+from scalable.cli.params import DURATION, TEXT_FILE, TIMEOUT, read_text, yes_option
 from scalable.client import Admin
 from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.webhooks import Format
@@ -23,17 +23,14 @@ POLL_SECONDS = 0.5
 
 
 def _read_url(context: click.Context, parameter: click.Parameter, file: TextIO | None) -> str | None:
-    try:
-        return None if file is None else file.read(MAX_URL_CHARACTERS).strip()
-    except UnicodeDecodeError:
-        raise click.BadParameter("The file must contain UTF-8 text.") from None
+    return None if file is None else read_text(file, MAX_URL_CHARACTERS).strip()
 
 
 name_argument = click.argument("name")
 url_option = click.option(
     "--url-file",
     "receiver_url",
-    type=click.File(encoding="utf-8"),
+    type=TEXT_FILE,
     callback=_read_url,
     help="Read the receiver's URL from this file (- for stdin).",
 )

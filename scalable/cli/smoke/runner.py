@@ -12,6 +12,7 @@ import click
 import httpx
 
 from scalable.cli.invocation import Invocation
+from scalable.cli.signals import handling_signals
 from scalable.cli.smoke.audit import Audit
 from scalable.cli.smoke.observer import PROMPT_POLICY, Observer, run_with_background
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, ConnectionLost, ServiceAddress
@@ -62,11 +63,12 @@ class SmokeTest:
     async def run(self) -> None:
         """Run all steps, and clean up. Raises ClickException with the name of the step that failed."""
         steps = asyncio.create_task(self._run_steps())
-        # Kubernetes and CI stop a job with SIGTERM, which must clean up as Ctrl-C does.
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, steps.cancel)
+        loop = asyncio.get_running_loop()
 
         try:
-            await steps
+            # Kubernetes and CI stop a job with SIGTERM, which must clean up as Ctrl-C does.
+            with handling_signals(lambda _: loop.call_soon_threadsafe(steps.cancel), signal.SIGTERM):
+                await steps
         except asyncio.CancelledError:
             raise click.Abort from None
 
