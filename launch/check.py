@@ -1,4 +1,4 @@
-"""`./run check`: check formatting, lint, types, imports, migrations, OpenAPI, compatibility and the docs."""
+"""`./run check`: check the code, its support of Windows, migrations, OpenAPI, compatibility and the docs."""
 
 import argparse
 import subprocess
@@ -14,10 +14,17 @@ from launch.programs import install
 JAVASCRIPT_TOOLS = ("biome", "tsc")
 """These run in `webui/`, which has their configuration."""
 SCRIPTS = ". ../examples ../tests"
+WINDOWS_CODE = "scalable/cli scalable/client scalable/domain scalable/outbox scalable/wire"
+"""What must also run on Windows, which lacks many system calls and has another default encoding."""
 STEPS = {
     "format": ["ruff format --check --quiet .", f"biome format {SCRIPTS}"],
     "lint": ["ruff check --quiet .", f"biome check --formatter-enabled=false --error-on-warnings {SCRIPTS}"],
     "types": ["mypy", "python -m tools.api_types", "tsc", "tsc --project tsconfig.pages.json"],
+    "portability": [
+        # This rule refuses to open a text file without an encoding.
+        f"ruff check --quiet --preview --select PLW1514 {WINDOWS_CODE}",
+        f"mypy --platform win32 --no-warn-unreachable --cache-dir .mypy_cache/win32 {WINDOWS_CODE}",
+    ],
     "imports": ["lint-imports --no-logo"],
     # `makemigrations` warns when no database is running, but this check does not need one.
     "migrations": ["python -W ignore::RuntimeWarning manage.py makemigrations --check --dry-run"],

@@ -87,6 +87,30 @@ jobs:
           name: tests-nightly-${{ matrix.subject }}
           path: build/tests/
 
+  client:
+    if: github.event_name != 'schedule'
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-2025, macos-15]
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - name: Install the client as a user would, and the pinned version of pytest
+        run: python -m pip install ".[django,schemas]" $(grep -oE '^pytest(-asyncio|-django|-timeout)?==[0-9.]+' locks/dev.in)
+      - run: scalable-topics --help
+      # The server does not run here, and tests/conftest.py needs it.
+      - run: >-
+          python -m pytest --noconftest tests/unit/cli
+          tests/unit/client/test_{connection,gateways,malformed_responses,opening,pickling,unreachable_server,watch}.py
+
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
