@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from launch.embedded.pulsar import VERSION
+from tests.support.attached import poll
 from tests.support.processes import ProcessFactory, token
 from tests.support.pulsar_brokers import TwoBrokers
 from tests.support.rest.client import ROOT, Rest
@@ -48,6 +50,7 @@ def test_tenant_admins_token_makes_every_change_through_either_broker(
                 "allows": ["messages", "produce", "subscriptions", "topics", "policies"],
             }
             change(method, CLUSTER, connection)
+            assert rest.json(CLUSTER)["brokers"] == [{"broker": None, "version": VERSION}]
             change("PUT", f"{ORDERS}?numInitialSegments=8")
             change("POST", f"{NAMESPACE}/retentionPolicy", {"retentionSeconds": 3_600})
             change("POST", f"{NAMESPACE}/quota", {"backlogBytes": 10**9, "messageTtlSeconds": 3_600})
@@ -67,3 +70,8 @@ def test_tenant_admins_token_makes_every_change_through_either_broker(
             change("DELETE", f"{NAMESPACE}/quota")
             change("DELETE", ORDERS)
             assert admin.get("scalable/public/shop") == []
+
+    # Without the binary protocol, this token can learn only that the broker is new enough.
+    change("POST", CLUSTER, {"serviceUrl": "", "allows": ["topics"]})
+    poll()
+    assert rest.json(CLUSTER)["brokers"] == [{"broker": None, "version": "5.0.2+"}]

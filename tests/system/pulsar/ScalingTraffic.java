@@ -2,6 +2,7 @@ import java.time.Duration;
 import java.util.Scanner;
 import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
+import org.apache.pulsar.client.api.v5.Checkpoint;
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
 import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
@@ -9,11 +10,11 @@ import org.apache.pulsar.client.api.v5.schema.Schema;
 import org.apache.pulsar.tls.TlsPolicy;
 
 /**
- * A V5 producer, and stream and queue subscriptions that are fast, slow or stopped.
+ * A V5 producer, stream and queue subscriptions that are fast, slow or stopped, and a checkpoint consumer.
  *
  * <p>The arguments are the URL, a token, the CA's file and the topic. A number on a line of input sets the
- * messages per second. "finish" stops the producer, and lets all subscriptions catch up. "restart" closes
- * each stream consumer and subscribes again.
+ * messages per second. "finish" stops the producer, and lets all subscriptions catch up. The checkpoint
+ * consumer stays far behind until "catch up".
  */
 public class ScalingTraffic {
     static final int KEYS = 200;
@@ -21,7 +22,7 @@ public class ScalingTraffic {
     static String[] options;
     static volatile int rate = 1;
     static volatile boolean finishing;
-    static volatile int restarts;
+    static volatile boolean catchingUp;
 
     public static void main(String[] arguments) throws Exception {
         options = arguments;
@@ -37,6 +38,7 @@ public class ScalingTraffic {
             client.newQueueConsumer(Schema.string()).topic(options[3]).subscriptionName("stopped-queue").subscribe().close();
         }
 
+        start(ScalingTraffic::readWithCheckpoints);
         start(ScalingTraffic::produce);
         for (var input = new Scanner(System.in); input.hasNextLine(); ) {
             String line = input.nextLine();
@@ -44,8 +46,8 @@ public class ScalingTraffic {
                 finishing = true;
                 consume("stopped-stream");
                 consume("stopped-queue");
-            } else if (line.equals("restart")) {
-                restarts++;
+            } else if (line.equals("catch up")) {
+                catchingUp = true;
             } else {
                 rate = Integer.parseInt(line);
             }
@@ -82,16 +84,13 @@ public class ScalingTraffic {
         if (name.endsWith("stream")) {
             var consumer = connect().newStreamConsumer(Schema.string()).topic(options[3]).subscriptionName(name).subscribe();
             start(() -> {
-                for (int earlierRestarts = restarts; restarts == earlierRestarts; ) {
+                while (true) {
                     var message = consumer.receive(WAIT);
                     if (message != null) {
                         handle(name, message.value());
                         consumer.acknowledgeCumulative(message.id());
                     }
                 }
-                consumer.close();
-                consume(name);
-                return null;
             });
         } else {
             var consumer = connect().newQueueConsumer(Schema.string()).topic(options[3]).subscriptionName(name).subscribe();
@@ -104,6 +103,17 @@ public class ScalingTraffic {
                     }
                 }
             });
+        }
+    }
+
+    static Void readWithCheckpoints() throws Exception {
+        var consumer = connect().newCheckpointConsumer(Schema.string()).topic(options[3]).startPosition(Checkpoint.earliest()).create();
+        while (true) {
+            var message = consumer.receive(WAIT);
+            if (message != null) {
+                System.out.println("event lagging-checkpoint " + message.value());
+                Thread.sleep(catchingUp ? 0 : 1000);
+            }
         }
     }
 

@@ -2,9 +2,10 @@
 
 import subprocess
 import sys
+import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -14,9 +15,6 @@ import pytest
 
 from launch.java import java_environment
 from launch.processes.process import ProcessSpec
-from scalable.domain.keyspace import FULL_RANGE
-from scalable.domain.names import SegmentName, TopicName
-from scalable.pulsar.cursors import may_change_cursors
 from tests.support.processes import LiveNode, ProcessFactory, token
 from tests.support.pulsar import java_command
 from tests.support.pulsar_brokers import TwoBrokers
@@ -28,6 +26,8 @@ NAMESPACE = "public/shop"
 TOPIC = f"{NAMESPACE}/orders"
 MIRROR = f"scalable/pulsar.prod.{TOPIC}"
 SUBSCRIPTIONS = ("fast-stream", "slow-stream", "stopped-stream", "slow-queue", "stopped-queue")
+READER = "lagging-checkpoint"
+PRUNING_ROUND_SECONDS = 60
 CHANGES = 5
 LOAD_REASONS = {"SPLIT": "msgRateIn", "MERGE": "cold"}
 HIGH_RATE = 200
@@ -62,9 +62,9 @@ class Traffic:
     def tell(self, command: object) -> None:
         print(command, file=self.process.stdin, flush=True)
 
-    def count_missing(self) -> dict[str, int]:
+    def count_missing(self, *names: str) -> dict[str, int]:
         sent = set(self.events["sent"])
-        missing = {name: len(sent - set(self.events[name])) for name in SUBSCRIPTIONS}
+        missing = {name: len(sent - set(self.events[name])) for name in names}
         return {name: count for name, count in missing.items() if count}
 
     def count_reordered(self, subscription: str) -> int:
@@ -124,14 +124,11 @@ def test_no_message_is_lost_across_splits_merges_and_a_crash(
 
     with (
         cluster.admin(survivor) as pulsar,
-        cluster.admin(survivor, "tenant-admin") as tenant_admin,
         httpx.Client(base_url=f"{node.url}/admin/v2/", headers=node.headers, timeout=60) as server,
     ):
         pulsar.request("PUT", f"namespaces/{NAMESPACE}", json={})
         pulsar.request("POST", f"namespaces/{NAMESPACE}/permissions/app", json=["produce", "consume"])
         pulsar.request("PUT", f"scalable/{TOPIC}")
-        first_segment = SegmentName(TopicName.resolve(TOPIC), FULL_RANGE, 0)
-        assert not may_change_cursors(tenant_admin, first_segment, "any")
 
         attachment = {
             "adminUrl": survivor.admin_url,
@@ -168,6 +165,16 @@ def test_no_message_is_lost_across_splits_merges_and_a_crash(
             traffic.tell(HIGH_RATE)
             wait(lambda: traffic.events["sent"], "the first messages")
             wait(lambda: server.get(MIRROR).is_success, "the mirror")
+
+            def is_decided() -> bool:
+                attachment = server.get(f"{MIRROR}/attachment").json()
+                return bool(attachment["managed"] or attachment["obstacle"])
+
+            # Only this demand of the server protects the checkpoint consumer.
+            wait(is_decided, "the check of the retention")
+            if server.get(f"{MIRROR}/attachment").json()["obstacle"]:
+                retention = {"retentionTimeInMinutes": 60, "retentionSizeInMB": -1}
+                pulsar.request("POST", f"namespaces/{NAMESPACE}/retention", json=retention)
             server.post(f"{MIRROR}/autoScalePolicy", json=POLICY).raise_for_status()
 
             wait(lambda: count_changes("SPLIT") >= 2 and victim_has_traffic(), "the first splits")
@@ -180,15 +187,21 @@ def test_no_message_is_lost_across_splits_merges_and_a_crash(
                 backlogs = [stats["msgBacklog"] for stats in read_stats()["subscriptions"].values()]
                 return not any(backlogs)
 
-            # The guide's remedy for the streams that Pulsar leaves stuck in a sealed segment after a crash.
-            traffic.tell("restart")
             traffic.tell("finish")
-            wait(lambda: is_drained() or not traffic.count_missing(), "the consumers")
-            assert traffic.count_missing() == {}
+            wait(lambda: is_drained() or not traffic.count_missing(*SUBSCRIPTIONS), "the consumers")
+            assert traffic.count_missing(*SUBSCRIPTIONS) == {}
             streams = [name for name in SUBSCRIPTIONS if name.endswith("stream")]
             assert {name: traffic.count_reordered(name) for name in streams} == dict.fromkeys(streams, 0)
 
-            wait(lambda: read_stats()["subscriptions"].keys() == set(SUBSCRIPTIONS), "the end of the hold")
+            # No cursor keeps the sealed segments now. Pulsar gives no sign of a round that deletes nothing.
+            time.sleep(PRUNING_ROUND_SECONDS * 1.5)
+            traffic.tell("catch up")
+            with suppress(AssertionError):
+                wait_until(lambda: not traffic.count_missing(READER), "the reader", timeout_seconds=90)
+            assert traffic.count_missing(READER) == {}
+
+        history = server.get("scalable-problems/history").text
+        assert "missing_cursors" not in history
 
 
 def restart_spark(processes: ProcessFactory) -> None:
