@@ -122,6 +122,9 @@ class TwoBrokers:
             **FREQUENT_STATS,
             **self._broker_settings,
             "metadataStoreUrl": metadata_url,
+            # Pulsar 5.0.2 gives V5 clients only a broker's plain URL, to which they then speak TLS.
+            "advertisedListeners": f"internal:pulsar://{address},internal:pulsar+ssl://{address}",
+            "internalListenerName": "internal",
             "brokerServicePort": "",
             "webServicePort": "",
             "brokerServicePortTls": binary_port,

@@ -39,6 +39,8 @@ def busy_topic(
     """Start a producer on a native topic, and all of the server's processes. Return the topic's name."""
     topic, token = f"{pulsar_namespace}/orders", tmp_path / "token"
     with pulsar_cluster.admin() as admin:
+        retention = {"retentionTimeInMinutes": 60, "retentionSizeInMB": -1}
+        admin.request("POST", f"namespaces/{pulsar_namespace}/retention", json=retention)
         admin.request("PUT", f"scalable/{topic}")
         admin.request("PUT", f"scalable/{topic}/subscriptions/billing")
     source = Path(__file__).with_name("NativeProducer.java")
@@ -128,9 +130,7 @@ async def test_autoscaler_splits_a_native_topic(
     await console.screenshot("pulsar-split")
 
     console.call("DELETE", "scalable-attachments/prod")
-    await expect(page.locator("#attachment")).to_contain_text("The hold ends by itself")
+    await expect(page.get_by_text("Topic unavailable")).to_be_visible()
     with pulsar_cluster.admin() as admin:
-        admin.request("POST", f"scalable/{busy_topic}/subscriptions/billing/skip-all")
-        await expect(page.get_by_text("Topic unavailable")).to_be_visible()
         native = admin.get(f"scalable/{busy_topic}")
     assert (native["epoch"], native.get("autoScalePolicy")) == (1, None)

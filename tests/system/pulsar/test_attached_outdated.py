@@ -25,9 +25,8 @@ CLUSTER = "/admin/v2/scalable-attachments/prod"
 OUTDATED_VERSION = "5.0.1"
 
 
-def test_outdated_broker_is_shown_but_not_changed(
-    rest: Rest, processes: ProcessFactory, tmp_path: Path
-) -> None:
+def test_outdated_broker_is_shown_but_not_changed(processes: ProcessFactory, tmp_path: Path) -> None:
+    rest = Rest()
     broker = embedded_pulsar(
         directory=tmp_path, report=print, settings=BROKER_SETTINGS, version=OUTDATED_VERSION
     )

@@ -1,7 +1,7 @@
 /** The banner that shows an attached topic's cluster, mode and freshness. */
 
-import { actionDialog, api, banner, button, byId, can, format, poll, render } from "../kit/index.js";
-import { MODE_FIELD, MODES } from "../scaling/modes.js";
+import { api, banner, button, byId, can, format, poll, render } from "../kit/index.js";
+import { openMode } from "./mode.js";
 import { topic } from "./store.js";
 
 const EFFECTS = {
@@ -37,25 +37,6 @@ function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error
   const effect =
     mode === "manage" && !managed ? "The next poll turns Pulsar's autoscaler off." : EFFECTS[mode];
   return { title, text: `${effect} Backlogs count entries, which can be batches of messages.` };
-}
-
-/** @param {Api.Attachment} attachment */
-function openMode({ topicMode }) {
-  actionDialog({
-    title: "Change mode",
-    submitLabel: "Save",
-    fields: [
-      { ...MODE_FIELD, options: { inherit: "Same as the cluster", ...MODES }, value: topicMode ?? "inherit" },
-    ],
-    isUnchanged: ({ mode }) => mode === (topicMode ?? "inherit"),
-    request: ({ mode }) => ({
-      method: "PUT",
-      path: topic.path("attachment"),
-      body: { mode: mode === "inherit" ? null : mode },
-    }),
-    cli: ({ mode }) => ["pulsar", "set-mode", topic.name, mode],
-    successMessage: "Saved the mode.",
-  });
 }
 
 /** Poll, because the watch sends nothing when the data goes stale for lack of a worker. */

@@ -1,0 +1,98 @@
+/** The dialog that changes an attached topic's mode, and sets the retention that Manage needs. */
+
+import { UNLIMITED } from "../admin/settings.js";
+import { actionDialog, api, banner, h, refusedReason, supports, toast } from "../kit/index.js";
+import { MODE_FIELD, MODES } from "../scaling/modes.js";
+import { topic } from "./store.js";
+
+/** @param {Api.Attachment} attachment */
+export async function openMode({ cluster, topicMode }) {
+  const [{ mode: clusterMode }, { settings, incarnation }] = await Promise.all([
+    api.get(api.path("scalable-attachments", cluster)),
+    api.get(topic.path("settings")),
+  ]).catch((error) => {
+    toast(error.message, "danger");
+    return [{}, {}];
+  });
+  if (!settings || document.querySelector("dialog[open]")) return;
+
+  const retention = settings.find(({ name }) => name === "retention");
+  const isManage = ({ mode }) => (mode === "inherit" ? clusterMode : mode) === "manage";
+  const offersRetention = (values) => isManage(values) && retention?.value === 0 && supports("policies");
+  /** @returns {Api.Request} */
+  const request = ({ mode }) => ({
+    method: "PUT",
+    path: topic.path("attachment"),
+    body: { mode: mode === "inherit" ? null : mode },
+  });
+
+  actionDialog({
+    title: "Change mode",
+    submitLabel: "Save",
+    fields: [
+      {
+        ...MODE_FIELD,
+        options: { inherit: `Same as the cluster (${MODES[clusterMode]})`, ...MODES },
+        value: topicMode ?? "inherit",
+      },
+      {
+        name: "retention",
+        label: "Set the topic's retention to",
+        value: "7 days",
+        help: "The topic has none, and Manage needs one. Choose more than any reader will fall behind. Pulsar then stores acknowledged messages for this long.",
+        errorCodes: ["invalid_parameter"],
+        required: true,
+        when: offersRetention,
+      },
+    ],
+    preview: async (values) =>
+      isManage(values) && !offersRetention(values) ? describeCover(retention) : null,
+    submitsEarly: true,
+    isUnchanged: (values) => values.mode === (topicMode ?? "inherit") && !offersRetention(values),
+    request,
+    async send(values) {
+      if (offersRetention(values)) await setRetention(retention.own, values.retention, incarnation);
+      return api.send(request(values));
+    },
+    cli: ({ mode }) => ["pulsar", "set-mode", topic.name, mode],
+    successMessage: "Saved the mode.",
+  });
+}
+
+/** @param {Api.SettingValue} [retention] */
+function describeCover(retention) {
+  if (!retention || retention.value === null)
+    return h("p", {}, "The topic's retention could not be read. Manage starts only if it has one.");
+
+  if (retention.value === 0) {
+    return banner({
+      tone: "warning",
+      title: "The topic has no retention, so Manage waits until it has one.",
+      text: refusedReason("policies"),
+    });
+  }
+  const lag = retention.value === UNLIMITED ? "any lag" : `a lag of up to ${retention.text}`;
+  return [
+    h(
+      "p",
+      {},
+      `The retention covers ${lag}. Beyond it, Pulsar keeps sealed segments only for subscriptions, and not for readers or checkpoint consumers.`,
+    ),
+    h("p", { class: "muted small" }, retention.help),
+  ];
+}
+
+/** Without `allowDisruption`, the server refuses to shorten a retention that somebody has set meanwhile. */
+async function setRetention(old, value, incarnation) {
+  const change = { target: topic.name, setting: "retention", old, new: value, incarnation };
+  const report = await api.send({
+    method: "POST",
+    path: "configuration/changes",
+    body: { changes: [change] },
+  });
+  if (!report.complete)
+    throw new api.ApiError(
+      409,
+      report.error ?? { reason: "The retention has changed meanwhile.", hint: "Open this dialog again." },
+    );
+}
