@@ -13,8 +13,8 @@ import org.apache.pulsar.tls.TlsPolicy;
  * A V5 producer, stream and queue subscriptions that are fast, slow or stopped, and a checkpoint consumer.
  *
  * <p>The arguments are the URL, a token, the CA's file and the topic. A number on a line of input sets the
- * messages per second. "finish" stops the producer, and lets all subscriptions catch up. The checkpoint
- * consumer stays far behind until "catch up".
+ * messages per second. "finish" stops the producer, and lets all subscriptions catch up. "restart" closes
+ * each stream consumer and subscribes again. The checkpoint consumer stays far behind until "catch up".
  */
 public class ScalingTraffic {
     static final int KEYS = 200;
@@ -23,6 +23,7 @@ public class ScalingTraffic {
     static volatile int rate = 1;
     static volatile boolean finishing;
     static volatile boolean catchingUp;
+    static volatile int restarts;
 
     public static void main(String[] arguments) throws Exception {
         options = arguments;
@@ -46,6 +47,8 @@ public class ScalingTraffic {
                 finishing = true;
                 consume("stopped-stream");
                 consume("stopped-queue");
+            } else if (line.equals("restart")) {
+                restarts++;
             } else if (line.equals("catch up")) {
                 catchingUp = true;
             } else {
@@ -84,13 +87,16 @@ public class ScalingTraffic {
         if (name.endsWith("stream")) {
             var consumer = connect().newStreamConsumer(Schema.string()).topic(options[3]).subscriptionName(name).subscribe();
             start(() -> {
-                while (true) {
+                for (int earlierRestarts = restarts; restarts == earlierRestarts; ) {
                     var message = consumer.receive(WAIT);
                     if (message != null) {
                         handle(name, message.value());
                         consumer.acknowledgeCumulative(message.id());
                     }
                 }
+                consumer.close();
+                consume(name);
+                return null;
             });
         } else {
             var consumer = connect().newQueueConsumer(Schema.string()).topic(options[3]).subscriptionName(name).subscribe();

@@ -187,6 +187,8 @@ def test_no_message_is_lost_across_splits_merges_and_a_crash(
                 backlogs = [stats["msgBacklog"] for stats in read_stats()["subscriptions"].values()]
                 return not any(backlogs)
 
+            # The guide's remedy for the streams that Pulsar leaves stuck in a sealed segment after a crash.
+            traffic.tell("restart")
             traffic.tell("finish")
             wait(lambda: is_drained() or not traffic.count_missing(*SUBSCRIPTIONS), "the consumers")
             assert traffic.count_missing(*SUBSCRIPTIONS) == {}
