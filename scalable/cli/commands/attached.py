@@ -7,7 +7,7 @@ from typing import Literal, TextIO, get_args
 import click
 
 from scalable.cli.invocation import Invocation, with_admin
-from scalable.cli.params import topic_argument, yes_option
+from scalable.cli.params import TEXT_FILE, topic_argument, yes_option
 from scalable.client import Admin
 from scalable.domain.attached import Allowance, Mode, tenant_prefix
 from scalable.domain.names import TopicName
@@ -54,14 +54,14 @@ name_argument = click.argument("name")
 token_option = click.option(
     "--pulsar-token-file",
     "pulsar_token",
-    type=click.File(encoding="utf-8"),
+    type=TEXT_FILE,
     callback=_read_file,
     help="Read Pulsar's token from this file (- for stdin).",
 )
 ca_option = click.option(
     "--pulsar-ca-file",
     "pulsar_ca",
-    type=click.File(encoding="utf-8"),
+    type=TEXT_FILE,
     callback=_read_file,
     help="Trust the CA certificates in this PEM file.",
 )

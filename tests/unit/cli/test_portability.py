@@ -31,7 +31,7 @@ def test_every_text_file_option_names_its_encoding() -> None:
     """The linter's rule knows `open`, but not `click.File`."""
     for parameter in walk_parameters(root.command):
         if isinstance(parameter.type, click.File) and "b" not in parameter.type.mode:
-            assert parameter.type.encoding in ("utf-8", "utf-8-sig"), parameter.name
+            assert parameter.type.encoding == "utf-8-sig", parameter.name
 
 
 def test_settings_may_have_a_byte_order_mark_and_crlf(tmp_path: Path) -> None:
