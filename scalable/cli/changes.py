@@ -16,7 +16,7 @@ from scalable.cli.terminal import escape_for
 from scalable.client import Admin
 from scalable.domain.attached import is_attached
 from scalable.domain.configuration.changes import level_of
-from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES
+from scalable.domain.configuration.pulsar_policies import is_pulsar_policy
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, NEW_TOPIC, Setting, list_settings
 from scalable.domain.errors import ChangeHarmful, ScalableError, TemporaryFailure, UnknownField
 from scalable.domain.names import TOPIC_SCHEME
@@ -183,7 +183,8 @@ def quota_removals(target: Target, only: Sequence[str]) -> list[rest.SettingChan
     return [
         setting_change(target, setting, None)
         for field, setting in by_field.items()
-        if field in only or (not only and (setting in PULSAR_POLICIES or not is_attached(target.tenant)))
+        if field in only
+        or (not only and (is_pulsar_policy(target, setting) or not is_attached(target.tenant)))
     ]
 
 

@@ -103,14 +103,14 @@ _RULES = {
     ),
     Capability.POLICIES: _Rule(
         "change retention, TTL or backlog quota",
-        "Run `pulsar-admin namespaces set-retention {namespace}`, `set-message-ttl` or `set-backlog-quota`.",
+        "Run `pulsar-admin namespaces set-retention {namespace}`, `set-message-ttl` or `set-backlog-quota`. "
+        "For one topic, send `POST /admin/v2/topic/{topic}/retention` (or `messageTTL`) to Pulsar.",
         "policies",
     ),
     Capability.SETTINGS: _Rule(
         "show or change this setting",
-        "Pulsar keeps its settings for the whole namespace. `scalable-topics settings get` of the namespace "
-        "shows those that can be changed here. For the others, run "
-        "`pulsar-admin namespaces policies {namespace}`.",
+        "`scalable-topics settings get` shows the settings of a topic or namespace that can be changed here. "
+        "For the others, run `pulsar-admin namespaces policies {namespace}`.",
     ),
     Capability.MANAGE_NAMESPACES: _Rule(
         "create or delete tenants and namespaces",
@@ -180,9 +180,6 @@ def find_deselection(scope: Scope, access: ClusterAccess) -> NamespaceNotFound |
 
 def find_refusal(capability: Capability, scope: Scope, access: ClusterAccess) -> ScalableError | None:
     """Return why a topic, or the topics of a namespace or tenant, cannot do something, or None."""
-    if capability is Capability.POLICIES and scope.topic:  # Pulsar has no policies for one scalable topic.
-        capability = Capability.SETTINGS
-
     rule = _RULES[capability]
     if not is_attached(scope.tenant):
         return None

@@ -20,6 +20,7 @@ EffectKind = Literal[
     "deletes_acknowledged",
     "more",
     "at_risk",
+    "notice",
     "keeps_override",
 ]
 """The most serious kinds come first."""
@@ -31,7 +32,7 @@ MAX_EFFECTS = 500
 """The number of effects that are listed for a whole list of changes, besides the worst of each change."""
 
 _RANKS = {kind: rank for rank, kind in enumerate(get_args(EffectKind))}
-_HARMLESS: frozenset[EffectKind] = frozenset({"at_risk", "keeps_override"})
+_HARMLESS: frozenset[EffectKind] = frozenset({"at_risk", "notice", "keeps_override"})
 _SENTENCES: dict[EffectKind, str] = {
     "deletes_unacknowledged": "deletes {count} message{s} that {subscription} has not acknowledged",
     "deletes_unreplicated": "deletes {count} message{s} that the peer {detail} still lacks",
@@ -46,6 +47,7 @@ _SENTENCES: dict[EffectKind, str] = {
     "deletes_acknowledged": "deletes {count} acknowledged message{s}",
     "more": "has {count} more harmful effect{s}",
     "at_risk": "will delete {count} waiting message{s} later, unless {subscription} catches up in time",
+    "notice": "{detail}",
     "keeps_override": "does not apply, because the topic keeps its own value ({detail})",
 }
 

@@ -426,6 +426,15 @@ def list_due_inspections(cluster: str, *, now_ms: int, limit: int) -> dict[int, 
     return {key: TopicName.parse(name) for key, name in rows.values_list("pk", "remote_name")[:limit]}
 
 
+def list_remote_names(namespace: NamespaceName, *, limit: int) -> list[TopicName]:
+    """Return the names in Pulsar of an attached namespace's first topics."""
+    rows = AttachedTopic.objects.filter(
+        topic__namespace__tenant=namespace.tenant, topic__namespace__name=namespace.namespace
+    )
+    names = rows.order_by("topic__name").values_list("remote_name", flat=True)
+    return [TopicName.parse(name) for name in names[:limit]]
+
+
 def list_empty_namespaces(cluster: str) -> list[NamespaceName]:
     rows = Namespace.objects.filter(tenant__startswith=tenant_prefix(cluster), topics=None)
     return [NamespaceName(row.tenant, row.name) for row in rows]

@@ -39,6 +39,7 @@ from scalable.domain.errors import (
     SubscriptionForbidden,
     SubscriptionNotFound,
     SubscriptionTypeMismatch,
+    TopicDeleted,
     TopicNotFound,
     UpgradeIncomplete,
 )
@@ -70,6 +71,7 @@ CHANGE_ERRORS = (
     ScalingWindowEnded,
     PulsarNotConfigured,
     *BACKEND_ERRORS,
+    TopicDeleted,
     LimitExceeded,
     NamespaceDeleting,
     UpgradeIncomplete,
@@ -147,7 +149,7 @@ def _serialize_value(address: Address, present: Configuration) -> rest.SettingVa
 
     return {
         **_serialize_declaration(setting),
-        "help": present.helps.get(address, setting.help),
+        "help": present.explain(address),
         "permission": setting.permission_at(level).value,
         "own": own,
         "value": value,

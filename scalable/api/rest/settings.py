@@ -194,16 +194,28 @@ class QuotaBody(Body):
         return {name: value for name, value in structs.asdict(self).items() if value is not UNSET}
 
 
-@api.post(f"{TOPIC}/quota", Permission.ADMIN, errors=[TopicNotFound], audit="topic.quota")
+@api.post(
+    f"{TOPIC}/quota",
+    Permission.ADMIN,
+    errors=[TopicNotFound, *BACKEND_CHANGE_ERRORS],
+    audit="topic.quota",
+    needs=Capability.POLICIES,
+)
 def set_quota(topic: TopicName, body: QuotaBody, subject: Subject) -> None:
     """Set size limits, message TTL or subscription expiry for a topic."""
-    quota_service.set_quota(scope=topic, changes=body.changes, subject=subject)
+    stored_policies.set_quota(topic, body.changes, subject)
 
 
-@api.delete(f"{TOPIC}/quota", Permission.ADMIN, errors=[TopicNotFound], audit="topic.quota")
+@api.delete(
+    f"{TOPIC}/quota",
+    Permission.ADMIN,
+    errors=[TopicNotFound, *BACKEND_CHANGE_ERRORS],
+    audit="topic.quota",
+    needs=Capability.POLICIES,
+)
 def remove_quota(topic: TopicName, subject: Subject) -> None:
     """Remove all quota settings of a topic."""
-    quota_service.set_quota(scope=topic, changes=None, subject=subject)
+    stored_policies.set_quota(topic, None, subject)
 
 
 @api.get(f"{NAMESPACE}/quota", Permission.LOOKUP, errors=[NamespaceNotFound], tag="Tenants and namespaces")

@@ -7,13 +7,12 @@ from typing import Any, Literal, NamedTuple
 from msgspec import UNSET
 
 from scalable.domain.access import validate_role
-from scalable.domain.configuration.pulsar_policies import BROKER_DEFAULT, is_pulsar_policy
+from scalable.domain.configuration.pulsar_policies import BROKER_DEFAULT, RankedPolicies, is_pulsar_policy
 from scalable.domain.configuration.settings import (
     GRANT,
     NEW_SUBSCRIPTION,
     NEW_TOPIC,
     POLICY,
-    QUOTA_ACTION,
     RETENTION,
     SETTINGS,
     Setting,
@@ -117,8 +116,8 @@ class Configuration:
     values: Mapping[Address, Any]
     ids: Mapping[SettingScope, int]
     defaults: Mapping[Setting, Any]
-    helps: Mapping[Address, str] = field(default_factory=dict)
-    """These replace the declared help of the settings that Pulsar stores."""
+    in_pulsar: Mapping[SettingScope, RankedPolicies] = field(default_factory=dict)
+    """What was read from Pulsar for attached topics and namespaces. `after` leaves it as it is."""
 
     def get(self, address: Address) -> Any:
         return self.values.get(address)
@@ -127,8 +126,9 @@ class Configuration:
         """Return the value in effect for a topic or namespace, and where it is set."""
         own = self.get(address) if isinstance(address.scope, TopicName) else None
         inherited = self.get(Address(namespace_of(address.scope), address.setting))
-        is_known = not is_pulsar_policy(address.scope, address.setting)
-        return resolve(own, inherited, self.defaults.get(address.setting) if is_known else None)
+        is_in_pulsar = is_pulsar_policy(address.scope, address.setting)
+        defaults = self.in_pulsar[address.scope].brokers if is_in_pulsar else self.defaults
+        return resolve(own, inherited, defaults.get(address.setting))
 
     def resolve_inherited(self, address: Address) -> Resolved[Any]:
         """Like `resolve`, for an address that sets no value itself. It can be a subscription's."""
@@ -167,12 +167,22 @@ class Configuration:
         if value is not None or not setting.is_inherited or setting.name not in SETTINGS:
             return setting.describe(value)
 
-        if is_pulsar_policy(address.scope, setting):
-            return BROKER_DEFAULT
-
         inherited = self.resolve_inherited(address)
-        source = "default" if inherited.source == "default" else f"from the {inherited.source}"
+        if inherited.source != "default":
+            source = f"from the {inherited.source}"
+        elif not is_pulsar_policy(address.scope, setting):
+            source = "default"
+        elif inherited.value is None:
+            return BROKER_DEFAULT
+        else:
+            source = BROKER_DEFAULT
         return f"{setting.describe(inherited.value)} ({source})"
+
+    def explain(self, address: Address) -> str:
+        """Return the help of a setting."""
+        if is_pulsar_policy(address.scope, address.setting):
+            return self.in_pulsar[address.scope].explain(address.setting)
+        return address.setting.help
 
 
 def _is_expected(change: Change, stored: Any) -> bool:
@@ -226,9 +236,9 @@ def _find_stage(change: Change, before: Configuration, after: Configuration) -> 
 
     old = before.resolve(change.address).value
     new = after.resolve(change.address).value
-    if old is None or new is None:  # Pulsar's default is unknown. It stores an action only with a quota.
-        return _KEEP_LESS, 2 if setting is QUOTA_ACTION else 1
-    if setting is RETENTION:
+    if old is None or new is None:  # The default of Pulsar's brokers is unknown.
+        keeps_more = False
+    elif setting is RETENTION:
         # A longer time does not always keep more: only 0 spares a topic that has no subscription yet.
         keeps_more = new == INFINITE_RETENTION_SECONDS
     else:

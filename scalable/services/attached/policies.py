@@ -1,73 +1,123 @@
-"""Show and change the retention, TTL and backlog quota of an attached namespace. Only Pulsar stores them.
+"""Show and change the policies of an attached namespace or topic. Only Pulsar stores them.
 
-Each function raises NamespaceNotFound, CredentialUnreadable, PulsarUnavailable or PulsarRefused.
+Each function raises NamespaceNotFound, TopicNotFound, TopicDeleted, CredentialUnreadable, TooManyRequests,
+PulsarUnavailable or PulsarRefused.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from time import monotonic
+from typing import Any, NamedTuple
 
 from scalable.domain.access import Scope
-from scalable.domain.attached import split_tenant
-from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies
+from scalable.domain.attached import local_name, split_tenant
+from scalable.domain.configuration.changes import level_of
+from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies, RankedPolicies, Write
 from scalable.domain.configuration.settings import Setting
-from scalable.domain.errors import PulsarChangeIgnored
-from scalable.domain.names import NamespaceName
-from scalable.metadata import namespaces
+from scalable.domain.errors import InvalidName, PulsarChangeIgnored, PulsarRefused
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.metadata import attached, namespaces
+from scalable.metadata.audit import Json
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import policies as calls
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services import capabilities
-from scalable.services.attached.changes import Attempt, connect
+from scalable.services.attached.changes import Attempt, connect, read_topic
+
+MAX_SURVEYED_TOPICS = 500
 
 
-def read_policies(namespace: NamespaceName) -> Policies:
-    cluster, remote_name = _locate(namespace)
-    with connect(cluster) as admin:
-        return calls.read_policies(admin, remote_name)
+def read_policies(scope: SettingScope) -> RankedPolicies:
+    with _connect(scope) as (admin, remote_name):
+        return _read(admin, scope, remote_name)
 
 
-def set_policies(namespace: NamespaceName, values: Mapping[Setting, Any]) -> None:
-    """Set valid values, in the order of `PULSAR_POLICIES`. Pulsar takes one policy at a time.
+def _read(admin: PulsarAdmin, scope: SettingScope, remote_name: SettingScope) -> RankedPolicies:
+    examples = attached.list_remote_names(scope, limit=1) if isinstance(scope, NamespaceName) else []
+    return calls.read_policies(admin, remote_name, example=next(iter(examples), None))
+
+
+class Survey(NamedTuple):
+    """The own policies of a namespace's topics. `is_complete` is false if some topics were not read."""
+
+    policies: dict[TopicName, Policies]
+    is_complete: bool
+
+
+def survey_topics(namespace: NamespaceName, *, deadline: float) -> Survey:
+    """Read topics until a monotonic time. Pulsar has no request for the policies of several."""
+    cluster, _ = split_tenant(namespace.tenant)
+    remote_names = attached.list_remote_names(namespace, limit=MAX_SURVEYED_TOPICS + 1)
+
+    policies = {}
+    with _connect(namespace) as (admin, _):
+        for remote_name in remote_names[:MAX_SURVEYED_TOPICS]:
+            if monotonic() >= deadline:
+                break
+            # One topic, which may just have been deleted, must not prevent the namespace's change.
+            with suppress(PulsarRefused, InvalidName):
+                policies[local_name(cluster, remote_name)] = calls.read_topic_policies(admin, remote_name).own
+    return Survey(policies, is_complete=len(policies) == len(remote_names))
+
+
+def set_policies(scope: SettingScope, values: Mapping[Setting, Any]) -> None:
+    """Set valid values, or with None remove them. Pulsar takes one policy at a time.
 
     Also raises InvalidParameter before any change, and PulsarOutcomeUnknown or PulsarChangeIgnored.
     """
-    cluster, remote_name = _locate(namespace)
-    with connect(cluster) as admin:
-        old = wanted = calls.read_policies(admin, remote_name)
-        for setting, value in values.items():
-            wanted = wanted.with_value(setting, value)
+    with _connect(scope) as (admin, remote_name):
+        present = _read(admin, scope, remote_name)
+        wanted = present.own
+        for setting in sorted(values, key=PULSAR_POLICIES.index):
+            if values[setting] != present.own.get(setting):
+                wanted = wanted.with_value(setting, values[setting], present.inherited)
 
-        for new in old.list_steps(wanted):
-            _write(admin, namespace, remote_name, old, new)
-            old = new
+        for write in present.list_writes(wanted):
+            _write(admin, scope, remote_name, write)
 
 
-def _write(
-    admin: PulsarAdmin, namespace: NamespaceName, remote_name: NamespaceName, old: Policies, new: Policies
-) -> None:
-    changed = [setting for setting in PULSAR_POLICIES if old.get(setting) != new.get(setting)]
+def _write(admin: PulsarAdmin, scope: SettingScope, remote_name: SettingScope, write: Write) -> None:
+    changed = [setting for setting in PULSAR_POLICIES if write.old.get(setting) != write.new.get(setting)]
+
+    def serialize(policies: Policies) -> Json:
+        # A global value has its own name, because the topic's history could restore it only as a local one.
+        prefix = "global." if write.is_global else ""
+        return {prefix + setting.field: policies.get(setting) for setting in changed}
+
     attempt = Attempt.begin(
-        f"namespace.{changed[0].action}",
-        namespace,
+        f"{level_of(scope)}.{changed[0].action}",
+        scope,
         f"changed {changed[0].name} of {remote_name.path}",
-        before={setting.field: old.get(setting) for setting in changed},
-        after={setting.field: new.get(setting) for setting in changed},
+        before=serialize(write.old),
+        after=serialize(write.new),
     )
     with attempt.sending():
-        calls.write_policy(admin, remote_name, old, new)
+        calls.write_policy(admin, remote_name, write)
 
     def is_stored(stored: Policies) -> bool:
-        return all(stored.get(setting) == new.get(setting) for setting in changed)
+        return all(stored.get(setting) == write.new.get(setting) for setting in changed)
 
-    if not is_stored(attempt.read_back(partial(calls.read_policies, admin, remote_name), is_stored)):
+    read = partial(calls.read_level, admin, remote_name, is_global=write.is_global)
+    if not is_stored(attempt.read_back(read, is_stored)):
         raise PulsarChangeIgnored(change=attempt.change, problem="it still reports another value")
     attempt.confirm()
 
 
-def _locate(namespace: NamespaceName) -> tuple[str, NamespaceName]:
-    """A namespace that is not shown here may be one that the cluster's settings leave out."""
-    capabilities.require_selected(Scope(namespace.tenant, namespace.namespace))
-    namespaces.read(namespace.tenant, namespace.namespace)
-    cluster, tenant = split_tenant(namespace.tenant)
-    return cluster, replace(namespace, tenant=tenant)
+@contextmanager
+def _connect(scope: SettingScope) -> Iterator[tuple[PulsarAdmin, SettingScope]]:
+    """Yield a client and the name in Pulsar. What is not shown here may be left out on purpose."""
+    capabilities.require_selected(Scope(scope.tenant, scope.namespace))
+
+    if isinstance(scope, TopicName):
+        attachment = attached.read_mirror(get_incarnation(scope))
+        with connect(attachment.cluster) as admin:
+            read_topic(admin, attachment)
+            yield admin, attachment.remote_name
+        return
+
+    namespaces.read(scope.tenant, scope.namespace)
+    cluster, tenant = split_tenant(scope.tenant)
+    with connect(cluster) as admin:
+        yield admin, replace(scope, tenant=tenant)

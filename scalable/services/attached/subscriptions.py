@@ -24,7 +24,7 @@ from scalable.domain.topics import Layout, Segment
 from scalable.pulsar import changes as calls
 from scalable.pulsar import cursors, scalable_topics
 from scalable.pulsar.admin import PulsarAdmin
-from scalable.pulsar.policies import find_replay_harm
+from scalable.pulsar.policies import describe_replay_limits, find_replay_harm
 from scalable.services.attached import mirror
 from scalable.services.attached.changes import Attempt, read_stats, read_topic
 from scalable.services.effects.seeks import MovePreview
@@ -222,10 +222,7 @@ class PulsarSubscription:
         if not replayed:
             return
 
-        yield (
-            "Pulsar replays only what it still stores. Without a retention, it soon deletes acknowledged"
-            " messages. The namespace's TTL applies to the replay."
-        )
+        yield describe_replay_limits(self._admin, self._topic)
         if left_out := [segment.segment_id for segment in replayed if not self._has_cursor(segment)]:
             yield f"Pulsar leaves out {_name_segments(left_out)}, where the subscription has no position."
 

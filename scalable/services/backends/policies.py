@@ -1,4 +1,4 @@
-"""Set a retention or a quota where it is stored: here, or in Pulsar for an attached namespace."""
+"""Set a retention or a quota where it is stored: here, or in Pulsar for an attached namespace or topic."""
 
 from collections.abc import Mapping
 from dataclasses import astuple
@@ -7,20 +7,17 @@ from typing import Any
 from scalable.domain.access import Scope, Subject
 from scalable.domain.attached import is_attached
 from scalable.domain.capabilities import Capability
-from scalable.domain.configuration.changes import namespace_of
-from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES
+from scalable.domain.configuration.pulsar_policies import list_pulsar_policies
 from scalable.domain.configuration.settings import RETENTION
 from scalable.domain.names import SettingScope
 from scalable.services import capabilities, policies, quotas
 from scalable.services.attached.policies import set_policies
 
-_QUOTAS_BY_KEY = {setting.key: setting for setting in PULSAR_POLICIES if setting.key}
-
 
 def set_retention(scope: SettingScope, seconds: int | None) -> None:
     """None removes the value. The caller has checked the capability."""
     if is_attached(scope.tenant):
-        set_policies(namespace_of(scope), {RETENTION: RETENTION.validate(seconds)})
+        set_policies(scope, {RETENTION: RETENTION.validate(seconds)})
     else:
         policies.set_setting(scope=scope, setting=RETENTION, value=seconds)
 
@@ -31,12 +28,13 @@ def set_quota(scope: SettingScope, changes: Mapping[str, Any] | None, subject: S
         quotas.set_quota(scope=scope, changes=changes, subject=subject)
         return
 
+    settings_by_key = {setting.key: setting for setting in list_pulsar_policies(scope) if setting.key}
     if changes is None:
-        changes = dict.fromkeys(_QUOTAS_BY_KEY)
-    if not changes.keys() <= _QUOTAS_BY_KEY.keys():
+        changes = dict.fromkeys(settings_by_key)
+    if not changes.keys() <= settings_by_key.keys():
         capabilities.require(Capability.SETTINGS, Scope(*astuple(scope)))
 
     values = {
-        setting: setting.validate(changes[key]) for key, setting in _QUOTAS_BY_KEY.items() if key in changes
+        setting: setting.validate(changes[key]) for key, setting in settings_by_key.items() if key in changes
     }
-    set_policies(namespace_of(scope), values)
+    set_policies(scope, values)

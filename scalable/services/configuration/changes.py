@@ -59,8 +59,8 @@ def preview(*, changes: Sequence[Change], subject: Subject, is_observer: bool = 
 
     An observer asks what the list would do if an administrator applied it, and needs only to look it up.
     """
-    outcomes, _, _ = _prepare(changes, subject, is_observer=is_observer)
-    _count_effects(outcomes, subject)
+    outcomes, before, after = _prepare(changes, subject, is_observer=is_observer)
+    _count_effects(outcomes, before, after, subject)
     return Report(outcomes)
 
 
@@ -77,7 +77,7 @@ def apply(*, changes: Sequence[Change], subject: Subject, allow_disruption: bool
                 raise _explain_conflict(outcome.change, before)
 
     if not allow_disruption:
-        _count_effects(outcomes, subject)
+        _count_effects(outcomes, before, after, subject)
         _refuse_harm(outcomes)
 
     indexes = {outcome.change.address: index for index, outcome in enumerate(outcomes)}
@@ -86,7 +86,7 @@ def apply(*, changes: Sequence[Change], subject: Subject, allow_disruption: bool
         index = indexes[change.address]
         try:
             with blame(index):
-                outcomes[index].status = _apply_one(change, subject)
+                outcomes[index].status = _apply_one(change, pending, subject)
         except ScalableError as error:
             outcomes[index].status = "conflict" if isinstance(error, ChangeConflict) else "failed"
             audit.record_denied(action=APPLY_ACTION, target=str(change.scope), outcome=error.code)
@@ -151,16 +151,18 @@ def _expect(change: Change, present: Configuration) -> Change:
     return replace(change, old=present.get(change.address) if is_known else UNSET)
 
 
-def _count_effects(outcomes: Sequence[Outcome], subject: Subject) -> None:
-    pending = []
-    for outcome in outcomes:
-        if outcome.status == "pending" and in_pulsar.is_for_pulsar(outcome.change):
-            outcome.effects = in_pulsar.list_effects(outcome.change)
-        elif outcome.status == "pending":
-            pending.append(outcome)
+def _count_effects(
+    outcomes: Sequence[Outcome], before: Configuration, after: Configuration, subject: Subject
+) -> None:
+    pending = [outcome for outcome in outcomes if outcome.status == "pending"]
+    remote = [outcome for outcome in pending if in_pulsar.is_for_pulsar(outcome.change)]
+    local = [outcome for outcome in pending if not in_pulsar.is_for_pulsar(outcome.change)]
 
-    found = find_effects(changes=[outcome.change for outcome in pending], subject=subject)
-    for outcome, effects in zip(pending, found, strict=True):
+    found = [
+        *in_pulsar.find_effects([outcome.change for outcome in remote], before, after),
+        *find_effects(changes=[outcome.change for outcome in local], subject=subject),
+    ]
+    for outcome, effects in zip([*remote, *local], found, strict=True):
         outcome.effects = effects
 
 
@@ -172,9 +174,9 @@ def _refuse_harm(outcomes: Sequence[Outcome]) -> None:
                     raise ChangeHarmful(change=str(outcome.change), effect=effect.description)
 
 
-def _apply_one(change: Change, subject: Subject) -> Status:
+def _apply_one(change: Change, pending: Sequence[Change], subject: Subject) -> Status:
     if in_pulsar.is_for_pulsar(change):
-        in_pulsar.write(change, subject)
+        in_pulsar.write(change, pending, subject)
         return "applied"
 
     with transaction.atomic():

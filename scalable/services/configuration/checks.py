@@ -5,7 +5,7 @@ from dataclasses import astuple
 from scalable.domain.access import NO_WILDCARDS, Permission, Scope, Subject, has_wildcard
 from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.changes import Address, Change, Configuration, level_of, namespace_of
-from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, check_value, is_pulsar_policy
+from scalable.domain.configuration.pulsar_policies import check_value, is_pulsar_policy
 from scalable.domain.configuration.settings import (
     BACKLOG_QUOTA,
     DELETION_PROTECTION,
@@ -35,10 +35,6 @@ from scalable.services import capabilities, limits, policies, storage, versions
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions import roles
 
-_CAPABILITIES = dict.fromkeys(PULSAR_POLICIES, Capability.POLICIES) | {
-    NEW_SUBSCRIPTION: Capability.CREATE_SUBSCRIPTION
-}
-
 
 def authorize(change: Change, subject: Subject, *, is_observer: bool) -> None:
     """Require what the setting's own endpoint requires. This reveals nothing about the target."""
@@ -50,8 +46,13 @@ def authorize(change: Change, subject: Subject, *, is_observer: bool) -> None:
     authorization.require(subject=subject, permission=permission, scope=Scope(*astuple(change.scope)))
 
     if not change.setting.is_for_all_topics:
-        capability = _CAPABILITIES.get(change.setting, Capability.SETTINGS)
-        capabilities.require(capability, Scope(*astuple(change.scope)))
+        capabilities.require(_find_capability(change), Scope(*astuple(change.scope)))
+
+
+def _find_capability(change: Change) -> Capability:
+    if is_pulsar_policy(change.scope, change.setting):
+        return Capability.POLICIES
+    return Capability.CREATE_SUBSCRIPTION if change.setting is NEW_SUBSCRIPTION else Capability.SETTINGS
 
 
 def check(
@@ -71,7 +72,7 @@ def check(
 
     if change.setting.permission is Permission.SUPERUSER:
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
-    if change.new is not None and is_pulsar_policy(change.scope, change.setting):
+    if is_pulsar_policy(change.scope, change.setting):
         has_quota = after.get(Address(change.scope, BACKLOG_QUOTA)) is not None
         check_value(change.setting, change.new, has_quota=has_quota)
     elif change.new is not None:

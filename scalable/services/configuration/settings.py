@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from scalable.domain.attached import is_attached
 from scalable.domain.configuration.changes import Address, Configuration, level_of, namespace_of
-from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, is_pulsar_policy
+from scalable.domain.configuration.pulsar_policies import is_pulsar_policy, list_pulsar_policies
 from scalable.domain.configuration.settings import (
     NEW_SUBSCRIPTION,
     SETTINGS,
@@ -16,16 +16,22 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.errors import (
     CredentialUnreadable,
+    InvalidParameter,
     PulsarRefused,
     PulsarUnavailable,
     ScalableError,
     SubscriptionNotFound,
+    TooManyRequests,
+    TopicDeleted,
     TopicNotFound,
 )
-from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import configuration
 from scalable.services.attached.policies import read_policies
 from scalable.services.policies import get_default
+
+MAX_PULSAR_TOPICS = 20
+"""The most topics whose policies one list can change. Reading one takes seven requests to Pulsar."""
 
 
 def read_defaults() -> dict[Setting, Any]:
@@ -33,25 +39,29 @@ def read_defaults() -> dict[Setting, Any]:
 
 
 def read_values(addresses: Iterable[Address]) -> Configuration:
-    """Raises NamespaceNotFound. A policy of an attached namespace can also raise Pulsar's errors."""
+    """Raises NamespaceNotFound. A policy in Pulsar can also raise InvalidParameter and Pulsar's errors."""
     addresses = list(addresses)
     present = configuration.read(addresses, defaults=read_defaults())
 
-    in_pulsar = [address for address in addresses if is_pulsar_policy(address.scope, address.setting)]
-    for namespace in {namespace_of(address.scope) for address in in_pulsar}:
-        present = add_pulsar_policies(present, namespace)
+    in_pulsar = {address.scope for address in addresses if is_pulsar_policy(address.scope, address.setting)}
+    topic_count = sum(isinstance(scope, TopicName) for scope in in_pulsar)
+    if topic_count > MAX_PULSAR_TOPICS:
+        problem = f"change the policies of at most {MAX_PULSAR_TOPICS} topics in Pulsar at a time"
+        raise InvalidParameter(parameter="changes", value=topic_count, problem=problem)
+
+    for scope in in_pulsar & present.ids.keys():
+        present = _add_pulsar_policies(present, scope)
     return present
 
 
-def add_pulsar_policies(present: Configuration, namespace: NamespaceName) -> Configuration:
-    """Raises CredentialUnreadable, PulsarUnavailable or PulsarRefused."""
-    stored = read_policies(namespace)
-    addresses = [Address(namespace, setting) for setting in PULSAR_POLICIES]
-    return replace(
-        present,
-        values={**present.values, **{address: stored.get(address.setting) for address in addresses}},
-        helps={**present.helps, **{address: stored.explain(address.setting) for address in addresses}},
-    )
+def _add_pulsar_policies(present: Configuration, scope: SettingScope) -> Configuration:
+    ranked = read_policies(scope)
+
+    values = dict(present.values)
+    for setting in list_pulsar_policies(scope):
+        values[Address(namespace_of(scope), setting)] = ranked.namespace.get(setting)
+        values[Address(scope, setting)] = ranked.own.get(setting)
+    return replace(present, values=values, in_pulsar={**present.in_pulsar, scope: ranked})
 
 
 def list_available(scope: SettingScope, level: SettingLevel) -> list[Setting]:
@@ -61,7 +71,7 @@ def list_available(scope: SettingScope, level: SettingLevel) -> list[Setting]:
 
 
 class Shown(NamedTuple):
-    """If Pulsar did not tell an attached namespace's policies, `settings` lacks them because of `error`."""
+    """If Pulsar did not tell its policies, `settings` lacks them because of `error`."""
 
     settings: list[Setting]
     present: Configuration
@@ -72,12 +82,12 @@ def show_settings(*, scope: SettingScope) -> Shown:
     """Like `read_settings`, with the policies that Pulsar stores."""
     available = list_available(scope, level_of(scope))
     present = read_settings(scope=scope)
-    if isinstance(scope, TopicName) or not is_attached(scope.tenant):
+    if not is_attached(scope.tenant):
         return Shown(available, present)
 
     try:
-        return Shown([*PULSAR_POLICIES, *available], add_pulsar_policies(present, scope))
-    except (CredentialUnreadable, PulsarRefused, PulsarUnavailable) as error:
+        return Shown([*list_pulsar_policies(scope), *available], _add_pulsar_policies(present, scope))
+    except (CredentialUnreadable, PulsarRefused, PulsarUnavailable, TooManyRequests, TopicDeleted) as error:
         return Shown(available, present, error)
 
 

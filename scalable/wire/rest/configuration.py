@@ -48,7 +48,7 @@ class _PulsarError(TypedDict, total=False):
 class SettingValues(_PulsarError):
     """The settings of a namespace, topic or subscription. `incarnation` is the topic's.
 
-    `pulsarError` says why the policies of an attached namespace are missing.
+    `pulsarError` says why the policies of an attached namespace or topic are missing.
     """
 
     incarnation: int | None

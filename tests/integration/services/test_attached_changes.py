@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from scalable.domain.errors import PulsarUnavailable
+from scalable.domain.errors import PulsarRefused, PulsarUnavailable
 from scalable.models import AuditEvent
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker
@@ -56,6 +56,37 @@ class Orders:
     def set_retention(self, *, minutes: int, size_mib: int = -1) -> None:
         retention = {"retentionTimeInMinutes": minutes, "retentionSizeInMB": size_mib}
         self.admin.request("POST", f"namespaces/{self.namespace}/retention", json=retention)
+
+    def set_own(self, *, minutes: int, ttl_seconds: int, is_global: bool = False) -> None:
+        path, params = f"topic/{self.namespace}/orders", {"isGlobal": is_global}
+        retention = {"retentionTimeInMinutes": minutes, "retentionSizeInMB": -1 if minutes else 0}
+        self.admin.request("POST", f"{path}/retention", params=params, json=retention)
+        self.admin.request("POST", f"{path}/messageTTL", params={**params, "messageTTL": ttl_seconds})
+
+    def list_changes(self, topic: str = "", **values: object) -> dict[str, Any]:
+        """Return a list of changes for the namespace or a topic, which may do harm."""
+        target = f"pulsar.prod.{self.namespace}/{topic}".rstrip("/")
+        changes = [{"target": target, "setting": name, "new": new} for name, new in values.items()]
+        return {"changes": changes, "allowDisruption": True}
+
+    def preview(self, topic: str = "", **values: object) -> Any:
+        """Return the outcome of the first change."""
+        return self.change("POST", f"{CHANGES}?preview=true", self.list_changes(topic, **values))["changes"][
+            0
+        ]
+
+    def apply(self, topic: str = "", **values: object) -> None:
+        report = self.change("POST", CHANGES, self.list_changes(topic, **values))
+        assert report["complete"], report["error"]
+
+    def show_own(self) -> list[tuple[Any, str]]:
+        """Return the topic's retention and TTL, each with its source."""
+        settings = self.rest.json(f"{self.mirror}/settings")["settings"]
+        return [(setting["value"], setting["source"]) for setting in settings[:2]]
+
+    def read_quota(self) -> tuple[int, str]:
+        quota = self.admin.get(f"namespaces/{self.namespace}/backlogQuotaMap")["destination_storage"]
+        return quota["limitSize"], quota["policy"]
 
     def backlogs(self) -> dict[str, int]:
         subscriptions = self.in_pulsar("GET", "/stats")["subscriptions"]
@@ -303,6 +334,7 @@ def test_change_that_pulsar_only_pretends_is_an_error(
 
     orders.send(1)
     orders.set_retention(minutes=1)
+    orders.set_own(minutes=1, ttl_seconds=600, is_global=True)
     monkeypatch.setattr(PulsarAdmin, "request", request)
     monkeypatch.setattr("scalable.services.attached.changes.READ_BACK_DELAYS_SECONDS", [0])
     for method, path in [
@@ -312,6 +344,7 @@ def test_change_that_pulsar_only_pretends_is_an_error(
         ("DELETE", f"{orders.mirror}?force=true"),
         ("PUT", f"{orders.mirror}2"),
         ("DELETE", f"{orders.policies}/retentionPolicy"),
+        ("DELETE", f"{orders.mirror}/retentionPolicy"),
     ]:
         assert rest.error(method, path) == (409, "pulsar_change_ignored"), path
 
@@ -355,6 +388,8 @@ def test_each_change_needs_its_allowance_and_its_permission(rest: Rest, orders: 
         ("subscriptions", "DELETE", orders.billing, None),
         ("policies", "POST", f"{orders.policies}/retentionPolicy", {"retentionSeconds": 60}),
         ("policies", "POST", f"{orders.policies}/quota", {"messageTtlSeconds": 60}),
+        ("policies", "POST", f"{orders.mirror}/retentionPolicy", {"retentionSeconds": 60}),
+        ("policies", "POST", f"{orders.mirror}/quota", {"messageTtlSeconds": 60}),
         ("topics", "PUT", f"{orders.mirror}2", None),
         ("topics", "DELETE", orders.mirror, None),
     ]
@@ -409,7 +444,7 @@ def test_policies_are_previewed_set_and_removed_in_pulsar(rest: Rest, orders: Or
     def in_pulsar(name: str) -> Any:
         return orders.admin.get(f"namespaces/{orders.namespace}/{name}")
 
-    assert (shown("value"), set(shown("text"))) == ([None] * 4, {"the brokers' default"})
+    assert (shown("value"), set(shown("source"))) == ([0, -1, -1, "reject"], {"default"})
     orders.set_retention(minutes=60, size_mib=500)
     assert "500 MiB" in shown("help")[0]
 
@@ -436,8 +471,177 @@ def test_policies_are_previewed_set_and_removed_in_pulsar(rest: Rest, orders: Or
     for refused in (listed(retention=90), listed(quotaAction="drop_oldest")):
         assert rest.error("POST", f"{CHANGES}?preview=true", refused) == (400, "invalid_parameter")
     assert rest.error("POST", quota, {"storageBytes": 1, "backlogBytes": 1}) == (412, "owned_by_pulsar")
-    for_topic = {"retentionSeconds": 60}
-    assert rest.error("POST", f"{orders.mirror}/retentionPolicy", for_topic) == (412, "owned_by_pulsar")
+    for_topic = {"backlogBytes": 60}
+    assert rest.error("POST", f"{orders.mirror}/quota", for_topic) == (412, "owned_by_pulsar")
+
+
+def describe_effects(outcome: dict[str, Any]) -> str:
+    return "; ".join(effect["description"] for effect in outcome["effects"])
+
+
+def replace_configuration(monkeypatch: pytest.MonkeyPatch, values: dict[str, str] | None) -> None:
+    """Change what the shared broker reports as its configuration, or with None refuse it."""
+    real_get = PulsarAdmin.get
+
+    def get(admin: PulsarAdmin, path: str, **options: Any) -> Any:
+        if not path.startswith("brokers/configuration"):
+            return real_get(admin, path, **options)
+        if values is None:
+            raise PulsarRefused(request=f"GET {path}", status=401, problem="needs a superuser")
+        return real_get(admin, path, **options) | values
+
+    monkeypatch.setattr(PulsarAdmin, "get", get)
+
+
+def test_topic_shows_the_policies_in_force(orders: Orders) -> None:
+    def preview_reset() -> str:
+        return " ".join(orders.change("POST", f"{orders.billing}/seek?timestamp=0&preview=true")["warnings"])
+
+    orders.send(1)
+    assert orders.show_own() == [(0, "default"), (-1, "default")]
+    orders.apply(retention="forever", messageTtl="1 day")
+    assert orders.show_own() == [(-1, "namespace"), (86_400, "namespace")]
+
+    orders.set_own(minutes=5, ttl_seconds=600, is_global=True)
+    assert orders.show_own() == [(300, "topic"), (600, "topic")]
+    assert "retention is 5 minutes. The topic's TTL expires messages older than 10 minutes" in preview_reset()
+
+    orders.set_own(minutes=0, ttl_seconds=0)
+    assert orders.show_own() == [(0, "topic"), (-1, "topic")]
+    assert ("has no retention" in preview_reset(), "TTL" in preview_reset()) == (True, False)
+
+
+def test_topics_policies_are_changed_audited_and_restored(rest: Rest, orders: Orders) -> None:
+    def in_pulsar(name: str) -> Any:
+        return orders.admin.get(f"topic/{orders.namespace}/orders/{name}")
+
+    orders.set_retention(minutes=60, size_mib=500)
+    longer = orders.preview("orders", retention="2 hours")
+    assert (longer["oldText"], longer["harmful"]) == ("1 hour (from the namespace)", False)
+    assert orders.preview("orders", retention="10 minutes")["harmful"]
+
+    orders.apply("orders", retention="2 hours")
+    orders.change("POST", f"{orders.mirror}/quota", {"messageTtlSeconds": 600})
+    assert in_pulsar("retention") == {"retentionTimeInMinutes": 120, "retentionSizeInMB": 500}
+    assert in_pulsar("messageTTL") == 600
+    assert outcomes("topic.retention") == outcomes("topic.quota") == ["requested", "done"]
+
+    removal = orders.preview("orders", retention=None)
+    assert (removal["newText"], removal["harmful"]) == ("1 hour (from the namespace)", True)
+    orders.change("DELETE", f"{orders.mirror}/retentionPolicy")
+    orders.change("DELETE", f"{orders.mirror}/quota")
+    assert (in_pulsar("retention"), in_pulsar("messageTTL")) == (None, None)
+
+    orders.change(
+        "POST", CHANGES, {"changes": rest.json(f"{orders.mirror}/changes")["changes"][1]["restore"]}
+    )
+    assert orders.show_own() == [(7_200, "topic"), (-1, "default")]
+
+
+def test_removal_announces_a_global_value_and_an_inherited_size_limit(orders: Orders) -> None:
+    orders.set_retention(minutes=-1, size_mib=500)
+    orders.set_own(minutes=5, ttl_seconds=600, is_global=True)
+    orders.apply("orders", retention="1 hour")
+
+    effects = describe_effects(orders.preview("orders", retention=None))
+    assert "global value (5 minutes)" in effects
+    assert "500 MiB" in effects
+
+    orders.apply("orders", retention=None)
+    assert orders.show_own() == [(-1, "namespace"), (600, "topic")]
+
+
+def test_namespaces_preview_names_the_topics_that_do_not_follow(
+    orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders.change("PUT", f"{orders.mirror}2")
+    orders.set_own(minutes=5, ttl_seconds=600, is_global=True)
+
+    outcome = orders.preview(retention="1 day")
+    (effect,) = outcome["effects"]
+    assert (outcome["oldText"], outcome["harmful"]) == ("0 seconds (the brokers' default)", False)
+    assert effect["topic"].endswith("/orders")
+    assert "keeps its own value (5 minutes)" in effect["description"]
+
+    monkeypatch.setattr("scalable.services.attached.policies.MAX_SURVEYED_TOPICS", 1)
+    assert "Only 1 were checked" in describe_effects(orders.preview(retention="1 day"))
+
+
+def test_topic_is_shown_if_pulsar_does_not_report_its_policies(
+    rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def request(admin: PulsarAdmin, method: str, path: str, **options: Any) -> Any:
+        # Pulsar 5.0.1 answers as for any unknown path.
+        return REQUEST(admin, method, f"unknown/{path}" if path.startswith("topic/") else path, **options)
+
+    monkeypatch.setattr(PulsarAdmin, "request", request)
+    shown = rest.json(f"{orders.mirror}/settings")
+    names = {setting["name"] for setting in shown["settings"]}
+    assert ("deletionProtection" in names, "retention" in names) == (True, False)
+    assert "older than 5.0.2" in shown["pulsarError"]
+    assert "pulsarError" not in rest.json(f"{orders.policies}/settings")
+
+
+def test_policies_of_a_recreated_topic_are_neither_shown_nor_changed(rest: Rest, orders: Orders) -> None:
+    orders.in_pulsar("DELETE")
+    orders.in_pulsar("PUT")
+
+    assert "deleted" in rest.json(f"{orders.mirror}/settings")["pulsarError"]
+    assert rest.error("POST", f"{orders.mirror}/quota", {"messageTtlSeconds": 1})[1] == "topic_deleted"
+
+
+def test_tenant_admin_learns_the_default_retention_and_ttl_from_a_topic(
+    rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_configuration(monkeypatch, None)
+    orders.set_own(minutes=5, ttl_seconds=600)
+
+    settings = rest.json(f"{orders.policies}/settings")["settings"][:4]
+    assert [setting["value"] for setting in settings] == [0, -1, None, None]
+    assert orders.preview("orders", retention=None)["newText"] == "0 seconds (the brokers' default)"
+
+    orders.set_own(minutes=7, ttl_seconds=700, is_global=True)
+    assert orders.preview("orders", retention=None)["newText"] == "the brokers' default"
+
+
+@pytest.mark.parametrize(
+    "action", ["producer_request_hold", "producer_exception", "consumer_backlog_eviction"]
+)
+def test_size_of_a_quota_keeps_the_brokers_action(
+    orders: Orders, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    replace_configuration(monkeypatch, {"backlogQuotaDefaultRetentionPolicy": action})
+
+    assert "Action at a limit" not in describe_effects(orders.preview(backlogQuota=1_000_000))
+    orders.apply(backlogQuota=1_000_000)
+    assert orders.read_quota() == (1_000_000, action)
+
+
+def test_size_of_a_quota_announces_any_change_of_its_action(
+    rest: Rest, orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_configuration(monkeypatch, None)
+    assert "(producer_request_hold)" in describe_effects(orders.preview(backlogQuota=1_000_000))
+    orders.apply(backlogQuota=1_000_000)
+    assert orders.read_quota() == (1_000_000, "producer_request_hold")
+
+    monkeypatch.undo()
+    evicting = {"backlogQuotaDefaultRetentionPolicy": "consumer_backlog_eviction"}
+    replace_configuration(monkeypatch, evicting | {"backlogQuotaDefaultLimitGB": "1.0"})
+    removal = orders.preview(backlogQuota=None)
+    assert (removal["newText"], removal["harmful"]) == ("1 GiB (the brokers' default)", True)
+    assert "Drop oldest" in describe_effects(removal)
+    assert rest.error("POST", CHANGES, orders.list_changes(quotaAction=None)) == (400, "invalid_parameter")
+
+
+def test_size_and_action_of_a_quota_change_in_one_request(
+    orders: Orders, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_configuration(monkeypatch, {"backlogQuotaDefaultRetentionPolicy": "consumer_backlog_eviction"})
+
+    orders.apply(backlogQuota=1_000_000, quotaAction="reject")
+    assert orders.read_quota() == (1_000_000, "producer_exception")
+    assert outcomes("namespace.quota") == ["requested", "done"]
 
 
 def test_own_settings_are_shown_while_pulsar_is_down(

@@ -186,6 +186,10 @@ def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> 
         "deleteSubscription",
         "seek",
         "clearBacklog",
+        "setRetention",
+        "removeRetention",
+        "setQuota",
+        "removeQuota",
         "setNamespaceRetention",
         "removeNamespaceRetention",
         "setNamespaceQuota",
@@ -219,7 +223,8 @@ def test_topic_reports_the_refusals_that_requests_get(rest: Rest, remote: Remote
         ("deleteTopic", "DELETE", "", f"pulsar-admin scalable-topics delete {topic}`"),
         ("clearBacklog", "POST", "/subscriptions/a/skip-all", f"scalable-topics clear-backlog {topic} "),
         ("produce", "POST", "/messages", f"pulsar-client produce topic://{topic} "),
-        ("settings", "POST", "/retentionPolicy", f"pulsar-admin namespaces policies {remote.namespace}`"),
+        ("settings", "POST", "/sessionGrace", f"pulsar-admin namespaces policies {remote.namespace}`"),
+            ("policies", "POST", "/retentionPolicy", f"POST /admin/v2/topic/{topic}/retention`"),
         ("pause", "POST", "/subscriptions/a/pause", "Pulsar has no such command"),
     ]:
         error = rest.call(method, remote.mirror + path).json()

@@ -52,6 +52,8 @@ def test_tenant_admins_token_makes_every_change_through_either_broker(
             change(method, CLUSTER, connection)
             assert rest.json(CLUSTER)["brokers"] == [{"broker": None, "version": VERSION}]
             change("PUT", f"{ORDERS}?numInitialSegments=8")
+            assert rest.json(f"{ORDERS}/settings")["settings"][1]["value"] == -1  # The brokers' TTL
+            change("POST", f"{ORDERS}/retentionPolicy", {"retentionSeconds": 7_200})
             change("POST", f"{NAMESPACE}/retentionPolicy", {"retentionSeconds": 3_600})
             change("POST", f"{NAMESPACE}/quota", {"backlogBytes": 10**9, "messageTtlSeconds": 3_600})
             change("PUT", BILLING)

@@ -184,6 +184,24 @@ async def test_operator_clears_and_resets_an_application(console: Console, shop:
     assert shop.backlogs() == {"billing": 1}
 
 
+async def test_operator_gives_a_topic_its_own_retention(console: Console, shop: Shop) -> None:
+    page, dialog = console.page, console.page.locator("dialog")
+    retention = page.locator("[data-key=retention]")
+    shop.allow("topics", "policies")
+    console.call("PUT", f"scalable/{shop.mirror}")
+
+    await console.open(f"/topics/{shop.mirror}/settings")
+    await expect(retention).to_contain_text("Brokers' default")
+    await page.get_by_role("button", name="Edit Retention").click()
+    await dialog.get_by_label("Value").fill("2 days")
+    await expect(dialog.locator(".preview:not(.stale)")).to_contain_text("2 days")
+    await shop.submit("topic-retention")
+
+    await expect(retention).to_contain_text("Set here")
+    await console.screenshot("pulsar-topic-settings")
+    assert shop.in_pulsar("GET", "topic/{}/orders/retention")["retentionTimeInMinutes"] == 2_880
+
+
 async def test_operator_changes_a_topic_with_the_cli(shop: Shop, command: Command) -> None:
     run = partial(asyncio.to_thread, command)
     billing = (shop.mirror, "--subscription", "billing")
@@ -196,6 +214,14 @@ async def test_operator_changes_a_topic_with_the_cli(shop: Shop, command: Comman
     assert (limited.status, "no undo" in limited.err) == (0, True)
     assert "messageTtl 2 hours" in (await run("settings", "get", namespace)).text
     assert (await run("quotas", "remove", namespace)).status == 0
+
+    assert (await run("retention", "set", shop.mirror, "--time", "2d")).status == 0
+    assert (await run("quotas", "set", shop.mirror, "--message-ttl", "3h")).status == 0
+    assert (
+        "retention 2 days topic messageTtl 3 hours topic" in (await run("settings", "get", shop.mirror)).text
+    )
+    assert (await run("quotas", "remove", shop.mirror)).status == 0
+    assert shop.in_pulsar("GET", "topic/{}/orders/messageTTL") is None
 
     assert "ready" in (await run("subscriptions", "create", *billing)).err
     assert ": 4" in (await run("produce", shop.mirror, "-m", "a", "-m", "b", "--repeat", "2")).err

@@ -76,11 +76,10 @@ export function showPulsarSettings(scope) {
 
       render(byId("threshold-settings"), rows("threshold"));
       render(byId("protection-settings"), rows("storage"));
-      if (scopeLevel(scope) === "namespace")
-        render(
-          byId("pulsar-policies"),
-          pulsarError ? banner({ tone: "warning", text: pulsarError }) : rows("time", "quota"),
-        );
+      render(
+        byId("pulsar-policies"),
+        pulsarError ? banner({ tone: "warning", text: pulsarError }) : rows("time", "quota"),
+      );
     },
   });
 }
@@ -97,13 +96,14 @@ function describeStorage({ pulsarConfigured, postgresBytes, pulsarBytes }) {
 
 /** @param {string} scope @param {Setting} setting @param {?number} incarnation */
 function settingRow(scope, setting, incarnation) {
-  const { name, label, help, own, text, source, permission } = setting;
+  const { name, label, help, own, value, text, source, permission } = setting;
+  const defaultLabel = isPulsarPolicy(scope, setting) && value !== null ? "Brokers' default" : "Default";
   return h(
     "div",
     { class: "setting", key: name },
     h("div", { class: "grow" }, h("h3", {}, label), h("p", { class: "muted small" }, help)),
     h("b", {}, format.capitalize(text)),
-    own === null ? pill(source === "default" ? "Default" : "From namespace") : pill("Set here", "accent"),
+    own === null ? pill(source === "default" ? defaultLabel : "From namespace") : pill("Set here", "accent"),
     button("Edit", {
       "aria-label": `Edit ${label}`,
       needs: isPulsarPolicy(scope, setting) ? "policies" : undefined,
@@ -121,7 +121,8 @@ export function openEditor(scope, setting, incarnation, { subscription, title = 
   const { name, help, own, text } = setting;
   const chosen = (values) => chosenValue(setting, values);
   const target = subscription ? [scope, "--subscription", subscription] : [scope];
-  const level = isPulsarPolicy(scope, setting) ? "pulsar" : scopeLevel(scope);
+  const inheritsFromBrokers = isPulsarPolicy(scope, setting) && scopeLevel(scope) === "namespace";
+  const level = inheritsFromBrokers ? "pulsar" : scopeLevel(scope);
   changeDialog({
     title,
     submitLabel: "Save",
