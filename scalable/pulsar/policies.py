@@ -56,6 +56,20 @@ def read_policies(
     return RankedPolicies(brokers, namespace, topic)
 
 
+def read_retention(admin: PulsarAdmin, topic: TopicName) -> Retention | None:
+    """Return only the retention in force, with fewer requests, or None if the token may not read it."""
+    local_values, global_values = (
+        Policies(retention=_read_topic_policy(admin, topic, "retention", {"isGlobal": is_global}))
+        for is_global in (False, True)
+    )
+    if own := TopicPolicies(local_values, global_values).own.retention:
+        return own
+
+    # Brokers that have topic policies turned off do not answer this.
+    inherited: Retention | None = _read_topic_policy(admin, topic, "retention", {"applied": True})
+    return inherited or read_policies(admin, namespace_of(topic)).in_force.retention
+
+
 def read_topic_policies(admin: PulsarAdmin, topic: TopicName) -> TopicPolicies:
     return TopicPolicies(read_level(admin, topic), read_level(admin, topic, is_global=True))
 
@@ -84,7 +98,7 @@ def _read_namespace(admin: PulsarAdmin, namespace: NamespaceName) -> Policies:
 
 
 def _read_topic_policy(admin: PulsarAdmin, topic: TopicName, policy: PolicyName, params: Parameters) -> Any:
-    path = f"{_path(topic)}/{_RESOURCES[policy]}"
+    path = policy_path(topic, policy)
     try:
         body = admin.get(path, params=params)
     except PulsarRefused as error:
@@ -167,7 +181,7 @@ def describe_replay_limits(admin: PulsarAdmin, topic: TopicName) -> str:
 
 
 def write_policy(admin: PulsarAdmin, scope: SettingScope, write: Write) -> None:
-    path = f"{_path(scope)}/{_RESOURCES[write.policy]}"
+    path = policy_path(scope, write.policy)
     value = getattr(write.new, write.policy)
     body = msgspec.to_builtins(value)
 
@@ -180,6 +194,10 @@ def write_policy(admin: PulsarAdmin, scope: SettingScope, write: Write) -> None:
             params["messageTTL"], body = value, None
 
     admin.request("DELETE" if value is None else "POST", path, params=params, json=body)
+
+
+def policy_path(scope: SettingScope, policy: PolicyName) -> str:
+    return f"{_path(scope)}/{_RESOURCES[policy]}"
 
 
 def _path(scope: SettingScope) -> str:

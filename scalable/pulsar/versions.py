@@ -13,7 +13,7 @@ from scalable.domain.names import TopicName
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.all_brokers import MAX_BROKERS, BrokerUrls, ask_brokers
 from scalable.pulsar.broker import connect_to_any
-from scalable.pulsar.retention import retention_path
+from scalable.pulsar.policies import policy_path
 
 MAX_ANSWER_BYTES = 16_384
 
@@ -52,7 +52,7 @@ def _probe(admin: PulsarAdmin, namespaces: Sequence[str]) -> str | None:
     topic = TopicName.resolve(f"{namespaces[0] if namespaces else 'public/default'}/version-probe")
     with suppress(PulsarRefused):
         response = admin.request(
-            "GET", retention_path(topic), allow=(HTTPStatus.NOT_FOUND,), max_bytes=MAX_ANSWER_BYTES
+            "GET", policy_path(topic, "retention"), allow=(HTTPStatus.NOT_FOUND,), max_bytes=MAX_ANSWER_BYTES
         )
         if b"Scalable topic not found" in response.content:
             return SAFE_OR_LATER

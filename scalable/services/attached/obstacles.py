@@ -16,7 +16,7 @@ from scalable.metadata import attached, topics
 from scalable.metadata.attached import Versions
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.all_brokers import locate_brokers
-from scalable.pulsar.retention import read_retention
+from scalable.pulsar.policies import read_retention
 from scalable.pulsar.versions import read_versions
 from scalable.services import audit, versions
 from scalable.services.attached.mirror import publish_changes
@@ -91,5 +91,8 @@ def _find_retention_obstacle(admin: PulsarAdmin, attachment: Attachment) -> Rete
     try:
         retention = read_retention(admin, attachment.remote_name)
     except PulsarRefused:
+        retention = None
+
+    if retention is None:
         return "unknown_retention"
     return None if retention.minutes and retention.size_mib else "no_retention"

@@ -104,6 +104,17 @@ def test_retention_that_the_token_may_not_read_is_an_obstacle(managed: NativeTop
     assert (attachment["stale"], attachment["obstacle"]["cause"]) == (False, "unknown_retention")
 
 
+def test_namespaces_retention_counts_if_topic_policies_are_turned_off(managed: NativeTopic) -> None:
+    def refuse(method: str, path: str, call: Callable[[], httpx.Response]) -> httpx.Response:
+        if path.startswith(f"topic/{managed.path}/"):
+            raise PulsarRefused(request=path, status=405, problem="Topic level policy is disabled")
+        return call()
+
+    with network(refuse):
+        poll()
+    assert managed.attachment["obstacle"] is None
+
+
 def test_pulsars_own_split_gives_a_consumers_subscription_its_cursors(managed: NativeTopic) -> None:
     managed.leave_backlog()
     managed.change("split/0")
