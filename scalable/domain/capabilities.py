@@ -104,7 +104,7 @@ _RULES = {
     Capability.POLICIES: _Rule(
         "change retention, TTL or backlog quota",
         "Run `pulsar-admin namespaces set-retention {namespace}`, `set-message-ttl` or `set-backlog-quota`. "
-        "For one topic, send `POST /admin/v2/topic/{topic}/retention` (or `messageTTL`) to Pulsar.",
+        "For one topic, send `POST /admin/v2/topic/{path}/retention` (or `messageTTL`) to Pulsar.",
         "policies",
     ),
     Capability.SETTINGS: _Rule(

@@ -16,6 +16,7 @@ from scalable.domain.configuration.pulsar_policies import (
     Policies,
     PolicyName,
     RankedPolicies,
+    RemoteAction,
     Retention,
     TopicPolicies,
     Write,
@@ -121,7 +122,7 @@ class _BrokerConfiguration(msgspec.Struct, rename="camel"):
     default_retention_time_in_minutes: int
     ttl_duration_default_in_seconds: int
     backlog_quota_default_limit_bytes: int
-    backlog_quota_default_retention_policy: str
+    backlog_quota_default_retention_policy: RemoteAction
     retention_size_mib: int = msgspec.field(name="defaultRetentionSizeInMB")
     backlog_limit_gib: Annotated[float, msgspec.Meta(le=2**33)] = msgspec.field(
         name="backlogQuotaDefaultLimitGB", default=-1

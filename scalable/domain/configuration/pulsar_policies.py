@@ -7,7 +7,7 @@ default. Here, the first two together are the topic's own value. Only namespaces
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, Self
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -37,6 +37,7 @@ _EVICTION = "consumer_backlog_eviction"
 _REJECTION = "producer_exception"
 _HOLD = "producer_request_hold"
 
+RemoteAction = Annotated[str, msgspec.Meta(pattern=r"^[a-z_]{1,64}\Z")]
 PolicyName = Literal["retention", "ttl_seconds", "backlog_quota"]
 _POLICY_NAMES: dict[Setting, PolicyName] = {
     RETENTION: "retention",
@@ -67,7 +68,7 @@ class BacklogQuota(msgspec.Struct, frozen=True, rename="camel"):
 
     limit_size: int = UNLIMITED
     limit_time: int = UNLIMITED
-    policy: str = _HOLD
+    policy: RemoteAction = _HOLD
 
 
 class Policies(msgspec.Struct, frozen=True):

@@ -16,7 +16,7 @@ from scalable.domain.attached import local_name, split_tenant
 from scalable.domain.configuration.changes import level_of
 from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies, RankedPolicies, Write
 from scalable.domain.configuration.settings import Setting
-from scalable.domain.errors import InvalidName, PulsarChangeIgnored, PulsarRefused
+from scalable.domain.errors import PulsarChangeIgnored, PulsarRefused
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.metadata import attached, namespaces
 from scalable.metadata.audit import Json
@@ -57,7 +57,7 @@ def survey_topics(namespace: NamespaceName, *, deadline: float) -> Survey:
             if monotonic() >= deadline:
                 break
             # One topic, which may just have been deleted, must not prevent the namespace's change.
-            with suppress(PulsarRefused, InvalidName):
+            with suppress(PulsarRefused):
                 policies[local_name(cluster, remote_name)] = calls.read_topic_policies(admin, remote_name).own
     return Survey(policies, is_complete=len(policies) == len(remote_names))
 
