@@ -94,6 +94,7 @@ nav:
           - how-to/attach-pulsar.md
           - how-to/migrate-from-pulsar.md
   - Concepts:
+      - concepts/ways-to-run.md
       - concepts/topics.md
       - concepts/subscriptions.md
       - concepts/delivery-guarantees.md
@@ -113,6 +114,7 @@ nav:
       - Run a server:
           - reference/settings.md
           - reference/database.md
+          - reference/attached-clusters.md
           - reference/autoscaling-policy.md
           - reference/metrics.md
           - reference/benchmarks.md
