@@ -18,6 +18,7 @@ from django.db.models.functions import Now
 from scalable.client import TransactionClient
 from scalable.client.connection import Urls
 from scalable.outbox import OutboxBlocked
+from scalable.outbox.connections import Connections
 from scalable.outbox.models import (
     find_database,
     read_backlogs,
@@ -77,6 +78,7 @@ class Relay:
         self._published = 0
         self._renewed_monotonic = 0.0
         self._is_stopping = False
+        self._connections = Connections(self._using)
 
     def __enter__(self) -> Self:
         return self
@@ -134,6 +136,7 @@ class Relay:
         ):
             while self._turns or not self._is_stopping:
                 try:
+                    self._connections.require_writable()
                     topics = waiting_topics(self._using)
                     self._maintain(set(topics))
                     if topics and not self._is_stopping:
@@ -300,6 +303,7 @@ class Relay:
 
     def _run_step(self, steps: Steps[None], failure: Exception | None) -> Future[Any] | None:
         try:
+            self._connections.close_if_outdated()
             with db.connections[self._using].execute_wrapper(repeat_on_conflict):
                 return _step(steps, failure)
         except db.Error as error:
@@ -310,7 +314,7 @@ class Relay:
 
     def _recover(self, error: db.Error) -> None:
         logger.warning("Cannot use the outbox's database. Trying again. %s", describe(error))
-        db.connections[self._using].close()
+        self._connections.replace_all()
         time.sleep(DATABASE_RETRY_SECONDS)
 
 

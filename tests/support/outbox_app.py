@@ -6,6 +6,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 from unittest.mock import patch
 
 import django
@@ -57,7 +58,10 @@ def drain_and_die(*, after_commit: bool) -> None:
 
 
 if __name__ == "__main__":
-    options = conninfo_to_dict(os.environ["APP_DATABASE_URL"], application_name=sys.argv[1])
+    url = os.environ["APP_DATABASE_URL"]
+    options: dict[str, Any] = conninfo_to_dict(url, application_name=sys.argv[1])
+    if pool_size := os.environ.get("APP_POOL_SIZE"):
+        options["pool"] = {"min_size": int(pool_size)}
     database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
     settings.configure(INSTALLED_APPS=["scalable.outbox"], DATABASES={"default": database})
     if sys.argv[1] == "write":

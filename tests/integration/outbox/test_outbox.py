@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -39,7 +40,7 @@ from scalable.client import (
     TransactionClient,
 )
 from scalable.domain.errors import BatchInvalid, InvalidName, MessageTooLarge
-from scalable.outbox.models import Message, Topic
+from scalable.outbox.models import Message, Topic, waiting_topics
 from scalable.outbox.publisher import Publisher
 from scalable.outbox.relay import Relay
 from tests.support import outbox_app
@@ -590,3 +591,26 @@ def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.
 
     outbox.drain()
     assert published() == ["0", "1"]
+
+
+def test_relay_leaves_a_former_primary_that_shows_no_messages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The relay's first session is read-only, and a temporary table hides the messages from it."""
+    is_demoted = threading.Event()
+
+    def demote_once(using: str) -> list[str]:
+        if not is_demoted.is_set():
+            with connection.cursor() as cursor:
+                for table in (Message._meta.db_table, Topic._meta.db_table):
+                    cursor.execute(f"CREATE TEMPORARY TABLE {table} (LIKE {table})")
+                cursor.execute("SET default_transaction_read_only = on")
+            is_demoted.set()
+        return waiting_topics(using)
+
+    monkeypatch.setattr("scalable.outbox.relay.waiting_topics", demote_once)
+    # An application has Django's own backend, whose pool would return the same connection.
+    monkeypatch.setattr("scalable.db.backend.base._is_obsolete", lambda _: False)
+
+    with running_relay():
+        assert is_demoted.wait(TIMEOUT_SECONDS)
+        write("after")
+        wait_until(lambda: not Message.objects.exists(), "an empty outbox")
