@@ -2,7 +2,12 @@
 
 import logging
 import math
+import threading
 import time
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -11,10 +16,9 @@ from django.contrib.auth import BACKEND_SESSION_KEY
 from django.contrib.auth.models import User
 from django.contrib.auth.signals import user_logged_in, user_logged_out
 from django.http import HttpRequest
-from limits import RateLimitItem, RateLimitItemPerSecond
+from limits import RateLimitItemPerSecond
 from limits.errors import StorageError
 from limits.storage import RedisStorage
-from limits.strategies import FixedWindowRateLimiter
 
 from scalable.domain.access import user_role
 from scalable.domain.errors import TooManyRequests
@@ -56,36 +60,102 @@ def _is_from_client(request: HttpRequest) -> bool:
 
 WINDOW_SECONDS = 300
 REDIS_TIMEOUT_SECONDS = 0.5
+MAX_LOCAL_WINDOWS = 20_000
 
 
-def get_limiter() -> FixedWindowRateLimiter:
-    """Return the counters in Redis. Their methods raise StorageError while it is down."""
-    return _create_limiter(settings.SCALABLE_REDIS_URL)
+@dataclass(slots=True)
+class _Window:
+    """What this process knows about the attempts with one key."""
+
+    ends_at: float
+    """In monotonic seconds."""
+    shared: int = 0
+    """The count that Valkey last reported."""
+    unshared: int = 0
+    """The attempts that Valkey has failed to count."""
 
 
-@cache
-def _create_limiter(url: str) -> FixedWindowRateLimiter:
-    storage = RedisStorage(
-        "redis://",  # The pool has the address.
-        ValkeyUrl.parse(url).create_pool(timeout_seconds=REDIS_TIMEOUT_SECONDS, retries=1),
-        key_prefix=f"{settings.SCALABLE_REDIS_PREFIX}login",
-        wrap_exceptions=True,
-    )
-    return FixedWindowRateLimiter(storage)
+class AttemptCounter:
+    """Counts attempts in fixed windows, for all nodes in Valkey.
+
+    While Valkey fails, this process continues from the last count that it has seen. Its own attempts still
+    count after Valkey is back, so a failover gives nobody a second allowance.
+    """
+
+    def __init__(self, url: str) -> None:
+        self._pool = ValkeyUrl.parse(url).create_pool(timeout_seconds=REDIS_TIMEOUT_SECONDS, retries=1)
+        self._storage = RedisStorage(
+            "redis://",  # The pool has the address.
+            self._pool,
+            key_prefix=f"{settings.SCALABLE_REDIS_PREFIX}login",
+            wrap_exceptions=True,
+        )
+        self._windows: OrderedDict[str, _Window] = OrderedDict()
+        """The least recently used comes first."""
+        self._lock = threading.Lock()
+
+    def count(self, key: str, *, allowed: int) -> int:
+        """Count an attempt. Return 0 if it is allowed, or else the seconds until the next one is."""
+        name = _counter_name(key, allowed)
+        shared_count = None
+        with self._tolerate_failure():
+            shared_count = self._storage.incr(name, WINDOW_SECONDS)
+
+        with self._lock:
+            window = self._find_window(name)
+            if shared_count is None:
+                window.unshared += 1
+            else:
+                window.shared = shared_count
+            if window.shared + window.unshared <= allowed:
+                return 0
+
+        wait_seconds = window.ends_at - time.monotonic()
+        if shared_count is not None and shared_count > allowed:
+            with self._tolerate_failure():
+                wait_seconds = self._storage.get_expiry(name) - time.time()
+        return max(1, math.ceil(wait_seconds))
+
+    def reset(self, key: str, *, allowed: int) -> None:
+        name = _counter_name(key, allowed)
+        with self._lock:
+            self._windows.pop(name, None)
+        with self._tolerate_failure():
+            self._storage.clear(name)
+
+    def _find_window(self, name: str) -> _Window:
+        now = time.monotonic()
+        window = self._windows.pop(name, None)
+        if window is None or window.ends_at <= now:
+            window = _Window(ends_at=now + WINDOW_SECONDS)
+
+        self._windows[name] = window
+        if len(self._windows) > MAX_LOCAL_WINDOWS:
+            self._windows.popitem(last=False)
+        return window
+
+    @contextmanager
+    def _tolerate_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except StorageError as error:
+            logger.warning("Cannot share login counters (%s). Counting in this process", error.storage_error)
+            # A primary that has become a replica keeps its connections.
+            self._pool.disconnect(inuse_connections=False)
 
 
-def per_window(attempts: int) -> RateLimitItem:
-    return RateLimitItemPerSecond(attempts, WINDOW_SECONDS)
+def _counter_name(key: str, allowed: int) -> str:
+    return RateLimitItemPerSecond(allowed, WINDOW_SECONDS).key_for(key)
+
+
+def get_counter() -> AttemptCounter:
+    return _create_counter(settings.SCALABLE_REDIS_URL)
+
+
+_create_counter = cache(AttemptCounter)
 
 
 def count_attempt(key: str, *, allowed: int) -> None:
-    """Raise TooManyRequests after `allowed` attempts in one window, unless Redis is down."""
-    limiter = get_limiter()
-    limit = per_window(allowed)
-    try:
-        if not limiter.hit(limit, key):
-            reset_at = limiter.get_window_stats(limit, key).reset_time
-            wait_seconds = math.ceil(reset_at - time.time())
-            raise TooManyRequests(limit=allowed, retry_after_seconds=max(1, wait_seconds))
-    except StorageError as error:
-        logger.warning("Could not count an attempt: %s", error.storage_error)
+    """Raise TooManyRequests after `allowed` attempts in one window."""
+    if wait_seconds := get_counter().count(key, allowed=allowed):
+        raise TooManyRequests(limit=allowed, retry_after_seconds=wait_seconds)

@@ -1,9 +1,6 @@
 """Throttle console logins across all nodes, and audit failed attempts."""
 
 import hashlib
-import logging
-import math
-import time
 import unicodedata
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,14 +9,11 @@ from django.conf import settings
 from django.contrib.auth.signals import user_login_failed
 from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.shortcuts import render, resolve_url
-from limits.errors import StorageError
 
-from scalable.api.core.logins import get_limiter, per_window
+from scalable.api.core.logins import get_counter
 from scalable.api.core.throttling import address_key
 from scalable.domain.errors import TooManyRequests, Unauthenticated
 from scalable.services import audit
-
-logger = logging.getLogger(__name__)
 
 MAX_USERNAME_LENGTH = 255
 
@@ -28,12 +22,12 @@ class LoginThrottleMiddleware:
     """Limits login attempts per address, and per username and address.
 
     An attempt is counted before its password is checked, so concurrent attempts cannot exceed the limit.
-    A successful login resets the username's counter. Logins are not throttled while Redis is down.
+    A successful login resets the username's counter.
     """
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
-        self._limiter = get_limiter()
+        self._counter = get_counter()
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase:
         if request.method != "POST" or request.path != resolve_url(settings.LOGIN_URL):
@@ -41,42 +35,30 @@ class LoginThrottleMiddleware:
 
         username = request.POST.get("username", "")
         address = address_key(str(request.META.get("REMOTE_ADDR", "")))
-        try:
-            if wait_seconds := self._count_attempt(username, address):
-                return _throttled_response(request, wait_seconds)
-        except StorageError as error:
-            logger.warning("Could not count a login attempt: %s", error.storage_error)
+        if wait_seconds := self._count_attempt(username, address):
+            return _throttled_response(request, wait_seconds)
 
         response = self._get_response(request)
         if response.status_code == 302 and _is_logged_in_as(request, username):
-            try:
-                self._limiter.clear(
-                    per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)
-                )
-            except StorageError as error:
-                logger.warning("Could not reset a login counter: %s", error.storage_error)
-
+            self._counter.reset(_user_key(username, address), allowed=settings.SCALABLE_LOGIN_ATTEMPTS)
         return response
 
     def _count_attempt(self, username: str, address: str) -> int:
         """Return the seconds until the next attempt is allowed, or 0 if this one is."""
-        counters = (
-            (per_window(settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS), f"address:{address}"),
-            (per_window(settings.SCALABLE_LOGIN_ATTEMPTS), _user_key(username, address)),
-        )
-        exceeded_limits = {key: limit for limit, key in counters if not self._limiter.hit(limit, key)}
-        if not exceeded_limits:
+        limits = {
+            f"address:{address}": settings.SCALABLE_LOGIN_ATTEMPTS_PER_ADDRESS,
+            _user_key(username, address): settings.SCALABLE_LOGIN_ATTEMPTS,
+        }
+        waits = {key: self._counter.count(key, allowed=allowed) for key, allowed in limits.items()}
+        exceeded_keys = [key for key, wait_seconds in waits.items() if wait_seconds]
+        if not exceeded_keys:
             return 0
 
         # Audit once per window. The address comes first, so trying more usernames cannot flood the log.
-        first_key = next(iter(exceeded_limits))
-        if self._limiter.hit(per_window(1), "audit", first_key):
+        is_audited = self._counter.count(f"audit/{exceeded_keys[0]}", allowed=1) > 0
+        if not is_audited:
             _record_denied(username, TooManyRequests.code)
-
-        reset_at = max(
-            self._limiter.get_window_stats(limit, key).reset_time for key, limit in exceeded_limits.items()
-        )
-        return max(1, math.ceil(reset_at - time.time()))
+        return max(waits.values())
 
 
 def audit_failed_logins() -> None:

@@ -1,12 +1,15 @@
 """Rate limits for REST requests and console logins."""
 
+import time
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth.models import User
 from django.test import Client
 from pytest_django.fixtures import Settings
 
+from scalable.api.core import logins
 from scalable.api.core.throttling import MAX_CALLERS, RequestLimiter, address_key, request_limiter
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
@@ -155,9 +158,25 @@ def test_logins_are_throttled_per_address(ada: User) -> None:
     assert [log_in(f"name-{number}", "wrong") for number in range(9)] == [200] * 8 + [429]
 
 
-def test_login_works_without_redis(ada: User, settings: Settings) -> None:
+def test_logins_work_and_are_throttled_without_redis(ada: User, settings: Settings) -> None:
     settings.SCALABLE_REDIS_URL = "redis://127.0.0.1:1/0"
     assert [log_in("ada", "wrong"), log_in("ada", PASSWORD)] == [200, 302]
+    assert [log_in("ada", "wrong") for _ in range(5)] == [200, 200, 200, 429, 429]
+    assert len(throttled_logins()) == 1
+    assert [log_in(name, "wrong") for name in ("bob", "eve")] == [200, 429]  # The limit of the address.
+
+
+def test_counters_of_a_process_expire_and_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr(logins, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(logins, "MAX_LOCAL_WINDOWS", 2)
+    counter = logins.AttemptCounter("redis://127.0.0.1:1/0")
+
+    assert [counter.count(key, allowed=1) > 0 for key in "abaca"] == [False, False, True, False, True]
+    assert not counter.count("b", allowed=1), "The least recently used key was forgotten."
+
+    now += logins.WINDOW_SECONDS
+    assert not counter.count("a", allowed=1)
 
 
 def throttled_logins() -> list[tuple[str, str, str]]:
