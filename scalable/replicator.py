@@ -23,6 +23,7 @@ from django.db import connection, connections
 from msgspec.structs import replace
 
 from scalable.client.admin.http import topic_path
+from scalable.db.backend.base import drop, drop_if_obsolete
 from scalable.domain.errors import (
     LeaseLost,
     MalformedBody,
@@ -48,7 +49,6 @@ from scalable.metadata.replication.standby import read_activity
 from scalable.metadata.replication.summaries import renew_reports
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.versions import BUILD
-from scalable.node.executor import drop
 from scalable.services import cluster, probes
 from scalable.services.replication import outbound
 from scalable.services.replication.descriptions import describe_topic
@@ -718,6 +718,7 @@ class Replicator:
         if not settings.SCALABLE_TOPICS_ENABLED:
             return
 
+        drop_if_obsolete(connections["default"])  # Without links, no write would fail on a former primary.
         try:
             if not self._is_start_recorded:
                 cluster.record_start("replicator", self._process_name)

@@ -85,6 +85,9 @@ def _database(url: str, *, pool_size: int) -> dict[str, Any]:
     libpq_names = {"HOST": "host", "PORT": "port", "USER": "user", "PASSWORD": "password", "NAME": "dbname"}
     config = {key: parameters.pop(name, "") for key, name in libpq_names.items()}
     defaults = {**TCP_KEEPALIVE_OPTIONS, "connect_timeout": 5, "application_name": "scalable"}
+    if not _uses_pooler:  # A pooler reports the role that its server had at the first login.
+        # Unlike "read-write", this accepts a primary that is read-only, so that the health check can say so.
+        defaults["target_session_attrs"] = "primary"
     options: dict[str, Any] = {name: effective.get(name, value) for name, value in defaults.items()}
     options |= parameters
 
@@ -757,6 +760,7 @@ CELERY_BROKER_USE_SSL = _broker["broker_use_ssl"]
 CELERY_BROKER_TRANSPORT_OPTIONS = _broker["broker_transport_options"]
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None  # Reconnect indefinitely.
+CELERY_BROKER_CHANNEL_ERROR_RETRY = True  # Otherwise a worker exits when its server becomes a replica.
 CELERY_TASK_DEFAULT_QUEUE = "scalable"
 CELERY_TASK_ACKS_LATE = True
 CELERY_TASK_REJECT_ON_WORKER_LOST = True

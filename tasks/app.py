@@ -12,7 +12,7 @@ from celery.signals import beat_init, worker_init
 from django.conf import settings
 
 from scalable.domain.jobs import NIGHTLY_DELAY
-from tasks.broker import install_patched_transport
+from tasks.broker import PromptAMQP, install_patched_transport
 
 logger = logging.getLogger(__name__)
 
@@ -41,7 +41,7 @@ RETENTION_WORK_SECONDS = 0.8 * RETENTION_TICK_SECONDS
 
 install_patched_transport()
 _import_path = list(sys.path)
-app = Celery("scalable")
+app = Celery("scalable", amqp=PromptAMQP)
 # Celery has put the working directory first, where its modules would hide the server's. Move it to the end.
 # If it were removed, Celery would put it first again for each import.
 sys.path[:] = dict.fromkeys([*_import_path, *sys.path])

@@ -1,14 +1,30 @@
-"""Work around a kombu 5.7 bug that kills a worker when Redis disconnects during a task.
+"""Let Celery recover from an outage of Redis, and do so quickly.
 
-Kombu clears the channel's client before the channel restores or acknowledges its messages. That raises
-AttributeError, which is fatal, instead of a connection error, from which the worker recovers.
+A kombu 5.7 bug kills a worker when Redis disconnects during a task. Kombu clears the channel's client before
+the channel restores or acknowledges its messages. That raises AttributeError, which is fatal, instead of a
+connection error, from which the worker recovers.
 """
 
 from typing import Any
 
+import kombu
 import redis
+from celery.app.amqp import AMQP
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.transport.redis import Channel, SentinelChannel, SentinelTransport, Transport
+
+RECONNECT_SECONDS_MAX = 5
+
+
+class PromptConnection(kombu.Connection):
+    """Celery has no setting for the pause between attempts to reconnect, which would grow to 30 seconds."""
+
+    def ensure_connection(self, *args: Any, **kwargs: Any) -> Any:
+        return super().ensure_connection(*args, **{"interval_max": RECONNECT_SECONDS_MAX, **kwargs})
+
+
+class PromptAMQP(AMQP):
+    Connection = PromptConnection
 
 
 class PatchedChannel(Channel):

@@ -6,8 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple, cast
 
-from django.db import InternalError, NotSupportedError, ProgrammingError, connection
-from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db import InternalError, NotSupportedError, ProgrammingError
 from django.db.models import BigIntegerField, Case, F, Q, When
 
 from scalable.db import prepared
@@ -44,13 +43,6 @@ class CommitState(NamedTuple):
 def read_commit_state() -> CommitState:
     (row,) = prepared.execute(_COMMIT_STATE)
     return CommitState(*row)
-
-
-def replace_connections() -> None:
-    """Replace this thread's connection and those in the pool. Call this outside a transaction."""
-    connection.close()
-    if pool := cast("DatabaseWrapper", connection).pool:
-        pool.drain()
 
 
 # Heartbeats

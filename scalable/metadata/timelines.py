@@ -11,6 +11,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, Error, ProgrammingError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from scalable.db.backend.base import drop
 from scalable.db.backend.deadlines import DEFAULT_STATEMENT_SECONDS, limit_statements
 from scalable.domain.timelines import Counters
 
@@ -50,7 +51,7 @@ def handle_connection_created(connection: BaseDatabaseWrapper, **_: object) -> N
     except ProgrammingError:
         pass  # `migrate` has not installed the function yet.
     except Error:
-        connection.close()
+        drop(connection)
         raise
 
 

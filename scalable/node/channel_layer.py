@@ -26,8 +26,14 @@ async def send(keys: Sequence[str], *, origin: str) -> None:
         try:
             await layer.group_send(GROUP, message)
         except redis.ConnectionError:  # The pooled connection is stale after a Redis restart.
-            await layer.flush()  # Only a new connection object reads the TLS files again.
+            await disconnect()  # Only a new connection object reads the TLS files again.
             await layer.group_send(GROUP, message)
+
+
+async def disconnect() -> None:
+    """Close the connections of the current event loop. On the pub/sub layer, a flush does nothing else."""
+    layer: Any = get_channel_layer(ALIAS)
+    await layer.flush()
 
 
 async def listen(*, origin: str, subscribed: asyncio.Event) -> None:
@@ -61,8 +67,7 @@ async def listen(*, origin: str, subscribed: asyncio.Event) -> None:
     finally:
         if receiving is not None:
             receiving.cancel()
-        # On the pub/sub layer this only closes the connections of the current event loop.
-        await layer.flush()
+        await disconnect()
 
 
 async def _ping(layer: Any, channel: str) -> None:

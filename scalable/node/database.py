@@ -24,6 +24,7 @@ from scalable.db.backend.deadlines import (
     SHORT_STATEMENT_SECONDS,
     Silence,
     WatchedConnection,
+    WriteRefused,
     limit_statements,
 )
 from scalable.db.prepared import Row
@@ -273,6 +274,9 @@ def _statement_error(result: PGresult) -> psycopg.Error:
     """An error without a code comes from libpq, which has lost the connection."""
     code = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
     message = result.get_error_message()
+    if code.decode() == psycopg.errors.ReadOnlySqlTransaction.sqlstate:
+        return WriteRefused(message)
+
     try:
         return psycopg.errors.lookup(code.decode())(message)
     except KeyError:

@@ -14,10 +14,10 @@ from queue import SimpleQueue
 from time import monotonic
 from typing import Any, ParamSpec, Protocol, TypeVar
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from psycopg.errors import ReadOnlySqlTransaction
 
+from scalable.db.backend.base import drop, drop_if_obsolete
 from scalable.db.backend.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
 from scalable.node.fairness import FairPool, Reservation
 from scalable.utils.limited_process import cpu_time
@@ -120,6 +120,7 @@ class ServiceExecutor:
         while job := jobs.get():
             if monotonic() - used_at >= HEALTH_CHECK_IDLE_SECONDS and not connection.is_usable():
                 drop(connection)
+            drop_if_obsolete(connection)
 
             self._run(connection, job, jobs)
             del job  # An idle thread must not keep a batch in memory.
@@ -168,21 +169,9 @@ def _call_with(connection: BaseDatabaseWrapper, call: Callable[[], T]) -> T:
         return call()
     except StopIteration as error:  # A future rejects this exception, and its waiter would hang.
         raise RuntimeError("The service raised StopIteration.") from error
-    except DatabaseError as error:
-        # A rollback clears `errors_occurred`, although the server has become a standby.
-        connection.errors_occurred |= isinstance(error.__cause__, ReadOnlySqlTransaction)
-        raise
     finally:
         if connection.errors_occurred:
             drop(connection)
-
-
-def drop(connection: BaseDatabaseWrapper) -> None:
-    """Close a connection so that no pool reuses it. After a failover it may point to a read-only server."""
-    if connection.connection is not None:
-        connection.connection.close()
-    connection.close()
-    connection.errors_occurred = False
 
 
 def drop_if_hung_up(connection: BaseDatabaseWrapper) -> None:

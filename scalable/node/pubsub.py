@@ -38,13 +38,14 @@ from scalable.node.notifier import (
     topology_key,
 )
 from scalable.utils.background_sender import BackgroundSender
-from scalable.utils.valkey import ValkeyUrl
+from scalable.utils.valkey import RoleCheck, ValkeyUrl, empty_write
 
 logger = logging.getLogger(__name__)
 
 PUBLISH_TIMEOUT_SECONDS = 1.0
 PENDING_KEYS_MAX = 50_000
 SILENCE_SECONDS = 2.0
+ROLE_CHECK_SECONDS = 2.0
 RETRY_SECONDS_MIN = 0.1
 RETRY_SECONDS_MAX = 5.0
 ONLY_NODE_PAUSE_SECONDS = 0.05
@@ -149,20 +150,29 @@ class Subscriber:
     """One subscription to both the channel layer and the direct channel.
 
     The layer hides reconnects, and with them lost messages. Both subscriptions therefore restart when either
-    fails, and all waiters reread the database once both are back.
+    fails or the server becomes a replica, and all waiters reread the database once both are back.
     """
 
     def __init__(self) -> None:
         self.subscribed = False
+        self._role = _create_role_check()
         self._layer_subscribed = asyncio.Event()
         self._is_ping_unanswered = False
 
     async def listen(self) -> None:
-        """Receive notifications until either connection fails."""
+        """Receive notifications until a connection fails, or the server is not the primary."""
+        try:
+            await self._role.require_primary()
+            await self._listen_to_both()
+        finally:
+            await self._role.close()
+
+    async def _listen_to_both(self) -> None:
         listen_to_layer = channel_layer.listen(
             origin=_layer_publisher.origin, subscribed=self._layer_subscribed
         )
-        tasks = [asyncio.create_task(listen_to_layer), asyncio.create_task(self._listen_directly())]
+        loops = listen_to_layer, self._listen_directly(), self._watch_role()
+        tasks = [asyncio.create_task(loop) for loop in loops]
 
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -171,6 +181,11 @@ class Subscriber:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _watch_role(self) -> None:
+        while True:
+            await asyncio.sleep(ROLE_CHECK_SECONDS)
+            await self._role.require_primary()
 
     async def _listen_directly(self) -> None:
         await self._layer_subscribed.wait()
@@ -202,6 +217,12 @@ class Subscriber:
             notifier.resync()
         elif message["type"] == "message":
             notifier.fire(*_foreign_keys(message["data"]))
+
+
+def _create_role_check() -> RoleCheck:
+    valkey = ValkeyUrl.parse(settings.SCALABLE_REDIS_URL)
+    prefix = settings.SCALABLE_REDIS_PREFIX
+    return RoleCheck(valkey, prefix=prefix, timeout_seconds=channel_layer.TIMEOUT_SECONDS)
 
 
 class Message(msgspec.Struct):
@@ -254,17 +275,39 @@ class LayerPublisher(Publisher):
     def reset(self) -> None:
         super().reset()
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._role: RoleCheck | None = None
 
     def close(self) -> None:
         super().close()
         if self._loop is not None and not self._loop.is_running():
+            self._loop.run_until_complete(self._disconnect())
             self._loop.close()
+            self._loop = None
 
     def _publish(self, keys: Sequence[str]) -> None:
         if self._loop is None:
             # asyncio's own loop resolves host names in a thread pool, which is unavailable at process exit.
             self._loop = uvloop.new_event_loop()
-        self._loop.run_until_complete(channel_layer.send(keys, origin=self.origin))
+
+        try:
+            self._loop.run_until_complete(self._send_to_primary(keys))
+        except (redis.ConnectionError, redis.ReadOnlyError):  # The server has restarted or been replaced.
+            self._loop.run_until_complete(self._send_to_primary(keys))
+
+    async def _send_to_primary(self, keys: Sequence[str]) -> None:
+        self._role = self._role or _create_role_check()
+        try:
+            await self._role.require_primary()
+            await channel_layer.send(keys, origin=self.origin)
+        except (redis.RedisError, OSError):
+            await self._disconnect()
+            raise
+
+    async def _disconnect(self) -> None:
+        if self._role is not None:
+            await self._role.close()
+            self._role = None
+            await channel_layer.disconnect()
 
 
 class DirectPublisher(Publisher):
@@ -276,10 +319,29 @@ class DirectPublisher(Publisher):
 
     def _publish(self, keys: Sequence[str]) -> None:
         message = msgspec.json.encode(Message(self.origin, list(keys)))
-        receiver_count = self._connected().publish(channel(), message)
+        try:
+            receiver_count = self._send_to_primary(message)
+        except redis.ReadOnlyError:  # A new connection may reach the new primary.
+            receiver_count = self._send_to_primary(message)
+
         if receiver_count == 1 and status.error is None:
             # This node was the only receiver. Merge the next keys instead of sending a message per commit.
             time.sleep(ONLY_NODE_PAUSE_SECONDS)
+
+    def _send_to_primary(self, message: bytes) -> int:
+        """Return the number of receivers. A replica accepts PUBLISH, so a write goes along to reveal it."""
+        client = self._connected()
+        commands = client.pipeline(transaction=False)
+        commands.execute_command(*empty_write(settings.SCALABLE_REDIS_PREFIX))
+        commands.publish(channel(), message)
+        written, published = commands.execute(raise_on_error=False)
+
+        if isinstance(written, redis.ReadOnlyError):
+            client.connection_pool.disconnect()
+            raise written
+        if isinstance(published, redis.RedisError):
+            raise published
+        return int(published)
 
     def _connected(self) -> redis.Redis:
         if self._client is None:

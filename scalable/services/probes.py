@@ -44,8 +44,6 @@ def probe_postgres() -> Fault | None:
     commits = cluster_metadata.read_commit_state()
 
     if commits.is_read_only:
-        # A session can stay read-only after the database has recovered, and would keep reporting the fault.
-        cluster_metadata.replace_connections()
         return Fault("failing", READ_ONLY)
     if commits.standby_wait_seconds > MAX_STANDBY_WAIT_SECONDS:
         return Fault("failing", STANDBY_SILENT)

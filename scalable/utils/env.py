@@ -199,7 +199,7 @@ def validate_database_url(url: str) -> None:
 
 
 def read_libpq_defaults(service: str | None) -> dict[str, str]:
-    """Return the values that libpq takes from the service file, the PG variables and its own defaults."""
+    """Return the values that libpq takes from the service file and the PG variables."""
     previous = os.environ.get("PGSERVICE")
     if service:  # libpq has no other way to look up a service without connecting.
         os.environ["PGSERVICE"] = service
@@ -208,7 +208,7 @@ def read_libpq_defaults(service: str | None) -> dict[str, str]:
         return {
             option.keyword.decode(): option.val.decode()
             for option in pq.Conninfo.get_defaults()
-            if option.val
+            if option.val and (option.val != option.compiled or (option.envvar or b"").decode() in os.environ)
         }
     finally:
         if previous is not None:

@@ -179,6 +179,40 @@ class ValkeyUrl:
         return {name: self.options[name] for name in TLS_OPTIONS if name in self.options}
 
 
+class RoleCheck:
+    """Finds out that a server has become a replica, for connections that only publish or subscribe.
+
+    A replica serves those without an error, but what they publish does not reach the new primary. Check
+    before opening them, so that this connection is the oldest, and close them all if a check fails.
+    """
+
+    def __init__(self, url: ValkeyUrl, *, prefix: str, timeout_seconds: float) -> None:
+        timeouts = {"socket_timeout": timeout_seconds, "socket_connect_timeout": timeout_seconds}
+        self._pool = create_pool({**url.channels_host(), **timeouts})
+        # A connection that the pool managed could move to the new primary unnoticed, without the others.
+        self._connection: redis.asyncio.Connection = self._pool.make_connection()
+        self._command = empty_write(prefix)
+
+    async def require_primary(self) -> None:
+        """Raise ReadOnlyError on a replica, or another RedisError if the connection fails."""
+        await self._connection.connect()
+        await self._connection.send_command(*self._command)
+        try:
+            await self._connection.read_response()
+        except redis.ReadOnlyError:
+            raise
+        except redis.ResponseError:
+            pass  # A primary that refuses writes, for example for lack of replicas, still notifies.
+
+    async def close(self) -> None:
+        await self._connection.disconnect(nowait=True)
+
+
+def empty_write(prefix: str) -> tuple[str, str]:
+    """Return a command that changes nothing, and that a replica refuses. ROLE would need an admin's ACL."""
+    return "DEL", f"{prefix}never-set"
+
+
 def validate_valkey_url(url: str) -> None:
     ValkeyUrl.parse(url)
 

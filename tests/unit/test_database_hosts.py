@@ -19,9 +19,9 @@ def test_last_primary_goes_first_if_the_url_asks_for_the_primary() -> None:
     assert list_candidates(PARAMETERS | {"target_session_attrs": "any"}, second) == []
 
 
-def test_only_another_server_on_another_host_is_a_failover() -> None:
+def test_another_start_time_is_a_failover_whatever_the_host() -> None:
     server, (first, second) = Server(), list_candidates(PARAMETERS, None)
-    for host, start_day, failovers in ((first, 1, 0), (second, 1, 0), (second, 2, 0), (first, 3, 1)):
+    for host, start_day, failovers in ((first, 1, 0), (second, 1, 0), (second, 2, 1), (first, 3, 2)):
         assert server.record_primary(host, datetime(2026, 1, start_day, tzinfo=UTC)) == failovers
 
 

@@ -149,6 +149,22 @@ def test_database_url_is_read_by_libpq(
     assert expected.items() <= database(monkeypatch, url).items()
 
 
+@pytest.mark.parametrize(
+    ("query", "environment", "expected"),
+    [
+        ("", {}, "primary"),
+        ("target_session_attrs=any", {}, "any"),
+        ("", {"PGTARGETSESSIONATTRS": "read-write"}, "read-write"),
+        ("", {"SCALABLE_TRANSACTION_POOLING": "true"}, None),
+    ],
+)
+def test_direct_connections_refuse_a_standby_by_default(
+    query: str, environment: dict[str, str], expected: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = database(monkeypatch, f"postgresql://h/d?{query}", **environment)
+    assert options.get("target_session_attrs") == expected
+
+
 def test_session_options_are_kept_from_every_source(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (services := tmp_path / "services").write_text("[shop]\ndbname=orders\noptions=-c search_path=service\n")
     environment = {"PGOPTIONS": "-c search_path=variable", "PGSERVICEFILE": str(services)}

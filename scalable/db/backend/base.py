@@ -14,6 +14,7 @@ from typing import Any, Self
 
 from django.core.management.base import CommandError
 from django.db import DEFAULT_DB_ALIAS
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.postgresql import base, client, schema
 from django.db.backends.utils import debug_transaction
 from psycopg import pq
@@ -117,6 +118,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 if monotonic() >= deadline and not server.was_silent_after(attempted_at):
                     raise
             else:
+                if _is_obsolete(connection) and attempted_at < deadline:
+                    connection.retire()
+                    self.pool.putconn(connection)  # The pool opens another in its place.
+                    continue
+
                 server.acquired_at = monotonic()
                 connection.prepared_max = MAX_PREPARED_STATEMENTS
                 return connection
@@ -145,7 +151,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self._verify_session_settings()
             self._verify_search_path()
         except Exception:
-            self.close()
+            drop(self)
             raise
 
         server.is_verified = True
@@ -232,6 +238,24 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if isinstance(self.connection, PipelinedConnection):
             self.connection.discard_all()
         super().close()
+
+
+def drop(connection: BaseDatabaseWrapper) -> None:
+    """Close a connection so that no pool reuses it. After a failover it may point to a read-only server."""
+    if isinstance(connection.connection, WatchedConnection):
+        connection.connection.retire()
+    connection.close()
+    connection.errors_occurred = False
+
+
+def drop_if_obsolete(connection: BaseDatabaseWrapper) -> None:
+    """Drop a connection that a thread keeps, if the pool would replace it. This needs no round trip."""
+    if _is_obsolete(connection.connection):
+        drop(connection)
+
+
+def _is_obsolete(connection: object) -> bool:
+    return isinstance(connection, WatchedConnection) and connection.is_obsolete
 
 
 def _is_unreachable(server: Server) -> bool:

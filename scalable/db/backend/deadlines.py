@@ -1,7 +1,7 @@
-"""Give up database connections that have gone silent.
+"""Give up database connections that have gone silent, or whose server is no longer the primary.
 
-TCP keep-alive cannot find them, because the kernel of a proxy or of a frozen server still answers it. A long
-statement is silent too, so a second connection asks the server whether it is working on the statement.
+TCP keep-alive cannot find a silent one, because the kernel of a proxy or of a frozen server still answers it.
+A long statement is silent too, so a second connection asks the server whether it is working on the statement.
 See docs/design/deadlines.md.
 """
 
@@ -21,6 +21,8 @@ from typing import Any, Self, TypeVar
 import psycopg
 from django.conf import settings
 from psycopg.abc import PQGen
+from psycopg.errors import CannotConnectNow, ReadOnlySqlTransaction
+from psycopg.pq import TransactionStatus
 
 from scalable.db.backend.hosts import Host, connect_to_any, list_candidates
 from scalable.db.pipeline import PipelinedConnection
@@ -35,13 +37,15 @@ GRACE_SECONDS = 1.0
 """How long a response may be in transit. Also the deadline after another connection was found silent."""
 PROBE_SECONDS = 10.0
 SEARCH_SECONDS = 2.0
-"""After this much silence, and then this often, a process checks whether another host is the primary."""
+"""After this much silence, and then this often, a process checks whether another server is the primary."""
 MAX_REFUSED_PROBES = 6
 """A server at `max_connections` refuses the probe, although it may be working on the statement."""
 MAX_DEADLINE_FACTOR = 4
 FORGET_SECONDS = 300.0
 DEFAULT_STATEMENT_SECONDS = 3_600.0
 SHORT_STATEMENT_SECONDS = 60.0
+READ_ONLY_SECONDS = 1.0
+"""How long a read-only connection is used. Reads thus keep working, without a login for each of them."""
 
 _IDENTIFY = "SELECT pg_backend_pid(), pg_postmaster_start_time(), now()"
 # After a failover, the process id may belong to another session.
@@ -60,10 +64,17 @@ _TERMINATE = f"""
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE wait_event IS DISTINCT FROM 'SyncRep' AND {_OWN_SESSION}
 """
+_END_IF_READ_ONLY = """
+SELECT pg_terminate_backend(pg_backend_pid()) WHERE current_setting('transaction_read_only')::boolean
+"""
 
 
 class ConnectionSilent(psycopg.OperationalError):
     """The connection was given up. Its last statement or commit may still have taken effect."""
+
+
+class WriteRefused(psycopg.OperationalError):
+    """The server is read-only. Psycopg calls that an internal error, but callers retry it as an outage."""
 
 
 @dataclass(slots=True)
@@ -75,10 +86,11 @@ class Server:
     acquired_at: float | None = None
     """When a caller last got a connection."""
     silent_at: float | None = None
-    """When a connection was last found silent, or the server was found to have restarted."""
+    """When a connection was last found silent, or the server was found to have changed."""
     primary: Host | None = None
     """The host that last accepted a connection, if the URL asks for the primary."""
     failovers: int = 0
+    """How often the primary has changed. A restart counts too."""
     _primary_start: datetime | None = None
     _is_searching: bool = False
     _next_search_at: float | None = None
@@ -103,13 +115,17 @@ class Server:
     def record_primary(self, host: Host, server_start: datetime) -> int:
         """Note where a new connection has found the primary, and return the number of failovers."""
         with self._lock:
-            # Two hosts with the same start time are two routes to one server.
+            # The host proves nothing. One address can lead to another server, and two to the same server.
             if self._primary_start not in (None, server_start):
                 # This empties the pool, which would otherwise pause after each dead connection that it finds.
                 self.record_silence(is_new=False)
-                if host != self.primary:
-                    logger.warning("The database's primary is now %s. Replacing the connections", host)
-                    self.failovers += 1
+                self.failovers += 1
+                logger.warning(
+                    "The database's primary is now the server at %s that started at %s."
+                    " Replacing the connections",
+                    host,
+                    server_start,
+                )
 
             self.primary = host
             self._primary_start = server_start
@@ -204,6 +220,8 @@ class WatchedConnection(PipelinedConnection):
     """Connects to whichever host is the primary by then. None unless the URL asks for the primary."""
     _failovers_at_start: int | None = None
     """`Server.failovers` when this connection was opened. None unless the URL asks for the primary."""
+    _opened_at: float
+    _was_write_refused = False
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
@@ -215,6 +233,7 @@ class WatchedConnection(PipelinedConnection):
             host, connection = connect_to_any(hosts, connect) if hosts else (None, connect())
 
             connection.server = server
+            connection._opened_at = monotonic()
             info = connection.info
             address = {"host": info.host, "port": info.port, "hostaddr": info.hostaddr}
             connection.parameters = {**parameters, **address, "target_session_attrs": "any"}
@@ -234,8 +253,15 @@ class WatchedConnection(PipelinedConnection):
 
     @property
     def is_superseded(self) -> bool:
-        """Whether another host has become the primary since this connection was opened."""
+        """Whether another server has become the primary since this connection was opened."""
         return self._failovers_at_start is not None and self._failovers_at_start < self.server.failovers
+
+    @property
+    def is_obsolete(self) -> bool:
+        """Whether to replace this connection, because a new one may reach a server that accepts writes."""
+        if self._was_write_refused or self.is_superseded:
+            return True
+        return self._reports_read_only() and monotonic() - self._opened_at >= READ_ONLY_SECONDS
 
     @property
     def is_suspect(self) -> bool:
@@ -246,7 +272,29 @@ class WatchedConnection(PipelinedConnection):
 
     def wait(self, gen: PQGen[T], *args: Any, **kwargs: Any) -> T:
         """Psycopg passes every exchange with the server through this method."""
-        return super().wait(self._watch(gen), *args, **kwargs)
+        try:
+            return super().wait(self._watch(gen), *args, **kwargs)
+        except ReadOnlySqlTransaction as error:
+            self._was_write_refused = True
+            raise WriteRefused(str(error)) from error
+        except CannotConnectNow:  # A standby cannot begin a timeline.
+            self._was_write_refused = True
+            raise
+
+    def retire(self) -> None:
+        """Close the connection. Also end a read-only session behind it, which a pooler would use again."""
+        is_idle = self.info.transaction_status == TransactionStatus.IDLE
+        if self._was_write_refused and is_idle and not self.is_direct:
+            with suppress(psycopg.Error):  # The end of the session is reported as an error.
+                psycopg.Cursor(self).execute(_END_IF_READ_ONLY)
+        self.close()
+
+    def _reports_read_only(self) -> bool:
+        """The server sends these settings whenever they change. A pooler may send those of another server."""
+        if self.closed or not self.is_direct:
+            return False
+        status = self.pgconn.parameter_status
+        return b"on" in (status(b"in_hot_standby"), status(b"default_transaction_read_only"))
 
     def _identify(self) -> datetime:
         server_start: datetime
@@ -337,7 +385,7 @@ class Silence:
     def _find_problem(self) -> str | None:
         """Return the reason to give the connection up, or None to keep waiting."""
         if self._connection.is_superseded:
-            return "another host has become the primary"
+            return "another server has become the primary"
 
         try:
             with _Probe.connect(**self._connection.parameters) as probe:

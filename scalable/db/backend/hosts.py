@@ -24,7 +24,7 @@ RETRY_SECONDS = 0.5
 
 
 def list_candidates(parameters: Mapping[str, Any], last_primary: Host | None) -> list[Host]:
-    """Return the hosts to try, in order. There are none unless the URL asks for the primary."""
+    """Return the hosts to try, in order. There are none if any role will do, as behind a pooler."""
     target = parameters.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS"))
     if target not in {"read-write", "primary"}:
         return []
@@ -43,6 +43,9 @@ def connect_to_any(hosts: Sequence[Host], connect: Callable[..., C]) -> tuple[Ho
 
     Until then, the hosts that have refused are asked again, because one may have been promoted.
     """
+    if len(hosts) == 1:
+        return hosts[0], connect(**hosts[0])
+
     running = {_start(connect, hosts[0]): 0}  # The index of each attempt's host.
     errors: dict[int, psycopg.OperationalError] = {}
     due_at = monotonic() + HEAD_START_SECONDS

@@ -6,11 +6,12 @@ import os
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from copy import deepcopy
 from typing import Any
 
 import pytest
-from django.db import connections
+from django.db import OperationalError, connections
 from psycopg_pool import PoolTimeout
 from pytest_django import DjangoDbBlocker
 
@@ -18,7 +19,7 @@ from launch.ports import free_port
 from scalable.db.backend import base
 from scalable.db.backend.base import DatabaseWrapper, SessionUnusable
 from scalable.db.backend.deadlines import get_server
-from scalable.metadata.timelines import current_timeline
+from scalable.metadata.timelines import current_timeline, handle_connection_created
 from scalable.node.database import _connect
 from scalable.settings import TCP_KEEPALIVE_OPTIONS, _database
 from tests.support.databases import database_defaults
@@ -128,6 +129,47 @@ def test_full_server_is_distinguished_from_unreachable_server(
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="TCP_USER_TIMEOUT requires Linux")
+@contextmanager
+def borrowed(database: DatabaseWrapper) -> Iterator[Any]:
+    """Borrow a connection, as a request or a task does."""
+    database.connection = connect(database)
+    with closing(database):
+        yield database.connection
+
+
+def is_read_only(database: DatabaseWrapper) -> bool:
+    with borrowed(database) as session:
+        return bool(session.execute("SHOW transaction_read_only").fetchone() == ("on",))
+
+
+@pytest.mark.django_db(transaction=True)
+def test_pool_replaces_a_read_only_connection_that_only_reads(database: DatabaseWrapper) -> None:
+    with database_defaults({"default_transaction_read_only": "on"}):
+        assert is_read_only(database)
+
+    wait_until(lambda: not is_read_only(database), timeout_seconds=WAIT_SECONDS)
+
+
+def test_pool_replaces_a_connection_whose_write_was_refused(database: DatabaseWrapper) -> None:
+    with borrowed(database) as session:
+        session.execute("SET default_transaction_read_only = on")
+        with pytest.raises(OperationalError, match="read-only"), database.wrap_database_errors:
+            session.execute("CREATE TABLE never (id int)")
+
+    assert not is_read_only(database)
+
+
+def test_pool_replaces_a_connection_that_fails_its_first_check(database: DatabaseWrapper) -> None:
+    with borrowed(database) as session:
+        # As on a standby, the timeline is that of another server, and no new one can begin.
+        session.execute("CREATE TEMPORARY TABLE scalable_timeline (LIKE scalable_timeline)")
+        session.execute("SET default_transaction_read_only = on")
+        with pytest.raises(OperationalError, match="read-only"):
+            handle_connection_created(database)
+
+    assert session.closed
+
+
 def test_tcp_keepalive_is_configured(database: DatabaseWrapper) -> None:
     names = ("TCP_KEEPIDLE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
     connection = connect(database)

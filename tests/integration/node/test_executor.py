@@ -85,6 +85,14 @@ async def test_read_only_connection_is_replaced(
     assert await executor.call(fetch, "SHOW default_transaction_read_only") == "off"
 
 
+async def test_read_only_connection_is_replaced_although_it_only_reads(
+    executor: ServiceExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.db.backend.deadlines.READ_ONLY_SECONDS", 0)
+    await executor.call(fetch, "SELECT set_config('default_transaction_read_only', 'on', false)")
+    assert await executor.call(fetch, "SHOW default_transaction_read_only") == "off"
+
+
 def write_read_only() -> None:
     """Simulate a connection to a server that was demoted in a failover."""
     with connection.cursor() as cursor:

@@ -6,13 +6,15 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import psycopg
 import pytest
 from django.db import connection, transaction
 
-from launch.processes.logs import PAUSED_CLIENT
+from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from launch.processes.process import ROOT
 from scalable.client import Admin, Producer, QueueConsumer, StreamConsumer
 from scalable.domain.errors import Unavailable
@@ -93,6 +95,24 @@ def test_messages_flow_across_a_split_and_lock_waits_time_out(
             with pytest.raises(Unavailable):
                 admin.set_properties(TOPIC, {"blocked": "yes"})
     assert read_metric(node, "scalable_database_wal_bytes_total") > 0
+
+
+@pytest.mark.expected_errors(DATABASE_OUTAGE, "read-only")
+def test_read_only_sessions_of_the_pooler_are_ended(
+    processes: ProcessFactory, start_pooler: StartPooler
+) -> None:
+    """PgBouncer keeps its sessions for an hour, also those of a standby that its address briefly led to."""
+    pooled = start_pooler({})
+    with ExitStack() as stack:
+        for _ in range(3):
+            client = stack.enter_context(psycopg.connect(pooled["DATABASE_URL"]))
+            # As on a standby, the timeline is that of another server, and no new one can begin.
+            client.execute("CREATE TEMPORARY TABLE scalable_timeline (LIKE scalable_timeline)")
+            client.execute("SET default_transaction_read_only = on")
+
+    node = processes.node(**pooled)
+    with Admin(node.url, node.admin_token) as admin:
+        admin.create_topic(TOPIC)
 
 
 async def test_two_nodes_append_to_the_same_segment(

@@ -3,7 +3,7 @@
 from datetime import timedelta
 
 import pytest
-from django.db import InternalError, connection, transaction
+from django.db import OperationalError, connection, transaction
 from django.db.models import F
 from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
@@ -107,7 +107,7 @@ def test_writes_wait_for_the_database_within_a_bound(monkeypatch: pytest.MonkeyP
             dependents.writes.store()
 
     monkeypatch.setattr(dependents, "MAX_NOTED_WRITES", 2)
-    with pytest.raises(InternalError):
+    with pytest.raises(OperationalError):
         store_read_only()
     publish("billing", ORDERS)
 
