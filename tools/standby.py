@@ -55,6 +55,14 @@ class DatabasePair:
         self._reservations.release()
         remove_postgres(directory=self._directory)
 
+    @property
+    def primary_address(self) -> tuple[str, int]:
+        return HOST, self._ports[self._primary]
+
+    def url_through(self, port: int) -> str:
+        """Return a URL without options for one address, such as that of a proxy."""
+        return postgres_url(directory=self._directory, port=port)
+
     def start_primary(self) -> None:
         self._servers[self._primary] = self._sandbox.run(self._specs[self._primary])
 
@@ -67,6 +75,12 @@ class DatabasePair:
     def freeze_primary(self) -> None:
         """Its kernel still accepts connections and data, but nothing answers."""
         self._signal(self._primary, signal.SIGSTOP)
+
+    def make_primary_read_only(self) -> None:
+        """It keeps its connections, as in the switchover of a managed service."""
+        with psycopg.connect(self._primary_url, autocommit=True) as primary:
+            primary.execute("ALTER SYSTEM SET default_transaction_read_only = on")
+            primary.execute("SELECT pg_reload_conf()")
 
     @contextmanager
     def frozen_standby(self) -> Iterator[None]:
@@ -104,7 +118,7 @@ class DatabasePair:
 
     @property
     def _primary_url(self) -> str:
-        return postgres_url(directory=self._directory, port=self._ports[self._primary])
+        return self.url_through(self._ports[self._primary])
 
     def _remove(self, host: int) -> None:
         if host in self._servers:
