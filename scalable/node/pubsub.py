@@ -38,7 +38,7 @@ from scalable.node.notifier import (
     topology_key,
 )
 from scalable.utils.background_sender import BackgroundSender
-from scalable.utils.valkey import RoleCheck, ValkeyUrl, empty_write
+from scalable.utils.valkey import RoleCheck, ValkeyUrl, absent_key
 
 logger = logging.getLogger(__name__)
 
@@ -332,7 +332,7 @@ class DirectPublisher(Publisher):
         """Return the number of receivers. A replica accepts PUBLISH, so a write goes along to reveal it."""
         client = self._connected()
         commands = client.pipeline(transaction=False)
-        commands.execute_command(*empty_write(settings.SCALABLE_REDIS_PREFIX))
+        commands.delete(absent_key(settings.SCALABLE_REDIS_PREFIX))
         commands.publish(channel(), message)
         written, published = commands.execute(raise_on_error=False)
 

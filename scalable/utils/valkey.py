@@ -190,13 +190,13 @@ class RoleCheck:
         timeouts = {"socket_timeout": timeout_seconds, "socket_connect_timeout": timeout_seconds}
         self._pool = create_pool({**url.channels_host(), **timeouts})
         # A connection that the pool managed could move to the new primary unnoticed, without the others.
-        self._connection: redis.asyncio.Connection = self._pool.make_connection()
-        self._command = empty_write(prefix)
+        self._connection = self._pool.make_connection()
+        self._key = absent_key(prefix)
 
     async def require_primary(self) -> None:
         """Raise ReadOnlyError on a replica, or another RedisError if the connection fails."""
         await self._connection.connect()
-        await self._connection.send_command(*self._command)
+        await self._connection.send_command("DEL", self._key)
         try:
             await self._connection.read_response()
         except redis.ReadOnlyError:
@@ -208,9 +208,9 @@ class RoleCheck:
         await self._connection.disconnect(nowait=True)
 
 
-def empty_write(prefix: str) -> tuple[str, str]:
-    """Return a command that changes nothing, and that a replica refuses. ROLE would need an admin's ACL."""
-    return "DEL", f"{prefix}never-set"
+def absent_key(prefix: str) -> str:
+    """Deleting this key changes nothing, but a replica refuses it. ROLE would need an administrator's ACL."""
+    return f"{prefix}never-set"
 
 
 def validate_valkey_url(url: str) -> None:

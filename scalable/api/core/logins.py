@@ -5,11 +5,10 @@ import math
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
 from django.conf import settings
 from django.contrib.auth import BACKEND_SESSION_KEY
@@ -24,6 +23,8 @@ from scalable.domain.access import user_role
 from scalable.domain.errors import TooManyRequests
 from scalable.services import audit
 from scalable.utils.valkey import ValkeyUrl
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -97,9 +98,7 @@ class AttemptCounter:
     def count(self, key: str, *, allowed: int) -> int:
         """Count an attempt. Return 0 if it is allowed, or else the seconds until the next one is."""
         name = _counter_name(key, allowed)
-        shared_count = None
-        with self._tolerate_failure():
-            shared_count = self._storage.incr(name, WINDOW_SECONDS)
+        shared_count = self._try_valkey(lambda: self._storage.incr(name, WINDOW_SECONDS))
 
         with self._lock:
             window = self._find_window(name)
@@ -111,17 +110,16 @@ class AttemptCounter:
                 return 0
 
         wait_seconds = window.ends_at - time.monotonic()
-        if shared_count is not None and shared_count > allowed:
-            with self._tolerate_failure():
-                wait_seconds = self._storage.get_expiry(name) - time.time()
+        is_shared_limit = shared_count is not None and shared_count > allowed
+        if is_shared_limit and (expires_at := self._try_valkey(lambda: self._storage.get_expiry(name))):
+            wait_seconds = expires_at - time.time()
         return max(1, math.ceil(wait_seconds))
 
     def reset(self, key: str, *, allowed: int) -> None:
         name = _counter_name(key, allowed)
         with self._lock:
             self._windows.pop(name, None)
-        with self._tolerate_failure():
-            self._storage.clear(name)
+        self._try_valkey(lambda: self._storage.clear(name))
 
     def _find_window(self, name: str) -> _Window:
         now = time.monotonic()
@@ -134,14 +132,14 @@ class AttemptCounter:
             self._windows.popitem(last=False)
         return window
 
-    @contextmanager
-    def _tolerate_failure(self) -> Iterator[None]:
+    def _try_valkey(self, call: Callable[[], T]) -> T | None:
         try:
-            yield
+            return call()
         except StorageError as error:
             logger.warning("Cannot share login counters (%s). Counting in this process", error.storage_error)
             # A primary that has become a replica keeps its connections.
             self._pool.disconnect(inuse_connections=False)
+            return None
 
 
 def _counter_name(key: str, allowed: int) -> str:

@@ -7,7 +7,6 @@ import pytest
 from django.db import connection
 
 from scalable.replicator import Replicator
-from scalable.services.replication import links
 
 
 @pytest.mark.django_db(transaction=True)
@@ -27,7 +26,7 @@ def test_replicator_without_links_replaces_a_read_only_connection(monkeypatch: p
             read_only_values.extend(cursor.fetchone())
         return set()
 
-    monkeypatch.setattr(links, "acquire_leases", note_role)
+    monkeypatch.setattr("scalable.replicator.links.acquire_leases", note_role)
     with closing(connection):
         replicator.run()
 
