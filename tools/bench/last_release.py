@@ -22,7 +22,7 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-COMMIT = "001a7476"  # 0.6.0
+COMMIT = "4039ca71"  # 0.7.0
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -47,7 +47,7 @@ class Versions:
 
 
 @contextmanager
-def start_versions(bench: Bench, commit: str = COMMIT) -> Iterator[Versions]:
+def start_versions(bench: Bench, commit: str) -> Iterator[Versions]:
     directory = bench.directory / commit
     check_out(commit, directory)
 

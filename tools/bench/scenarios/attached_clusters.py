@@ -48,7 +48,7 @@ from tools.bench.attached.servers import TENANT, Multiplier, Relay, Webhooks, se
 from tools.bench.fleet import paced
 from tools.bench.harness import Bench
 from tools.bench.installation import wait_until
-from tools.bench.last_release import COMMIT, start_versions
+from tools.bench.last_release import start_versions
 from tools.bench.results import Comparison
 from tools.bench.traffic import SUBSCRIPTION
 from tools.sandbox import LiveNode
@@ -60,8 +60,11 @@ COUNTED_RATE = 50
 PAGES_PER_ROUND = 20
 QUICK_SETTINGS = {"statsUpdateFrequencyInSecs": "5", "statsUpdateInitialDelayInSecs": "1"}
 
+COMMIT = "001a7476"
+"""Version 0.6.0, the last that read each topic in every poll."""
+
 NAMESPACES = BUSY, IDLE, REST = (f"{TENANT}/busy", f"{TENANT}/idle", f"{TENANT}/rest")
-"""The first is the small cluster, and has all the steady traffic. The second is for the last release."""
+"""The first is the small cluster, and has all the steady traffic. The second is for version 0.6.0."""
 COUNTED_TOPIC = f"{REST}/topic-0"
 LARGE = "large"
 MIRROR_PREFIX = f"pulsar.{LARGE}."
@@ -328,7 +331,7 @@ def has_rates(topic: str) -> bool:
 
 def compare_poll_costs(bench: Bench, pulsar: EmbeddedPulsar) -> Comparison:
     bench.processes.stop()  # Each version starts its own.
-    with start_versions(bench) as versions:
+    with start_versions(bench, COMMIT) as versions:
         measure = partial(measure_poll_ms, LARGE, pulsar.admin_url, [IDLE])
         before, now = versions.interleave("polls", measure, warm_up_rounds=0)
 
