@@ -1,7 +1,7 @@
 """An upgrade from the last release's real code, under traffic from its SDK, beside a peer that keeps it.
 
 East is upgraded, and west is not. Both run applications, and replicate one topic to each other.
-East also manages the topics of an attached Pulsar cluster.
+East also manages the topics of an attached Pulsar cluster, in which the last release takes holds.
 """
 
 import json
@@ -25,7 +25,6 @@ from launch.processes.process import ROOT, LaunchError, ManagedProcess
 from launch.services import beat_spec, is_healthy, replicator_spec, reporter_spec, web_spec, worker_spec
 from scalable.cli.root import run
 from scalable.client import Admin, StreamConsumer
-from scalable.domain.errors import UpgradeIncomplete
 from scalable.metadata.versions import BUILD, LAST_RELEASE
 from tests.support.attached_upgrade import AttachedPulsar
 from tests.support.client.steady_traffic import list_keys
@@ -112,6 +111,10 @@ class Installation:
         )
         self.restart("reporter", self._release)
 
+    def start_second_worker(self) -> None:
+        self._specs["worker-2"] = worker_spec(environment=self._environment, name=f"{self.name}-worker-2")
+        self.restart("worker-2", self._release)
+
     def migrate(self, code: Path) -> None:
         status, output = run_command("migrate", directory=code, environment=self._environment)
         assert status == 0, output
@@ -183,6 +186,7 @@ def installations(sandbox: MigratedSandbox, release: Path) -> Iterator[tuple[Ins
         west = Installation("west", sandbox, release, cleanup)
         east.start(node_count=2)
         west.start(node_count=1)
+        east.start_second_worker()
         east.start_load_reporter()
         yield east, west
 
@@ -219,18 +223,18 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     def check_all() -> None:
         check_traffic()
         pulsar.check()
-        check_problems_are_true(east, pulsar.true_problems)
+        check_problems_are_true(east, pulsar.expected_problems)
 
     # Everything runs the last release.
     check_all()
     check_replicated_subscriptions()
     east.wait_for_version(east.released_version)
     split(east, 0)
-    pulsar.split_without_hold()
+    pulsar.take_holds()
     cause_problems(east, release)
     problem_ids = wait_for_problems(east, node=0)
 
-    # The steps of docs/how-to/upgrade.md. The old worker and the new one both get to change the layout.
+    # The steps of docs/how-to/upgrade.md. The old workers change a layout in the new schema.
     east.migrate(ROOT)
     split(east, 1)
     run_smoke_test(east)
@@ -239,28 +243,26 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
         east.restart(process_name, ROOT)
     with east.admin() as admin:
         admin.merge(TOPIC, [5, 6])
-    pulsar.wait_for_hold_of_old_split()
-    pulsar.split_with_hold(0)
-    check_all()
 
+    # The operator has overlooked the second worker.
     east.restart("node-0", ROOT)
+    pulsar.check_old_worker_is_awaited(node=0)
     split(east, 2)
     split(west, 0)
-    pulsar.split_with_hold(2)
     check_all()
-    pulsar.wait_for_lag_problem()
-    with pytest.raises(UpgradeIncomplete):
-        set_lag_threshold(east)
+
+    east.restart("worker-2", ROOT)
+    pulsar.check_retention_is_needed(new_node=0, old_node=1)
+    check_all()
     assert wait_for_problems(east, node=0) == wait_for_problems(east, node=1) == problem_ids
     check_new_sdk(east, old_node=1)
     run_smoke_test(east)
 
     east.restart("node-1", ROOT)
     east.wait_for_version(BUILD)
+    pulsar.set_missing_retention()
     check_all()
     check_replicated_subscriptions()
-    pulsar.check_allowance()
-    set_lag_threshold(east)
 
     check_pause(east, east_applications)
     with east.admin() as admin:
@@ -268,13 +270,12 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     check_traffic()
     check_old_peer(east, west)
 
-    # The worker and one node go back. It is the node to which west sends.
-    release_request = pulsar.prepare_to_go_back()
+    # The workers and one node go back. It is the node to which west sends.
+    pulsar.leave_manage()
     east.migrate(release)
-    east.restart("worker", release)
-    east.restart("node-0", release)
+    for process_name in ("worker", "worker-2", "node-0"):
+        east.restart(process_name, release)
     split(east, 3)
-    pulsar.check_split_is_refused(node=1)
     check_all()
     assert wait_for_problems(east, node=0) == problem_ids
 
@@ -284,8 +285,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     east.wait_for_version(east.released_version)
     run_smoke_test(east)
     check_all()
-    check_new_audit_events_are_listed(east)
-    pulsar.drain_and_release(release_request)
+    pulsar.drain()
 
     east_applications.stop_producers()
     west_applications.stop_producers()
@@ -296,8 +296,7 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     west.wait_for_version(west.released_version)
     check_health(east)
     check_health(west)
-    pulsar.wait_for_pruning()
-    check_problems_are_true(east, pulsar.true_problems)
+    check_problems_are_true(east, pulsar.expected_problems)
     check_problems_are_true(west, set())
     with east.admin() as admin:
         wait_until(
@@ -441,21 +440,6 @@ def check_problems_are_true(installation: Installation, true_problems: set[tuple
             for problem in problems
             if (problem["details"]["cause"], problem["resource"]) not in expected
         ] == []
-
-
-def set_lag_threshold(installation: Installation) -> None:
-    """Give a subscription its own threshold, which the last release does not know."""
-    with installation.admin() as admin:
-        admin.apply_changes(
-            [{"target": TOPIC, "subscription": "east-single", "setting": "lagThreshold", "new": "10min"}]
-        )
-
-
-def check_new_audit_events_are_listed(installation: Installation) -> None:
-    with installation.admin() as admin:
-        actions = {event["action"] for event in admin.list_audit_events(target="pulsar.prod.", limit=1_000)}
-        assert actions >= {"pulsar.hold", "pulsar.release", "topic.read"}
-        assert admin.list_topic_changes(TOPIC)
 
 
 def check_old_peer(east: Installation, west: Installation) -> None:
