@@ -68,7 +68,7 @@ class ConnectedClient(NamedTuple):
     reader_group: str = ""
     segment_ids: Sequence[int] = ()
     role: str = ""
-    """Empty for a producer, and for a consumer on a node of version 0.6."""
+    """Empty for a producer."""
 
 
 class ClientCounts(NamedTuple):

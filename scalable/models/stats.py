@@ -10,7 +10,7 @@ from scalable.models.topics import Topic
 class TopicStats(models.Model):
     """A topic's last measurement. The collector measures the topic again at `due_at_ms`.
 
-    Version 0.6 cannot read a null here, so an unknown figure is stored as 0 with a flag. Read such figures
+    The figures cannot be null, so an unknown figure is stored as 0 with a flag. Read such figures
     through the `known_` properties, which return None instead.
     """
 

@@ -41,7 +41,6 @@ from scalable.domain.errors import (
     SubscriptionTypeMismatch,
     TopicDeleted,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope, TopicName, validate_part
 from scalable.domain.topic_history import PastChange
@@ -74,7 +73,6 @@ CHANGE_ERRORS = (
     TopicDeleted,
     LimitExceeded,
     NamespaceDeleting,
-    UpgradeIncomplete,
     ChangeConflict,
     ChangeHarmful,
 )

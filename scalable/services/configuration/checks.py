@@ -11,7 +11,6 @@ from scalable.domain.configuration.settings import (
     DELETION_PROTECTION,
     EXCLUSIVE,
     GRANT,
-    LAG_THRESHOLD,
     NEW_SUBSCRIPTION,
     NEW_TOPIC,
     POLICY,
@@ -31,7 +30,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.metadata import namespaces
 from scalable.metadata.overrides import Overrides
-from scalable.services import capabilities, limits, policies, storage, versions
+from scalable.services import capabilities, limits, policies, storage
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions import roles
 
@@ -94,9 +93,6 @@ def _check_value(
         limits.check_new_topic(change.topic, segments=1, properties=value["properties"])
     elif change.setting is PROPERTIES:
         PROPERTIES.validate(value)  # The server's own properties count too.
-    elif change.setting is LAG_THRESHOLD and change.subscription:
-        # An older worker would judge by the topic's threshold, so that the alert would come and go.
-        versions.require_upgraded("0.7.0", feature="A subscription's lag threshold")
     elif change.setting is STORAGE_BACKEND:
         storage.validate_backend(scope.tenant, value)
     elif change.setting is DELETION_PROTECTION and value:

@@ -49,7 +49,7 @@ class Search:
         return bool(self.text or self.fields or self.properties or self.reason)
 
     def to_json(self) -> dict[str, object]:
-        """Leave out `=` and an empty reason, so that a cursor's checksum equals that of a node of 0.6."""
+        """Leave out `=` and an empty reason, so that a cursor's checksum is the same in every version."""
 
         def shorten(conditions: Sequence[Condition]) -> list[tuple[str, ...]]:
             return [condition[:2] if condition.operator == "=" else condition for condition in conditions]

@@ -4,8 +4,6 @@ from typing import Any
 
 import pytest
 
-from scalable.models import Heartbeat
-from scalable.services import cluster
 from tests.support.rest.changes import CHANGES, apply, change, preview
 from tests.support.rest.client import NAMESPACE, Rest
 
@@ -53,17 +51,6 @@ def test_it_is_inherited_from_the_topic_and_the_namespace() -> None:
     apply(change("orders", "lagThreshold", 180))
     assert read_threshold() == ("3 minutes", "topic")
     assert preview(FIVE_MINUTES)["changes"][0]["oldText"] == "3 minutes (from the topic)"
-
-
-def test_it_waits_for_the_end_of_an_upgrade(rest: Rest) -> None:
-    apply(FIVE_MINUTES)
-    cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.update(version="0.6.0")
-
-    body = {"changes": [{**FIVE_MINUTES, "new": 60}]}
-    assert rest.error("POST", f"{CHANGES}?preview=true", body) == (409, "upgrade_incomplete")
-    apply({**FIVE_MINUTES, "new": None}, change("orders", "lagThreshold", 60))
-    assert read_threshold() == ("1 minute", "topic")
 
 
 def test_files_export_set_and_remove_it(rest: Rest) -> None:

@@ -17,9 +17,6 @@ export const undoRequest = ({ topic, name }, query) => ({
   query,
 });
 
-/** A node of version 0.6 does not say, so then every undo needs a confirmation. @param {Api.UndoPreview} preview */
-export const isHarmfulUndo = ({ harmful }) => harmful ?? true;
-
 /** The time of the move that each row's preview has shown, or null if there is none to undo. */
 const previewedMoves = new WeakMap();
 
@@ -45,7 +42,7 @@ async function previewUndo(subscription, { minutes }) {
     repeated: preview.repeatedMessages,
     removed: preview.removedMessages,
     skipped: preview.skippedMessages ?? 0,
-    harmful: isHarmfulUndo(preview),
+    harmful: preview.harmful,
   };
 }
 

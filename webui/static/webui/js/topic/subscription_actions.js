@@ -26,7 +26,7 @@ import { peerWarning } from "../replication/shared_progress.js";
 import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
 import { pauseButton } from "../subscriptions/pause.js";
 import { resetFields, resetTime, timeField } from "../subscriptions/reset.js";
-import { describeLastMove, isHarmfulUndo, undoRequest } from "../subscriptions/undo.js";
+import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { subscriptionPermission, topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
@@ -445,7 +445,7 @@ function openUndo(name) {
       shown = await api.send(undoRequest(subscription, { preview: true }));
       return [h("p", {}, `${describeLastMove(shown.move)}.`), showWarnings(shown), describeMove(shown)];
     },
-    confirmText: () => (isHarmfulUndo(shown) ? name : null),
+    confirmText: () => (shown.harmful ? name : null),
     request: () => undoRequest(subscription, { movedAtMs: shown?.move.movedAtMs }),
     cli: () => command("undo", name),
     successMessage: `Undid the last move of ${name}.`,
