@@ -49,6 +49,8 @@ INTERRUPTED_MICRO_BATCH = (
     r"|while fetching local blocks, null)"
 )
 """Spark logs these errors if the reporter stops in a micro-batch, which its next start repeats."""
+REFUSED_SPLIT = r"Bad Gateway: .*/orders/split/|failed after phase PLANNED.*PulsarChangeUnsafe"
+"""An old node accepts a split that the worker must refuse, and does not know the worker's error."""
 VERSIONS = """
 SELECT 'node', version FROM scalable_node
 UNION SELECT kind, version FROM scalable_heartbeat
@@ -200,7 +202,7 @@ def pulsar(
         yield AttachedPulsar(pulsar_cluster, pulsar_admin, browser, urls=east.urls)
 
 
-@pytest.mark.expected_errors(INTERRUPTED_MICRO_BATCH)
+@pytest.mark.expected_errors(INTERRUPTED_MICRO_BATCH, REFUSED_SPLIT)
 def test_applications_and_an_old_peer_notice_no_upgrade(
     installations: tuple[Installation, Installation], pulsar: AttachedPulsar, release: Path
 ) -> None:
