@@ -46,7 +46,7 @@ INTERVAL_SECONDS = 0.5
 REPLICATED_SUBSCRIPTIONS = ("shared", "queue")
 INTERRUPTED_MICRO_BATCH = (
     r"^spark.*(FileFormatWriter: |Aborting task|in thread .stream execution thread"
-    r"|while fetching local blocks, null)"
+    r"|while fetching local blocks, null|TorrentBroadcast: Store broadcast)"
 )
 """Spark logs these errors if the reporter stops in a micro-batch, which its next start repeats."""
 REFUSED_SPLIT = r"Bad Gateway: .*/orders/split/|failed after phase PLANNED.*PulsarChangeUnsafe"
