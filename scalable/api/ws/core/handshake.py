@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from django.conf import settings
 from django.http.request import split_domain_port, validate_host
 
-from scalable.api.core.authentication import get_certificate
+from scalable.api.core.authentication import get_bearer_token, get_certificate, has_bearer_token
 from scalable.api.core.errors import headers_for
 from scalable.api.core.sessions import get_session_key, read_login
 from scalable.domain.access import Permission, Subject
@@ -83,13 +83,15 @@ def check_origin(scope: Scope, subject: Subject) -> None:
 
 
 def get_token(scope: Scope) -> str | None:
-    """Return the token from the Authorization header, or else from a subprotocol. Raises Unauthenticated."""
-    header = get_header(scope, b"authorization")
-    if header is not None:
-        scheme, _, token = header.partition(" ")
-        if scheme.lower() != "bearer" or not token:
+    """Return the token from the Authorization header, or else from a subprotocol. Raises Unauthenticated.
+
+    A header of another scheme, such as Basic, is meant for a gateway in front of the server.
+    """
+    if has_bearer_token(scope):
+        token = get_bearer_token(scope)
+        if token is None:
             raise Unauthenticated(problem="the header is not 'Bearer <token>'")
-        return token.strip()
+        return token
 
     for subprotocol in scope.get("subprotocols", ()):
         if subprotocol.startswith(TOKEN_SUBPROTOCOL_PREFIX):

@@ -348,6 +348,8 @@ async def test_websocket_authorization(threads: None, path: str, socket: type[So
         expected = (True, None) if caller in AUTHORIZED[socket.permission] else (False, 4403)
         assert await _handshake(path, "scalable.v1", f"bearer.{callers[caller]}") == expected, caller
         assert await _handshake(path, authorization=f"Bearer {callers[caller]}") == expected, caller
+        offered = ["scalable.v1", f"bearer.{callers[caller]}"]
+        assert await _handshake(path, *offered, authorization="Basic gateway") == expected, caller
         if socket.permission not in GRANTABLE:  # The path names no tenant.
             continue
         within = path.replace("/public", "/system")

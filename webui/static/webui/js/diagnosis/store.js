@@ -84,7 +84,8 @@ function describeDatabaseOutage() {
 export async function isDatabaseOutage(error) {
   if (!error.isTransient) return false;
   try {
-    const response = await fetch(rootUrl("readyz"), { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const signal = AbortSignal.timeout(TIMEOUT_MS);
+    const response = await fetch(rootUrl("readyz"), { redirect: "manual", signal });
     return /^database: (?!ok$)/m.test(await response.text());
   } catch {
     return false;

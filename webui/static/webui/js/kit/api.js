@@ -5,6 +5,8 @@ import { encodeName, rootUrl } from "./url.js";
 
 const READ_TIMEOUT_MS = 20_000;
 const WRITE_TIMEOUT_MS = 90_000;
+/** The statuses with which a gateway refuses a request that lacks its login. */
+const LOGIN_STATUSES = new Set([401, 403, 511]);
 
 /** An error response. `status` is 0 if none arrived. `message` holds the reason and the remedy. */
 export class ApiError extends Error {
@@ -58,12 +60,16 @@ export const get = (path, query) => send({ path, query });
  */
 export const send = async (request) => (await exchange(request)).body;
 
-/** Dispatches "ended" when a request finds that the login has ended, and "valid" when one succeeds. */
+/**
+ * Dispatches "ended" when a request finds that the login has ended, "intercepted" when a gateway with its own
+ * login answers instead of the server, and "valid" when a request succeeds.
+ */
 export const login = new EventTarget();
 
 const inFlight = new Set();
 /** @type {Promise<unknown>} */
 let sessionChange = Promise.resolve();
+let receivesRequestIds = false;
 
 /**
  * Like `send`, for a request that replaces the session. No other request overlaps it, because one that
@@ -112,6 +118,7 @@ async function transmit({
         ...headers,
       },
       body: bodyText,
+      redirect: "manual", // The API never redirects.
       signal: AbortSignal.timeout(timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS)),
     });
     text = await response.text();
@@ -124,14 +131,37 @@ async function transmit({
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
 
+  if (isIntercepted(method, response, content)) {
+    login.dispatchEvent(new Event("intercepted"));
+    throw new ApiError(401, {
+      reason: "A gateway answered instead of the server.",
+      hint: "Log in to the gateway again, and then retry.",
+    });
+  }
   if (response.status === 401) {
     login.dispatchEvent(new Event("ended"));
     throw new ApiError(401, { code: content?.code, reason: "You are no longer logged in." });
   }
   if (!response.ok) throw new ApiError(response.status, content ?? {});
 
+  receivesRequestIds ||= response.headers.has("X-Request-Id");
   login.dispatchEvent(new Event("valid"));
   return { status: response.status, headers: response.headers, body: content, text };
+}
+
+/**
+ * Return whether a gateway has answered with its login. Its other errors, such as 502, do not count.
+ * @param {string} method @param {Response} response @param {any} content
+ */
+function isIntercepted(method, { type, ok, status, headers }, content) {
+  if (type === "opaqueredirect") return true;
+  if (!ok) return LOGIN_STATUSES.has(status) && !(content?.code && content.reason);
+  if (headers.get("Content-Type")?.includes("html")) return true;
+
+  // The server gives each response an id, but a proxy may remove that header from all of them.
+  const lacksRequestId = receivesRequestIds && !headers.has("X-Request-Id");
+  const isJsonRead = method === "GET" && content !== null;
+  return lacksRequestId && !isJsonRead;
 }
 
 export function csrfToken() {

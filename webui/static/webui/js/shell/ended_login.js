@@ -1,6 +1,6 @@
 /** When the login ends, go to the login page, unless that would discard what the user has entered. */
 
-import { api, banner, button, h, rootUrl } from "../kit/index.js";
+import { api, banner, button, byId, h, render, rootUrl } from "../kit/index.js";
 
 const loginUrl = () => rootUrl("login", { next: location.pathname + location.search, ended: 1 });
 
@@ -14,22 +14,31 @@ export function watchLogin() {
     return dialog?.lastElementChild ?? (editedForm?.isConnected ? editedForm : null);
   }
 
-  function offerLogin() {
+  function showNotice(title, href) {
     hasEnded = true;
-    const input = findUnsavedInput();
-    if (!input) return location.assign(loginUrl());
-    if (notice.nextElementSibling === input) return;
-
-    notice.replaceChildren(
+    render(
+      notice,
       banner({
         tone: "warning",
-        title: "Your login has ended.",
+        title,
         text: "Log in again in a new tab, and continue here. Your input stays.",
-        actions: button("Log in", { icon: "external-link", href: loginUrl(), target: "_blank" }),
+        actions: button("Log in", { icon: "external-link", href, target: "_blank" }),
       }),
     );
-    input.before(notice);
+
+    const input = findUnsavedInput();
+    if (input && notice.nextElementSibling !== input) input.before(notice);
+    if (!input && notice.parentElement !== byId("content")) byId("content").prepend(notice);
   }
+
+  function offerLogin() {
+    if (findUnsavedInput()) showNotice("Your login has ended.", loginUrl());
+    else location.assign(loginUrl());
+  }
+
+  // Any page leads to the gateway's login. This page stays, because a gateway that blocks only the API
+  // would make it reload forever.
+  const offerGatewayLogin = () => showNotice("Your login at the gateway has ended.", rootUrl(""));
 
   function resume() {
     if (!hasEnded) return;
@@ -43,5 +52,6 @@ export function watchLogin() {
     editedForm = /** @type {Element} */ (target).closest("main :is(.form, .policy-form)") ?? editedForm;
   });
   api.login.addEventListener("ended", offerLogin);
+  api.login.addEventListener("intercepted", offerGatewayLogin);
   api.login.addEventListener("valid", resume);
 }
