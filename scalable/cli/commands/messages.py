@@ -53,7 +53,9 @@ from scalable.wire.spreadsheets import defuse
 WHOLE_VALUE_BYTES = MAX_UNCOMPRESSED_BYTES
 POLL_INTERVAL_SECONDS = 0.5
 SKIPPED_WARNING = "Messages may be missing, because they are corrupt or were deleted during the scan."
-UNDECODED_WARNING = "Matches may be missing, because some values are encrypted, too large or malformed."
+UNDECODED_WARNING = (
+    "Matches may be missing, because some values are encrypted, binary, too large or malformed."
+)
 
 
 class MessageReader:

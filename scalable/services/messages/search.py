@@ -3,6 +3,7 @@
 This runs in a `LimitedProcess`, so it must not import Django (see docs/design/search.md).
 """
 
+import codecs
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
@@ -27,6 +28,19 @@ MAX_JSON_CHARACTERS = 1024 * 1024
 _parse_json = json.JSONDecoder(parse_int=JsonNumber, parse_float=JsonNumber, parse_constant=str).decode
 _parse_string: Callable[[str], str] = json.JSONDecoder(strict=False).decode
 _STRAY_BACKSLASH = re.compile(r'\\(?!u[0-9a-fA-F]{4}|["/bfnrt])')
+_JSON_START = re.compile(r'[\s\[]*\{\s*"')
+
+# The mark of UTF-32 comes first, because it begins with that of UTF-16.
+_WIDE_ENCODINGS = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+_BINARY_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+"""Text has no control characters, apart from white space and the escape that starts a terminal's colour."""
+SNIFFED_CHARACTERS = 64
+"""A binary format that happens to be valid UTF-8 has its first tags and lengths among these."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +143,12 @@ class RecordMatcher:
             return None
 
         decoded, problem = self._decode(record, schema_key(record, attributes, stored_at_ms))
-        value = record.value.decode(errors="replace") if decoded is None else decoded
+        value = _read_text(record.value) if decoded is None else decoded.removeprefix("\ufeff")
+        if value is None or _BINARY_CHARACTER.search(value, 0, SNIFFED_CHARACTERS):
+            # An unknown encoding hides the fields, but a text may still occur in it.
+            legible = value or record.value.decode(errors="replace")
+            return True if not self._search.fields and self._is_in(legible) else None
+
         is_match = False if needs_text and not self._is_in(value) else self._has_fields(value)
 
         is_undecodable = decoded is None and problem
@@ -148,7 +167,7 @@ class RecordMatcher:
         return plain != text and self._is_in(plain, depth - 1)
 
     def _has_fields(self, value: str) -> bool | None:
-        """Return None if the value is too large or too deeply nested to tell."""
+        """Return None if the value is JSON that is malformed, too large or too deeply nested."""
         fields = self._search.fields
         if not fields:
             return True
@@ -163,7 +182,7 @@ class RecordMatcher:
             document = _parse_json(value)
             return all(condition.is_met(_follow(document, condition.name)) for condition in fields)
         except ValueError:
-            return self._matches_without_fields
+            return None if _JSON_START.match(value) else self._matches_without_fields
         except RecursionError:
             return None
 
@@ -184,6 +203,19 @@ class Matcher:
         except BatchInvalid:
             return None
         return self._match(records, attributes, stored_at_ms, offsets, count, seconds, base_offset)
+
+
+def _read_text(value: bytes) -> str | None:
+    """Decode UTF-8, or the encoding that a byte order mark names. Return None for any other bytes."""
+    try:
+        return value.decode().removeprefix("\ufeff")
+    except UnicodeDecodeError:
+        encodings = [encoding for mark, encoding in _WIDE_ENCODINGS.items() if value.startswith(mark)]
+
+    try:
+        return value.decode(encodings[0]) if encodings else None
+    except UnicodeDecodeError:
+        return None
 
 
 def _unescape(text: str) -> str:

@@ -58,7 +58,7 @@ class MessagePage(TypedDict):
     is true if messages may be missing because they are corrupt or were deleted during the scan.
 
     `scanned` counts the messages that this request passed, and `remaining` those that are left. `undecoded`
-    counts those that did not match a search, but whose values are encrypted, too large or malformed.
+    counts those that did not match a search, but whose values are encrypted, binary, too large or malformed.
     Pulsar cannot count messages, so for an attached topic `remainingExact` is false, and `remaining` 0 or 1.
     """
 

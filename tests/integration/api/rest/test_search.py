@@ -157,6 +157,50 @@ def test_undecodable_value_is_not_said_to_differ(rest: Rest) -> None:
     assert (page["messages"], page["undecoded"]) == ([], 1)
 
 
+def find_and_count(rest: Rest, **query: object) -> tuple[str, int]:
+    """Return the keys of the matches, and the number of unreadable values."""
+    return find(rest, **query), sum(page["undecoded"] for page in pages(rest, **query))
+
+
+def test_json_with_a_byte_order_mark_is_read(rest: Rest) -> None:
+    marked = '\ufeff{"order": "A-1", "city": "München"}'
+    encodings = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
+    values = {encoding: marked.encode(encoding) for encoding in encodings}
+    values["gzip"] = gzip.compress(marked.encode())
+    publish(rest, *(binary(key, value) for key, value in values.items()))
+
+    everything = (" ".join(values), 0)
+    assert find_and_count(rest, field="order=A-1") == everything
+    assert find_and_count(rest, field="order!=A-2") == everything
+    assert find_and_count(rest, text="münchen") == everything
+    assert find_and_count(rest, field="order!=A-1") == ("", 0)
+
+
+def test_value_in_an_unknown_encoding_is_counted_and_meets_no_condition(rest: Rest) -> None:
+    document = '{"item": "pear", "city": "München"}'
+    values = {
+        "latin": document.encode("latin-1"),
+        "unmarked": '{"item": "pear"}'.encode("utf-16-le"),
+        "zipped": gzip.compress('{"item": "pear"}'.encode("utf-16-be")),
+        "cut": document.encode("utf-16")[:-1],
+        "framed": b"\0\0\0\0\7" + document.encode(),
+        "avro": encode_avro(ORDER, {"item": "pear", "count": 3, "note": None}),
+    }
+    publish(rest, *(binary(key, value) for key, value in values.items()))
+
+    for condition in ("item=pear", "item!=pear", "item!=plum", "count>1"):
+        assert find_and_count(rest, field=condition) == ("", 6), condition
+    assert find_and_count(rest, text="pear") == ("latin framed avro", 3)
+
+
+def test_malformed_json_is_counted_but_plain_text_is_not(rest: Rest) -> None:
+    values = {"cut": '{"item": "pear", "cou', "log": "[\x1b[32mINFO\x1b[0m]\tsold a pear\r\n"}
+    publish(rest, *({"key": key, "value": value} for key, value in values.items()))
+
+    assert find_and_count(rest, field="item=pear") == ("", 1)
+    assert find_and_count(rest, field="item!=pear") == ("log", 1)
+
+
 def test_cursor_belongs_to_its_operator(rest: Rest) -> None:
     cursor = next(pages(rest, field="id=7"))["cursor"]
 

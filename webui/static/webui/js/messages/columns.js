@@ -89,7 +89,7 @@ export function parseValue(message) {
 function parseUncached(message) {
   if (message.encrypted) return { problem: "The value is encrypted." };
 
-  const text = message.decoded ?? message.value;
+  const text = (message.decoded ?? message.value)?.replace(/^\ufeff/, "");
   if (typeof text !== "string") {
     const problem = isBinary(message) ? "The value is binary, and has no schema." : undefined;
     return { problem: message.decodingProblem ?? problem };

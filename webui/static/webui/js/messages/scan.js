@@ -117,6 +117,6 @@ export const scanWarnings = ({ error, skipped, undecoded }) => [
   undecoded > 0 &&
     banner({
       tone: "warning",
-      text: `Matches may be missing. The search could not decode ${format.count(undecoded, "encrypted, very large or malformed value")}.`,
+      text: `Matches may be missing. The search could not decode ${format.count(undecoded, "encrypted, binary, very large or malformed value")}.`,
     }),
 ];
