@@ -3,6 +3,7 @@
 import { actionDialog, api, csvHead, csvLine, download, ExactNumber, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { columnName, isProperty, readCell } from "./columns.js";
+import { CSV_COLUMNS } from "./exports.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
 import { messageId } from "./values.js";
@@ -13,7 +14,6 @@ const MAX_NAMED_MESSAGES = 10;
 const PAGE_SIZE = 200;
 // The file stays in the browser's memory until it is saved.
 const MAX_CHARACTERS = 200e6;
-const CSV_COLUMNS = ["segmentId", "offset", "storedAt", "key", "value", "encoding", "properties"];
 const CSV_VALUE_FIELDS = { decoded: "decoded", text: "value", base64: "valueBase64" };
 
 const FORMATS = {

@@ -1,8 +1,11 @@
-/** Read CSV, JSON and JSON Lines files, with the rules of `scalable-topics produce`. */
+/** Read CSV, JSON and JSON Lines files, with the rules of `scalable-topics produce` and `messages import`. */
 
+import { isExportedMessage, isExportHeader, parseExportedMessage } from "./exports.js";
 import { parseExact, splitArray } from "./json_text.js";
 
 const MAX_RECORD_LENGTH = 16_000_000;
+/** A line of an export has the value with JSON's escapes, and may have its decoded form too. */
+const MAX_EXPORT_LINE_LENGTH = 64 * 1024 * 1024;
 const CHUNK_BYTES = 256 * 1024;
 const NEWLINE = 10;
 const MAX_KEY_FIELDS = 200;
@@ -15,17 +18,48 @@ export class FileError extends Error {}
 
 const DOCUMENT_TOO_LONG = "makes the JSON document too long. Convert the file to JSON Lines";
 
+const CSV_EXPORT =
+  "This is a CSV export, which lacks the stored bytes and the schemas. Download the messages as JSON Lines, and upload that file.";
+
 const badLine = (line, problem, unit = "Line") => new FileError(`${unit} ${line} ${problem}.`);
 const isObject = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
 
 /**
  * Yield `{line, unit, key, value}` for each record. In a JSON array, `line` counts the items.
  * `fileFormat` is "json", "jsonl" or a key of `DELIMITERS`. Throws FileError.
+ * An export is recognized whatever the options say, and yields `{line, unit, exported}`.
  */
 export async function* readMessages({ file, fileFormat, keyField }) {
+  if (await isExport(file)) {
+    yield* readExport(file);
+    return;
+  }
+
   for await (const { line, unit, fields, value } of readRecords(file, fileFormat)) {
     const key = keyField ? findKey(line, unit, fields, keyField) : null;
     yield { line, unit, key: fileFormat in DELIMITERS ? key || null : key, value };
+  }
+}
+
+/** Return whether the file has exported messages. Throws FileError, also for an export as CSV. */
+export async function isExport(file) {
+  for await (const { text } of readLines(file, { maxLength: MAX_EXPORT_LINE_LENGTH })) {
+    if (isExportHeader(text)) throw new FileError(CSV_EXPORT);
+    if (text.trim()) return isExportedMessage(text);
+  }
+  return false;
+}
+
+async function* readExport(file) {
+  let exported;
+  for await (const { line, text } of readLines(file, { maxLength: MAX_EXPORT_LINE_LENGTH })) {
+    if (!text.trim()) continue;
+    try {
+      exported = parseExportedMessage(text, exported?.history);
+    } catch (error) {
+      throw badLine(line, error.message);
+    }
+    yield { line, unit: "Line", exported };
   }
 }
 
@@ -68,7 +102,7 @@ async function* readJson(file) {
   }
 
   let content = "";
-  for await (const { line, text } of readLines(file, DOCUMENT_TOO_LONG)) {
+  for await (const { line, text } of readLines(file, { lengthProblem: DOCUMENT_TOO_LONG })) {
     content += `${text}\n`;
     if (content.length > MAX_RECORD_LENGTH) throw badLine(line, DOCUMENT_TOO_LONG);
   }
@@ -95,7 +129,7 @@ async function* readJson(file) {
 /** Return whether the first line is a complete document, and more text follows. */
 async function isJsonLines(file) {
   let hasDocument = false;
-  for await (const { text } of readLines(file, DOCUMENT_TOO_LONG)) {
+  for await (const { text } of readLines(file, { lengthProblem: DOCUMENT_TOO_LONG })) {
     if (!text.trim()) continue;
     if (hasDocument) return true;
     try {
@@ -170,7 +204,10 @@ async function* readRows(file, delimiter) {
   if (state === "quoted") throw badLine(row.line, "has a quote that is not closed");
 }
 
-async function* readLines(file, lengthProblem = "is too long for a message") {
+async function* readLines(
+  file,
+  { maxLength = MAX_RECORD_LENGTH, lengthProblem = "is too long for a message" } = {},
+) {
   const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
   let line = 1;
   let text = "";
@@ -182,7 +219,7 @@ async function* readLines(file, lengthProblem = "is too long for a message") {
       throw badLine(line, "is not valid UTF-8");
     }
     if (line === 1) text = text.replace(/^\ufeff/, "");
-    if (text.length > MAX_RECORD_LENGTH) throw badLine(line, lengthProblem);
+    if (text.length > maxLength) throw badLine(line, lengthProblem);
   }
 
   for (let position = 0; position < file.size; position += CHUNK_BYTES) {

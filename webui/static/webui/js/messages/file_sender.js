@@ -2,6 +2,7 @@
 
 import { api, format } from "../kit/index.js";
 import { topic } from "../topic/store.js";
+import { ExportedSchemas } from "./exported_schemas.js";
 import { FileError, readMessages } from "./file_formats.js";
 
 const MAX_BATCH_MESSAGES = 1000;
@@ -17,6 +18,7 @@ const newBatch = (messages) => ({
 export class FileSender {
   #batches = null;
   #pending = [];
+  #schemas = new ExportedSchemas();
   total = 0;
   sent = 0;
 
@@ -60,12 +62,14 @@ export class FileSender {
 
   async #sendNext() {
     const { messages, idempotencyKey } = this.#pending[0];
-    const body = messages.map(({ key, value }) => ({ key, value, encode: true }));
+    const items = [];
+    for (const message of messages) items.push(await this.#toJson(message));
+
     try {
       await api.send({
         method: "POST",
         path: topic.path("messages"),
-        body,
+        bodyText: `[${items.join(",")}]`,
         headers: { "Idempotency-Key": idempotencyKey },
       });
     } catch (error) {
@@ -75,6 +79,18 @@ export class FileSender {
     this.#pending.shift();
     this.sent += messages.length;
     this.nextLine = messages.at(-1).line + 1;
+  }
+
+  async #toJson({ line, key, value, exported }) {
+    if (!exported) return JSON.stringify({ key, value, encode: true });
+
+    try {
+      const schemaFields = JSON.stringify(await this.#schemas.resolve(exported));
+      return `{${exported.content},${schemaFields.slice(1)}`;
+    } catch (error) {
+      if (!(error instanceof api.ApiError) || error.isTransient) throw error;
+      throw new FileError(`The schema of line ${line} was rejected: ${error.reason}`);
+    }
   }
 
   #recover(error, messages) {
@@ -92,7 +108,7 @@ async function* readBatches(options) {
   for await (const message of readMessages(options)) {
     if (message.line < options.firstLine) continue;
     batch.push(message);
-    length += message.value.length;
+    length += (message.exported?.content ?? message.value).length;
     if (batch.length < MAX_BATCH_MESSAGES && length < MAX_BATCH_CHARACTERS) continue;
     yield batch;
     [batch, length] = [[], 0];

@@ -2,7 +2,7 @@
 
 import { actionDialog, api, h, openDialog, render, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
-import { DELIMITERS, FileError, readKeyFields } from "./file_formats.js";
+import { DELIMITERS, FileError, isExport, readKeyFields } from "./file_formats.js";
 import { FileSender } from "./file_sender.js";
 import { addProgress } from "./progress.js";
 import { visible } from "./values.js";
@@ -21,14 +21,27 @@ const FORMATS_BY_SUFFIX = new Map([
   ["json", "json"],
 ]);
 
+const produceArguments = ({ file, fileFormat, keyField }) => [
+  "produce",
+  topic.name,
+  "--file",
+  file.name,
+  ...(keyField ? ["--key-field", keyField] : []),
+  ...(fileFormat in DELIMITERS
+    ? ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]
+    : ["--format", fileFormat]),
+];
+
 export function openUpload(onSent) {
   let sender = null;
+  let hasExport = false;
+  const needsFormat = () => !hasExport;
   const dialog = actionDialog({
     title: "Upload file",
     submitLabel: "Upload",
     permission: "produce",
     description:
-      "Each CSV row after the header becomes a JSON object. Each JSON line, or each item of a JSON array, is one value. The file's syntax is checked first. If the topic has a schema, it encodes the values.",
+      "Each CSV row after the header becomes a JSON object. Each JSON line, or each item of a JSON array, is one value. The file's syntax is checked first. If the topic has a schema, it encodes the values. Messages that were downloaded as JSON Lines keep their keys, properties and schemas.",
     fields: [
       {
         name: "file",
@@ -38,13 +51,21 @@ export function openUpload(onSent) {
         errorCodes: ["invalid_file"],
         onchange: detectFormat,
       },
-      { name: "fileFormat", label: "Format", type: "select", options: FORMATS, onchange: offerKeyFields },
+      {
+        name: "fileFormat",
+        label: "Format",
+        type: "select",
+        options: FORMATS,
+        onchange: offerKeyFields,
+        when: needsFormat,
+      },
       {
         name: "keyField",
         label: "Key column",
         type: "select",
         options: { "": "No key" },
         help: "Messages with the same key are delivered in order.",
+        when: needsFormat,
       },
       {
         name: "firstLine",
@@ -59,18 +80,10 @@ export function openUpload(onSent) {
     request: ({ keyField }) => ({
       method: "POST",
       path: topic.path("messages"),
-      body: [{ key: keyField ? "KEY" : null, value: "RECORD", encode: true }],
+      body: [{ key: keyField || hasExport ? "KEY" : null, value: "RECORD", encode: !hasExport }],
     }),
-    cli: ({ file, fileFormat, keyField }) => [
-      "produce",
-      topic.name,
-      "--file",
-      file.name,
-      ...(keyField ? ["--key-field", keyField] : []),
-      ...(fileFormat in DELIMITERS
-        ? ["--format", "csv", "--delimiter", DELIMITERS[fileFormat]]
-        : ["--format", fileFormat]),
-    ],
+    cli: (values) =>
+      hasExport ? ["messages", "import", topic.name, "--file", values.file.name] : produceArguments(values),
     send,
     onSuccess(isComplete) {
       if (isComplete) toast(sender.summary);
@@ -85,16 +98,20 @@ export function openUpload(onSent) {
   function detectFormat() {
     const suffix = controls.file.files[0]?.name.split(".").at(-1).toLowerCase();
     controls.fileFormat.value = FORMATS_BY_SUFFIX.get(suffix) ?? "csv";
+    hasExport = false;
     offerKeyFields();
   }
 
   async function offerKeyFields() {
     const { file, fileFormat, keyField } = controls;
     // Submitting the form reports why the file cannot be read.
+    hasExport = await isExport(file.files[0]).catch(() => false);
     const names = await readKeyFields(file.files[0], fileFormat.value).catch(() => []);
     render(
       keyField,
-      ["", ...names].map((name) => h("option", { key: name, value: name }, visible(name) || "No key")),
+      ["", ...names].map((name) =>
+        h("option", { key: name, value: name, translate: name && "no" }, visible(name) || "No key"),
+      ),
     );
     keyField.dispatchEvent(new Event("input", { bubbles: true }));
   }
