@@ -102,6 +102,15 @@ class SourceOptions(ReadOptions):
     hold_retention: bool
     subscription: str | None
 
+    def explain_loss(self) -> str:
+        remedy = ReadOptions.explain_loss(self)  # `super()` fails in a dataclass with slots.
+        if self.subscription is None or not self.hold_retention:
+            return remedy
+        return (
+            f"If another query also uses the subscription {self.subscription}, that query has released them, "
+            f"so give each query its own. {remedy}"
+        )
+
     @property
     def first_topic(self) -> TopicName:
         return next(iter(self.topics))

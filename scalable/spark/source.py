@@ -14,9 +14,10 @@ from __future__ import annotations
 import time
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any
+from typing import Any, ClassVar
 from uuid import uuid4
 
 import pyarrow as pa
@@ -41,6 +42,7 @@ from scalable.client.reading.slices import (
 from scalable.client.reading.topics import ExtentsPoller, SourceTopic, TopicExtents
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.spark.claims import claim_subscription
 from scalable.spark.holds import QueryHold
 from scalable.spark.options import FORMAT, SourceOptions, parse_offset, sink_options, source_options
 from scalable.spark.rows import SCHEMA, to_rows
@@ -109,6 +111,8 @@ class TopicReader(DataSourceReader):
 class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     """Reads topics as a stream. `read` runs on the executors and all other methods on the driver host."""
 
+    claims_subscription: ClassVar[bool] = True
+
     def __init__(self, options: SourceOptions) -> None:
         if any(ending != "latest" for ending in options.ending.values()):
             raise ValueError("A stream has no end. Remove the ending option, or read a batch.")
@@ -130,6 +134,7 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._generated_name = f"spark-{uuid4().hex[:12]}"
         """The subscription's name, unless an option or the previous offset has one."""
         self._hold: QueryHold | None = None
+        self._claim: ExitStack | None = None
 
     def initialOffset(self) -> dict[str, Any]:
         """Resolve the starting option for a new query.
@@ -201,9 +206,13 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return plan_step(self._options, starts, extents, max_segment_messages=limit)
 
     def _open_hold(self, subscription: str, checkpoints: Checkpoints) -> QueryHold:
-        """Return the query's hold, and create it on first use."""
+        """Return the query's hold, and create it on first use. Raises ValueError if another query has it."""
         if self._hold is not None:
             return self._hold
+
+        if self.claims_subscription and self._claim is None:
+            self._claim = claim_subscription(self._options, subscription)
+            weakref.finalize(self, self._claim.close)
 
         # The messages that have waited for a scheduled run do not make that run slow.
         waited_ms = 0
@@ -220,6 +229,8 @@ class TopicStreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def stop(self) -> None:
         if self._hold is not None:
             self._hold.close()
+        if self._claim is not None:
+            self._claim.close()
 
     def prepareForTriggerAvailableNow(self) -> None:
         """Make the query stop at the topics' current end offsets."""

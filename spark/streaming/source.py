@@ -74,6 +74,7 @@ class SampleReader(TopicStreamReader, ABC):
     """Defers heartbeats while they can change nothing but the watermark."""
 
     query: ClassVar[str]
+    claims_subscription = False  # The lease decides. A reporter that hangs must not block its successor.
 
     def __init__(self, options: SourceOptions, reporter: str, lease_token: int | None) -> None:
         # The topic's quota drops samples. The queries record the gap and go on.

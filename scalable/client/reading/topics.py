@@ -52,6 +52,10 @@ class ReadOptions:
     max_bytes: int = DEFAULT_MAX_BYTES
     fail_on_data_loss: bool = True
 
+    def explain_loss(self) -> str:
+        """Return what a `DataLoss` error says after it has named the messages."""
+        return f"Set {self.SKIP_OPTION} to skip them."
+
 
 @dataclass(frozen=True, slots=True)
 class TopicExtents:
@@ -215,7 +219,7 @@ class SourceTopic:
     def report_gap(self, segment_id: int, offset: int) -> None:
         gap = f"Unread messages from offset {offset} in segment {segment_id} of {self.name} were deleted."
         if self.options.fail_on_data_loss:
-            raise DataLoss(f"{gap} Set {self.options.SKIP_OPTION} to skip them.")
+            raise DataLoss(f"{gap} {self.options.explain_loss()}")
         logger.warning("%s Skipping them.", gap)
 
 

@@ -364,9 +364,11 @@ def test_first_micro_batch_skips_deleted_messages_unless_it_is_replayed(
     parts = new.partitions(new.initialOffset(), end)
     get_storage().trim(SegmentKey(a.incarnation, 0), before_offset=1, max_batches=9)
     assert read(new, parts) == [1]
+    assert new.latestOffset(end, new.getDefaultReadLimit()) == end
+    new.stop()
+
     with pytest.raises(DataLoss, match="from offset 0 in segment 0"):
         read(restarted, restarted.partitions(restarted.initialOffset(), end))
-    assert new.latestOffset(end, new.getDefaultReadLimit()) == end
 
 
 def test_query_is_seen_between_triggers(

@@ -254,7 +254,7 @@ def test_gaps_are_reported(live_node: LiveNode, topic: TopicRecord) -> None:
     (part,) = reader.partitions(start, reader.latestOffset(start, ReadAllAvailable()))
     assert [batch.num_rows for batch in reader.read(part)] == [2]
     get_storage().trim(SegmentKey(topic.incarnation, 0), before_offset=2, max_batches=9)
-    with pytest.raises(DataLoss, match="from offset 1 in segment 0"):
+    with pytest.raises(DataLoss, match=r"from offset 1 in segment 0.* also uses the subscription job"):
         list(reader.read(part))
     drive(request(OperationKind.SPLIT, topic))
     retention.prune_segment(incarnation=topic.incarnation, segment_id=0, force=True)
@@ -286,6 +286,25 @@ def test_new_query_moves_its_subscription_back(live_node: LiveNode, topic: Topic
         reader = make_reader(options, subscription="job", starting=starting)
         reader.latestOffset(reader.initialOffset(), ReadAllAvailable())
         assert [each.position for each in get_storage().backlogs(incarnation=topic.incarnation)] == [position]
+        reader.stop()
+
+
+def test_second_query_with_the_same_subscription_is_refused(
+    session: SparkSession, stream: Stream, topic: TopicRecord, tmp_path: Path
+) -> None:
+    append(topic, "a")
+    rows = session.readStream.format("scalable-topic").options(**stream.options, subscription="job").load()
+    first = rows.writeStream.format("noop").option("checkpointLocation", str(tmp_path / "first")).start()
+    try:
+        first.processAllAvailable()
+        with pytest.raises(StreamingQueryException, match="Another running query uses the subscription job"):
+            stream.run(subscription="job")
+        assert first.isActive
+    finally:
+        first.stop()
+
+    append(topic, "b")
+    assert stream.values(subscription="job") == ["a", "b"]
 
 
 def test_watermark_drops_nothing_across_a_split(
