@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 from typing import Any
 
 import pytest
@@ -21,6 +22,10 @@ TOPIC = "scalable/public/default/orders"
 MESSAGES = f"{TOPIC}/messages"
 HOSTILE = "<img src=x onerror=alert(1)>\u202e"
 LONG_NUMBER = "12345678901234567891"
+TRANSLATABLE_TEXT = """() => [...document.body.querySelectorAll(":not(script)")]
+  .filter((element) => element.translate)
+  .flatMap((element) => [...element.childNodes].map((node) => node.data ?? ""))
+  .join(" ")"""
 
 
 def orders(count: int) -> list[dict[str, Any]]:
@@ -40,6 +45,29 @@ async def upload(page: Page, name: str, content: bytes, *, key: str = "") -> Non
     await page.set_input_files("[name=file]", {"name": name, "mimeType": "text/plain", "buffer": content})
     await page.select_option("[name=keyField]", key)
     await click(page, "Upload")
+
+
+async def test_browser_does_not_translate_keys_values_and_names(console: Console) -> None:
+    page, topic = console.page, "scalable/public/default/lamps"
+    console.call("PUT", f"{topic}?numInitialSegments=1")
+    console.call("PUT", f"{topic}/subscriptions/shipping")
+    message = {"key": "red", "value": {"colour": "green"}, "properties": {"shade": "blue"}}
+    console.call("POST", f"{topic}/messages", message)
+
+    pages = {
+        "/topics": "lamps",
+        "/applications": "shipping",
+        "/topics/public/default/lamps/subscriptions?subscription=shipping": "shipping",
+        "/topics/public/default/lamps/messages?columns=colour,@shade&message=0:0": "blue",
+    }
+    for path, last_to_load in pages.items():
+        await console.open(path)
+        container = page.get_by_role("dialog") if "message=" in path else page.locator("tbody").first
+        await expect(container).to_contain_text(last_to_load)
+
+        words = set(re.findall(r"\w+", await page.evaluate(TRANSLATABLE_TEXT)))
+        assert "Topics" in words
+        assert not words & {"lamps", "shipping", "red", "colour", "green", "shade", "blue"}, path
 
 
 async def test_details_of_a_dead_letter_show_its_reason(console: Console) -> None:

@@ -43,7 +43,7 @@ export function changeList(outcomes) {
     "ul",
     { class: "change-list", tabindex: 0, "aria-label": "Changes" },
     [...byTarget].map(([target, members]) =>
-      h("li", {}, h("p", { class: "muted small" }, target), members.map(describeOutcome)),
+      h("li", {}, h("p", { class: "muted small", translate: "no" }, target), members.map(describeOutcome)),
     ),
   );
 }

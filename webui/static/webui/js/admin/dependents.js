@@ -46,10 +46,16 @@ export function listDependents({ writers, noWriters, hasMoreWriters, subscriptio
   ];
 
   const writerItems = writers.map(({ role, isPeer, lastWriteAtMs }) =>
-    item(h("span", {}, role, isPeer && [" ", pill("Peer")]), ["wrote ", timestamp(lastWriteAtMs)]),
+    item(h("span", { translate: "no" }, role, isPeer && [" ", pill("Peer")]), [
+      "wrote ",
+      timestamp(lastWriteAtMs),
+    ]),
   );
   const subscriptionItems = subscriptions.map((subscription) =>
-    item(h("a", { href: subscriptionUrl(subscription) }, subscription.name), describeUse(subscription)),
+    item(
+      h("a", { href: subscriptionUrl(subscription), translate: "no" }, subscription.name),
+      describeUse(subscription),
+    ),
   );
   return [
     section(hasMoreWriters ? `Writers (the latest ${MAX_LISTED})` : "Writers", writerItems, noWriters),

@@ -65,7 +65,11 @@ function namespaceUsage({ usage, quota }) {
     h(
       "div",
       { class: "row nowrap" },
-      h("a", { class: "grow truncate", href: topicUrl(name, "settings") }, name.split("/").at(-1)),
+      h(
+        "a",
+        { class: "grow truncate", href: topicUrl(name, "settings"), translate: "no" },
+        name.split("/").at(-1),
+      ),
       format.bytes(sizeBytes),
     );
   return [

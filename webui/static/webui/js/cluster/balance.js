@@ -13,7 +13,7 @@ import {
 } from "../kit/index.js";
 
 const topicPath = (topic) => topic.replace("topic://", "");
-export const topicLink = (topic) => h("a", { href: topicUrl(topic) }, topicPath(topic));
+export const topicLink = (topic) => h("a", { href: topicUrl(topic), translate: "no" }, topicPath(topic));
 
 /** Return a node's CPU use as a fraction of its limit. @param {Api.NodeUsage} usage */
 export const limitRatio = ({ cpuRatio, cpuLimitCores }) => cpuRatio / (cpuLimitCores ?? 1);

@@ -104,7 +104,7 @@ function changeRow(change) {
       "div",
       { class: "grow" },
       h("p", {}, describeChange(change)),
-      h("p", { class: "muted small" }, place, actor && ` · ${actor}`),
+      h("p", { class: "muted small", translate: "no" }, place, actor && ` · ${actor}`),
     ),
     h("span", { class: "muted small nowrap", title: format.dateTime(atMs) }, format.period(atMs)),
   );

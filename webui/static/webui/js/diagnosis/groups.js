@@ -18,7 +18,7 @@
  */
 
 import { scopeUrl } from "../admin/scopes.js";
-import { format, h, icon, pill, timestamp, topicUrl } from "../kit/index.js";
+import { format, h, icon, pill, timestamp, topicUrl, verbatim } from "../kit/index.js";
 import { lagNote } from "./lag.js";
 import { describeStart, problemButtons, problemTitle, severityTone } from "./problems.js";
 import { isSilenced, silenceButton } from "./silences.js";
@@ -125,7 +125,8 @@ function heading(group, { groupNote }) {
   const [newest] = group.shown;
   const isCritical = group.severity === "critical";
   const isLoud = group.open.length > 0 && !group.isSilenced;
-  const facts = [describePlace(group.shown), describeSize(group.shown), describeTime(group)].filter(Boolean);
+  const place = describePlace(group.shown);
+  const facts = [place && verbatim(place), describeSize(group.shown), describeTime(group)].filter(Boolean);
 
   return [
     h(
@@ -137,7 +138,7 @@ function heading(group, { groupNote }) {
     h(
       "span",
       { class: "problem-text" },
-      h("b", {}, newest.subscription && `${newest.subscription} · `, problemTitle(newest)),
+      h("b", {}, newest.subscription && [verbatim(newest.subscription), " · "], problemTitle(newest)),
       h(
         "span",
         { class: "muted small" },
@@ -201,7 +202,7 @@ function members({ problems, open }, { problemNote }) {
 
   /** @param {AnyProblem} problem */
   function row(problem) {
-    const link = problem.resource && h("a", { href: problemUrl(problem) }, problem.resource);
+    const link = problem.resource && h("a", { href: problemUrl(problem), translate: "no" }, problem.resource);
     const time = isOpen(problem) ? describeStart(problem) : describeEnd(problem);
     return h(
       "li",

@@ -193,7 +193,7 @@ function silenceRow(silences) {
       h("b", {}, describeMatcher(first)),
       h("span", { class: "muted small" }, " · ends ", timestamp(first.endsAtMs)),
       h("p", {}, first.note, first.createdBy && h("span", { class: "muted" }, ` – ${first.createdBy}`)),
-      h("p", { class: "muted small" }, describeResources(silences)),
+      h("p", { class: "muted small", translate: "no" }, describeResources(silences)),
     ),
     button("End…", { ...requirement((allowed[0] ?? first).resource), onclick: () => openEnd(allowed) }),
   );

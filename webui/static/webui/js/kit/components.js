@@ -2,7 +2,7 @@
  * Small components. A `tone` is "accent", "success", "warning" or "danger". Icon names are those of Lucide.
  */
 
-import { byId, h, uniqueId } from "./dom.js";
+import { byId, h, uniqueId, verbatim } from "./dom.js";
 import * as format from "./format.js";
 import { highlight } from "./highlight.js";
 import { config, deniedReason, refusedReason } from "./session.js";
@@ -36,7 +36,7 @@ export const facts = (values) =>
   h(
     "dl",
     { class: "facts" },
-    Object.entries(values).map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
+    Object.entries(values).map(([label, value]) => [h("dt", {}, label), h("dd", { translate: "no" }, value)]),
   );
 
 /** A topic's name as a link, above its namespace. The namespace is never cut, because its end often matters. */
@@ -44,7 +44,7 @@ export function resourceName(topic, href) {
   const [tenant, namespace, name] = topic.replace(/^topic:\/\//, "").split("/");
   return h(
     "div",
-    { class: "resource-name" },
+    { class: "resource-name", translate: "no" },
     h("a", { href }, name),
     h("p", { class: "muted small" }, `${tenant}/${namespace}`),
   );
@@ -54,7 +54,7 @@ export function resourceName(topic, href) {
 export function propertyPills(properties, limit = 3) {
   const pairs = Object.entries(properties).map((pair) => pair.join("="));
   return [
-    pairs.slice(0, limit).map((pair) => pill(pair)),
+    pairs.slice(0, limit).map((pair) => pill(verbatim(pair))),
     pairs.length > limit && pill(`+${pairs.length - limit}`),
   ];
 }

@@ -1,5 +1,8 @@
 /** Build and update DOM nodes. Strings always become text, so data cannot inject markup. */
 
+/** Elements that show data or code. A browser's translator would rewrite the key "red" as "rot". */
+const VERBATIM = "bdi, code, kbd, pre, tbody, textarea, .mono";
+
 const handlers = new WeakMap();
 let lastId = 0;
 
@@ -18,6 +21,9 @@ export const h = (tag, attributes, ...children) => build(document.createElement(
 export const svg = (tag, attributes, ...children) =>
   build(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
+/** A name or other data of the user's, which the browser must not translate. */
+export const verbatim = (...children) => h("span", { translate: "no" }, children);
+
 function build(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined) continue;
@@ -27,6 +33,8 @@ function build(element, attributes, children) {
     else if (typeof value === "boolean" && !name.startsWith("aria-")) element.toggleAttribute(name, value);
     else element.setAttribute(name, value);
   }
+  if (element.matches(VERBATIM)) element.setAttribute("translate", "no");
+
   element.append(...toNodes(children));
   return Object.assign(element, handlers.get(element));
 }

@@ -212,7 +212,7 @@ function layOut(fields) {
 function confirmationField(expected) {
   return createField({
     name: "confirmation",
-    label: ["Type ", h("b", {}, expected), " to confirm"],
+    label: ["Type ", h("b", { translate: "no" }, expected), " to confirm"],
     parse(text) {
       if (text !== expected) throw new Error(`The text does not match "${expected}".`);
     },

@@ -116,7 +116,7 @@ function actions(message, dialog, onSent) {
       "Use the CLI to edit such a large value.";
 
   const link = topic.url("messages", { message: messageId(message), nextOf: params.get("nextOf") });
-  const linkText = h("span", { class: "muted small truncate grow" }, link);
+  const linkText = h("span", { class: "muted small truncate grow", translate: "no" }, link);
   return h(
     "div",
     { class: "row form-buttons" },
@@ -225,7 +225,10 @@ function describe(message) {
           { class: "facts" },
           properties
             .slice(0, MAX_SHOWN_PROPERTIES)
-            .map(([name, value]) => [h("dt", {}, propertyName(name)), h("dd", {}, clipped(value))]),
+            .map(([name, value]) => [
+              h("dt", { translate: "no" }, propertyName(name)),
+              h("dd", { translate: "no" }, clipped(value)),
+            ]),
         ),
       ),
     ],

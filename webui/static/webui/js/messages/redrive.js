@@ -136,7 +136,7 @@ function cli(values, ...options) {
 export async function openRedrive(origin, onSent) {
   const fields = origin ? originFields(origin) : await sourceFields();
   if (document.querySelector("dialog[open]")) return; // The user clicked again while waiting.
-  const link = (name) => h("a", { href: topicUrl(name, "messages") }, name);
+  const link = (name) => h("a", { href: topicUrl(name, "messages"), translate: "no" }, name);
   const bulkRequest = (values, beforeMs) =>
     request(values, "redrive", {
       query: { maxMessages: Math.min(values.count ?? Infinity, MAX_MESSAGES_PER_REQUEST), beforeMs },

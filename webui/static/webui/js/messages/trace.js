@@ -120,7 +120,12 @@ function table(messages, subscriptions) {
   /** @param {Api.TracedSubscription} subscription */
   const subscriptionHeading = ({ name, type }) =>
     heading(
-      h("div", { class: "truncate", title: name }, h("b", {}, name), ` ${type.toLowerCase()}`),
+      h(
+        "div",
+        { class: "truncate", title: name },
+        h("b", { translate: "no" }, name),
+        ` ${type.toLowerCase()}`,
+      ),
       "trace-state",
     );
   return h(

@@ -23,6 +23,7 @@ import {
   remoteTable,
   render,
   topicsUrl,
+  verbatim,
 } from "../kit/index.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
@@ -57,7 +58,7 @@ async function loadNamespace(name) {
 
 function tenantLink(tenant) {
   const href = pageUrl("tenants", { tenant, offset: params.get("offset") });
-  return h("a", { href, "aria-current": tenant === selected }, tenant);
+  return h("a", { href, "aria-current": tenant === selected, translate: "no" }, tenant);
 }
 
 /** @param {{name: string, settings: ?Api.Namespace, status: ?Api.NamespaceQuotaStatus}} row */
@@ -128,7 +129,7 @@ function showAdminRoles(tenant) {
     render(
       element,
       h("span", { class: "muted" }, "Admin roles"),
-      adminRoles.length ? adminRoles.map((role) => pill(role, "accent")) : "None",
+      adminRoles.length ? adminRoles.map((role) => pill(verbatim(role), "accent")) : "None",
       button("", {
         icon: "pencil",
         variant: "quiet",
@@ -150,7 +151,7 @@ function showTenant(tenant) {
   byId("tenant").hidden = false;
   render(
     byId("tenant-header"),
-    h("h2", { class: "grow" }, tenant),
+    h("h2", { class: "grow", translate: "no" }, tenant),
     !isAttached(tenant) &&
       button("Create namespace", {
         icon: "plus",

@@ -61,7 +61,7 @@ function topicCell({ scope, source, status, risks }) {
   const heading = h(
     "div",
     { class: "row" },
-    h("a", { href: topicUrl(scope) }, scope),
+    h("a", { href: topicUrl(scope), translate: "no" }, scope),
     h("span", { class: "muted small" }, `from ${source}`),
     pill(STATUSES[status].label, STATUSES[status].tone),
   );
@@ -89,7 +89,7 @@ function completenessCell({ completeUpToMs }) {
 /** @param {Api.FailoverTopic & {scope: string}} topic */
 const replayCell = ({ scope, replays }) =>
   replays.map(({ subscription, fromMs }) => [
-    h("a", { href: topicUrl(scope, "subscriptions", { subscription }) }, subscription),
+    h("a", { href: topicUrl(scope, "subscriptions", { subscription }), translate: "no" }, subscription),
     note(format.dateTime(fromMs)),
   ]);
 

@@ -93,7 +93,11 @@ function card(recommendation, range) {
 function withoutAdviceLists(withoutAdvice, range) {
   /** @param {Api.TopicWithoutAdvice} advice */
   const item = ({ topic }) =>
-    h("li", {}, h("a", { href: topicUrl(topic, "autoscaling", { range }) }, shortName(topic)));
+    h(
+      "li",
+      {},
+      h("a", { href: topicUrl(topic, "autoscaling", { range }), translate: "no" }, shortName(topic)),
+    );
 
   return Object.entries(REASONS).map(([reason, text]) => {
     const topics = withoutAdvice.filter((skipped) => skipped.reason === reason);

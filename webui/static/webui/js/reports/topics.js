@@ -205,7 +205,11 @@ export function mountTopic() {
     render(
       byId("topic-heading"),
       h("h2", {}, "Load against capacity"),
-      h("span", { class: "grow" }, h("a", { href: topicUrl(topic.topic) }, shortName(topic.topic))),
+      h(
+        "span",
+        { class: "grow" },
+        h("a", { href: topicUrl(topic.topic), translate: "no" }, shortName(topic.topic)),
+      ),
       !isNear && pill(`Capacity is off the chart: ${format.rate(lowest)}`, "success"),
       zoom.isFixed && button("Reset zoom", { icon: "zoom-out", onclick: () => params.set({ range: null }) }),
     );

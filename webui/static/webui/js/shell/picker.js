@@ -53,7 +53,7 @@ export function openPicker({ title, placeholder, shortcuts, search }) {
           icon(result.icon),
           h(
             "div",
-            { class: "row grow" },
+            { class: "row grow", translate: "no" },
             h("span", {}, result.label),
             h("span", { class: "muted small" }, result.note),
           ),

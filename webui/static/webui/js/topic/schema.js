@@ -165,7 +165,11 @@ function definitionView(schema) {
       : h("p", { class: "muted" }, `The type ${schema.type} has no definition.`),
     properties.length > 0 && [
       h("h3", {}, "Properties"),
-      facts(Object.fromEntries(properties.map(([name, value]) => [visible(name), textPreview(value)]))),
+      h(
+        "div",
+        { translate: "no" },
+        facts(Object.fromEntries(properties.map(([name, value]) => [visible(name), textPreview(value)]))),
+      ),
     ],
   ];
 }

@@ -38,7 +38,7 @@ function showProperties(properties) {
   render(
     byId("properties"),
     Object.keys(properties).length
-      ? facts(properties)
+      ? h("div", { translate: "no" }, facts(properties))
       : h("p", { class: "muted" }, "Add properties, such as team=sales, to filter topics by them."),
   );
 }

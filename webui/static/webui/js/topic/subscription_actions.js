@@ -18,6 +18,7 @@ import {
   pill,
   supports,
   toast,
+  verbatim,
 } from "../kit/index.js";
 import { explainNoNext, readNext } from "../messages/requests.js";
 import { messageSummary } from "../messages/summary.js";
@@ -234,7 +235,7 @@ export function subscriptionButtons(subscription, replication) {
 export function subscriptionRoles({ name, roles }) {
   if (isReserved(name)) return null;
   const describe = (role) =>
-    pill(role === "*" ? "Every consumer" : role, role === "*" ? "warning" : "accent");
+    pill(role === "*" ? "Every consumer" : verbatim(role), role === "*" ? "warning" : "accent");
   return [
     h("span", { class: "muted" }, roles.length > 0 ? "Belongs to" : "Only administrators can use it"),
     roles.map(describe),

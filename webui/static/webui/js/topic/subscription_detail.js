@@ -169,7 +169,7 @@ function showHeader() {
   render(byId("lag-threshold"), lagThresholdButton(shownSummary));
   render(
     byId("subscription-header"),
-    h("h2", { class: "truncate" }, shownSummary.name),
+    h("h2", { class: "truncate", translate: "no" }, shownSummary.name),
     pill(typeLabel(shownSummary)),
     h("span", { class: "grow" }),
     h("div", { class: "row" }, subscriptionButtons(shownSummary, shownReplication)),

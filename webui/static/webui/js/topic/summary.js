@@ -1,6 +1,6 @@
 /** The overview's diagnosis, tiles and charts. None of their requests grows with the number of segments. */
 
-import { api, byId, format, poll, render, supports } from "../kit/index.js";
+import { api, byId, format, poll, render, supports, verbatim } from "../kit/index.js";
 import { mountHistoryCharts, showBacklogUnit, statsTiles } from "../stats/history.js";
 import { formatLag } from "../stats/subscriptions.js";
 import { topicBanners } from "./diagnosis.js";
@@ -110,8 +110,10 @@ function largestBacklog({ subscriptions, blockedBy, backlogKnown }, history) {
   if (!largest?.msgBacklog) return { note: largest ? "All subscriptions caught up" : "No subscriptions" };
   const trend = history?.subscriptions[largest.name]?.msgBacklog ?? [];
   const growing = largest.lagging && largest.msgBacklog > (trend.at(-3) ?? Infinity) ? ", growing" : "";
-  const note =
-    largest.lagMs === null ? largest.name : `${largest.name} · ${formatLag(largest)} behind${growing}`;
+  const note = [
+    verbatim(largest.name),
+    largest.lagMs !== null && ` · ${formatLag(largest)} behind${growing}`,
+  ];
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
 

@@ -181,7 +181,7 @@ export function mountPanel(card, view) {
       h(
         "div",
         { class: "row nowrap" },
-        h("b", { class: "grow truncate", title: name }, name),
+        h("b", { class: "grow truncate", title: name, translate: "no" }, name),
         `${format.compact(msgBacklog)} in backlog`,
       ),
       h("p", { class: "muted small" }, progress, describeEstimate(subscription)),
