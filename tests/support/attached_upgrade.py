@@ -205,8 +205,9 @@ class AttachedPulsar:
         namespace = namespace_of(self._refunds)
 
         def set_retention(target: str) -> None:
-            change = {"target": target, "setting": "retention", "new": "1h"}
-            admin.apply_changes([change], allow_disruption=True)
+            admin.apply_changes(
+                [{"target": target, "setting": "retention", "new": "1h"}], allow_disruption=True
+            )
 
         return [
             lambda: admin.publish_messages(topic, [{"value": "forged"}]),
