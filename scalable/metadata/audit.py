@@ -222,26 +222,30 @@ def lock_reads(actor: str, name: TopicName) -> None:
     prepared.execute(_LOCK_READS, [f"{actor} {name}"])
 
 
-def find_last_read(actor: str, name: TopicName, *, since: datetime, until: datetime) -> datetime | None:
+def find_last_read(
+    actor: str, name: TopicName, incarnation: int, *, since: datetime, until: datetime
+) -> datetime | None:
     """Return the time of the actor's last event for reading the topic, if it has one in this period."""
-    events = _select_reads(name).filter(actor=actor[:MAX_ACTOR_CHARACTERS], at__gt=since, at__lte=until)
-    return events.order_by("-at").values_list("at", flat=True).first()
+    events = _select_reads(name, incarnation).filter(actor=actor[:MAX_ACTOR_CHARACTERS])
+    in_period = events.filter(at__gt=since, at__lte=until)
+    return in_period.order_by("-at").values_list("at", flat=True).first()
 
 
 def list_reads(
     name: TopicName, incarnation: int, *, from_ms: int, limit: int, offset: int
 ) -> list[ActorReads]:
     """Return who has read a topic since a time and since its creation, starting with the latest."""
-    created_at = Topic.objects.filter(pk=incarnation).values("created_at")
-    events = _select_reads(name).filter(at__gte=to_datetime(from_ms)).filter(at__gte=created_at[:1])
+    events = _select_reads(name, incarnation).filter(at__gte=to_datetime(from_ms))
 
     by_actor = events.values_list("actor").annotate(count=Count("pk"), last_at=Max("at"))
     rows = by_actor.order_by("-last_at", "actor")[offset : offset + limit]
     return [ActorReads(actor, count, milliseconds(last_at)) for actor, count, last_at in rows]
 
 
-def _select_reads(name: TopicName) -> QuerySet[AuditEvent]:
-    return AuditEvent.objects.filter(IS_READ, target=_fit_target(str(name)))
+def _select_reads(name: TopicName, incarnation: int) -> QuerySet[AuditEvent]:
+    """Events have only the topic's name, so the time of creation tells them from those of a namesake."""
+    created_at = Topic.objects.filter(pk=incarnation).values("created_at")
+    return AuditEvent.objects.filter(IS_READ, target=_fit_target(str(name)), at__gte=created_at[:1])
 
 
 def distinct_values(column: IndexedColumn, *, limit: int) -> list[str]:

@@ -1,6 +1,7 @@
 """Record who reads a topic's messages, at most once per role, topic and hour.
 
-This needs only the topic's name, so it works wherever the messages are stored. See docs/design/isolation.md.
+A topic that is created again is another topic, so its readers are recorded again. For an attached topic, the
+mirror's incarnation counts. See docs/design/isolation.md.
 """
 
 import threading
@@ -32,15 +33,16 @@ class RecordedReads:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._covered_until: LRUCache[tuple[str, TopicName], float] = LRUCache(MAX_REMEMBERED)
+        self._covered_until: LRUCache[tuple[str, int], float] = LRUCache(MAX_REMEMBERED)
 
-    def covers(self, actor: str, name: TopicName) -> bool:
+    def covers(self, actor: str, incarnation: int) -> bool:
         with self._lock:
-            return (actor, name) in self._covered_until and monotonic() < self._covered_until[actor, name]
+            covered_until = self._covered_until.get((actor, incarnation))
+        return covered_until is not None and monotonic() < covered_until
 
-    def add(self, actor: str, name: TopicName, *, remaining: timedelta) -> None:
+    def add(self, actor: str, incarnation: int, *, remaining: timedelta) -> None:
         with self._lock:
-            self._covered_until[actor, name] = monotonic() + remaining.total_seconds()
+            self._covered_until[actor, incarnation] = monotonic() + remaining.total_seconds()
 
     def clear(self) -> None:
         with self._lock:
@@ -57,13 +59,14 @@ def record_read(*, name: TopicName, operation: str) -> None:
     """
     context = log_context.current()
     actor = context.actor or ANONYMOUS_ACTOR
-    if recorded.covers(actor, name):
+    incarnation = get_incarnation(name)
+    if recorded.covers(actor, incarnation):
         return
 
     with transaction.atomic():
         audit_metadata.lock_reads(actor, name)
         now = database_now()
-        recorded_at = audit_metadata.find_last_read(actor, name, since=now - PERIOD, until=now)
+        recorded_at = audit_metadata.find_last_read(actor, name, incarnation, since=now - PERIOD, until=now)
 
         if recorded_at is None:
             recorded_at = now
@@ -79,7 +82,7 @@ def record_read(*, name: TopicName, operation: str) -> None:
                 token_id=context.token_id,
             )
 
-    recorded.add(actor, name, remaining=recorded_at + PERIOD - now)
+    recorded.add(actor, incarnation, remaining=recorded_at + PERIOD - now)
 
 
 def list_reads(*, name: TopicName, from_ms: int | None, limit: int, offset: int = 0) -> list[ActorReads]:

@@ -195,6 +195,21 @@ def test_reading_needs_allowance_and_permission_and_leaves_only_an_audit_event(
     assert ada.error("GET", messages) == (412, "not_allowed_by_cluster")
 
 
+def test_returning_reader_of_a_recreated_topic_is_listed(rest: Rest, native: Native) -> None:
+    assert native.read() == []
+    native.admin.request("DELETE", f"{native.path}?force=true")
+    native.admin.request("PUT", native.path)
+    native.send(0, [1])
+
+    # This read would be recorded for the old topic, and allowed by the old topic's grants.
+    assert rest.error("GET", f"{native.mirror}/messages") == (404, "topic_deleted")
+
+    poll()
+    assert rest.json(f"{native.mirror}/reads")["reads"] == []
+    assert native.read() == [0]
+    assert [reads["actor"] for reads in rest.json(f"{native.mirror}/reads")["reads"]] == ["admin"]
+
+
 def test_migrated_partitions_are_read_before_the_new_segments(native: Native) -> None:
     native.admin.request("DELETE", native.path)
     native.admin.request("PUT", f"persistent/{native.namespace}/orders/partitions", json=1)

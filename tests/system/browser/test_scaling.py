@@ -233,7 +233,9 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     console.call("POST", "namespaces/public/default/quota", {"storageBytes": 10**9})
     for count in (8, 4):
         console.call("POST", f"{TOPIC}/autoScalePolicy", {"maxSegments": count})
+    console.call("GET", f"{TOPIC}/segments/0/hotKeys")
     await console.open_topic("orders", "activity")
+    await expect(page.locator("#reads")).to_contain_text("admin")
     change = page.locator("#changes").get_by_role("row").filter(has_text="from 8 to 4")
     await expect(change).to_contain_text("admin")
     await expect(page.locator("#audit-card")).to_be_hidden()
@@ -245,9 +247,3 @@ async def test_abort_and_retry_an_operation(console: Console) -> None:
     await page.get_by_role("button", name="Restore", exact=True).click()
     await expect(page.locator("#changes")).to_contain_text("from 4 to 8")
     assert console.call("GET", f"{TOPIC}/autoScalePolicy") == {"maxSegments": 8}
-
-    # The shared node remembers the reads of earlier tests, so this topic has a name of its own.
-    console.call("PUT", f"{TOPIC}-audited")
-    console.call("GET", f"{TOPIC}-audited/segments/0/hotKeys")
-    await console.open_topic("orders-audited", "activity")
-    await expect(page.locator("#reads")).to_contain_text("admin")

@@ -80,7 +80,7 @@ def test_role_and_topic_get_one_event_per_hour(orders: None, monkeypatch: pytest
     assert Rest("support").error("GET", f"{ORDERS}/reads") == (403, "forbidden")
 
 
-def test_repeated_read_costs_no_statement(orders: None) -> None:
+def test_repeated_read_does_not_query_the_audit_log(orders: None) -> None:
     browse()
     with CaptureQueriesContext(connection) as queries:
         browse()
@@ -111,7 +111,19 @@ def test_recreated_topic_does_not_list_earlier_reads(rest: Rest, orders: None) -
     assert rest.json(f"{ORDERS}/reads")["reads"] == []
 
 
-def test_simultaneous_reads_add_one_event(transactional_db: None) -> None:
+def test_returning_reader_of_a_recreated_topic_is_listed(rest: Rest, orders: None) -> None:
+    browse()
+    rest.call("DELETE", f"{ORDERS}?force=true")
+    rest.call("PUT", ORDERS)
+
+    assert (browse(), browse()) == (200, 200)
+
+    listed = rest.json(f"{ORDERS}/reads")["reads"]
+    assert [(reads["actor"], reads["hours"]) for reads in listed] == [("support", 1)]
+    assert len(list_events()) == 2
+
+
+def test_simultaneous_reads_add_one_event(transactional_db: None, orders: None) -> None:
     barrier = Barrier(4)
 
     def read(_: int) -> None:
