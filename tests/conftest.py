@@ -26,16 +26,16 @@ from tests.support import migrations, tiers
 from tests.support.chromium import NO_CHROMIUM
 from tests.support.databases import insert_seeded_rows
 from tests.support.passwords import use_fast_hashing
+from tests.support.process_state import ProcessSnapshot
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster, start_cluster
-from tests.support.scheduling import LongestFirstScheduling, sort_longest_first
-from tests.support.shared_servers import SharedServers, renew_installation
+from tests.support.scheduling import LongestFirstScheduling, is_shuffled, sort_longest_first
 from tests.support.warm_processes import WarmSandbox
 
 SANDBOX = pytest.StashKey[WarmSandbox]()
+SNAPSHOT = pytest.StashKey[ProcessSnapshot]()
 FAILED = pytest.StashKey[bool]()
 UNCAPTURED_STDERR = pytest.StashKey[int]()
-shared_servers = SharedServers()
 SMALL_TABLE_BYTES = 256 * 1024
 TABLE_SIZES = "SELECT name, pg_relation_size(name::regclass) FROM unnest(%s::text[]) AS name"
 IDLE_TIMEOUT_SETTING, IDLE_TIMEOUT_MS = "SCALABLE_IDLE_TRANSACTION_TIMEOUT_MS", "300000"
@@ -135,7 +135,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         transactional = marker is not None and marker.kwargs.get("transaction")
         if (transactional or "transactional_db" in names) and "reset_database" not in names:
             names.insert(0, "reset_database")  # set up first, so torn down last
-    sort_longest_first(items)
+    if not is_shuffled(config):
+        sort_longest_first(items)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -158,12 +159,20 @@ def pytest_timeout_cancel_timer() -> None:
     faulthandler.cancel_dump_traceback_later()
 
 
-@pytest.fixture(autouse=True)
-def clear_acl_cache() -> None:
-    """Keep cached grants from leaking between tests."""
-    from scalable.services.access.authorization import rules  # needs Django to be set up
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Take the snapshot before any fixture runs, or it would contain the fixture's connections."""
+    if session.items and not session.config.option.collectonly:
+        session.config.stash[SNAPSHOT] = ProcessSnapshot()
 
-    rules.clear()
+
+@pytest.fixture(autouse=True)
+def forget_earlier_tests(pytestconfig: pytest.Config) -> None:
+    """Reset what the product keeps in this process and in Valkey. `reset_database` resets PostgreSQL."""
+    pytestconfig.stash[SNAPSHOT].restore()
+
+    sandbox = pytestconfig.stash[SANDBOX]
+    if sandbox.is_started:
+        sandbox.clear_redis()
 
 
 @pytest.fixture
@@ -174,36 +183,11 @@ def issuers(settings: object, monkeypatch: pytest.MonkeyPatch) -> None:
     trust(settings, monkeypatch)
 
 
-@pytest.fixture(autouse=True)
-def clear_limits() -> None:
-    """Keep cached limits and their use from leaking between tests."""
-    from scalable.metadata.limits import cache
-    from scalable.services.audit import budgets
-    from scalable.services.audited_reads import recorded
-    from scalable.services.limits import client_counts
-
-    for state in (cache, budgets, recorded, client_counts):
-        state.clear()
-
-
-@pytest.fixture(autouse=True)
-def clear_log_context() -> None:
-    """Keep the current actor from leaking between tests."""
-    from scalable.utils import log_context
-
-    log_context.clear()
-
-
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     item.stash[FAILED] = item.stash.get(FAILED, False) or report.failed
     return report
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    shared_servers.end_test(item, nextitem, failed=item.stash.get(FAILED, False))
 
 
 @pytest.fixture(scope="session")
@@ -262,18 +246,10 @@ def tables(django_db_setup: None, django_db_blocker: DjangoDbBlocker) -> tuple[s
 
 @pytest.fixture
 def reset_database(tables: tuple[str, ...], django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
-    """Restore the freshly migrated state after the test, or clean up beside its servers if they live on."""
-    from scalable.metadata import timelines  # needs Django to be set up
-
+    """Restore the freshly migrated state after the test."""
     yield
-    with django_db_blocker.unblock():
-        if shared_servers.hand_over():
-            renew_installation()
-            return
-        with transaction.atomic(), connection.cursor() as cursor:
-            _restore_tables(cursor, tables)
-    # Unlike a real restore, this one leaves the connections open, and each has cached its timeline.
-    timelines._direct_connections.clear()
+    with django_db_blocker.unblock(), transaction.atomic(), connection.cursor() as cursor:
+        _restore_tables(cursor, tables)
 
 
 def _restore_tables(cursor: CursorWrapper, tables: tuple[str, ...]) -> None:
@@ -311,9 +287,7 @@ def without_autovacuum(sandbox: WarmSandbox) -> Iterator[None]:
 
 @pytest.fixture
 def redis_url(sandbox: WarmSandbox) -> str:
-    """The URL of Valkey, which is emptied unless shared servers are using it."""
-    if not shared_servers.running:
-        sandbox.clear_redis()
+    """The URL of Valkey, which is empty at the start of each test."""
     return sandbox.environment()["REDIS_URL"]
 
 
@@ -324,10 +298,10 @@ def service_environment(transactional_db: None, redis_url: str, sandbox: WarmSan
 
 
 @pytest.fixture
-def processes(
+def process_factory(
     request: pytest.FixtureRequest, sandbox: WarmSandbox, service_environment: dict[str, str]
 ) -> Iterator[ProcessFactory]:
-    """A factory for nodes and workers, for example `processes.node(SCALABLE_PUBSUB_ENABLED="false")`."""
+    """Stop the test's processes at its end, and print their logs if it has failed."""
     factory = ProcessFactory(sandbox, service_environment)
     yield factory
     factory.stop()
@@ -337,12 +311,21 @@ def processes(
 
 
 @pytest.fixture
-def live_node(processes: ProcessFactory) -> Iterator[LiveNode]:
-    """A uvicorn node that serves the test database. It may have served earlier tests of this directory."""
-    yield from shared_servers.provide("live_node", processes, processes.node)
+def processes(process_factory: ProcessFactory) -> ProcessFactory:
+    """A factory for nodes and workers, for example `processes.node(SCALABLE_PUBSUB_ENABLED="false")`.
+
+    Unlike `live_node`, this fixture makes a test `slow`.
+    """
+    return process_factory
 
 
 @pytest.fixture
-def celery_worker_process(processes: ProcessFactory) -> Iterator[ManagedProcess]:
-    """A Celery worker on the test database, in its own process group. It is shared like `live_node`."""
-    yield from shared_servers.provide("celery_worker_process", processes, processes.worker)
+def live_node(process_factory: ProcessFactory) -> LiveNode:
+    """A new uvicorn node that serves the test database."""
+    return process_factory.node()
+
+
+@pytest.fixture
+def celery_worker_process(process_factory: ProcessFactory) -> ManagedProcess:
+    """A new Celery worker on the test database, in its own process group."""
+    return process_factory.worker()

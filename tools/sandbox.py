@@ -63,9 +63,13 @@ class Sandbox:
             "SCALABLE_TOKEN_SECRET": TOKEN_SECRET,
         }
 
+    @property
+    def is_started(self) -> bool:
+        return self._watchdog is not None
+
     def start(self) -> None:
         """Start the embedded servers, unless they are already running."""
-        if self._watchdog is not None:
+        if self.is_started:
             return
         self._watchdog = Watchdog()
         self._start_postgres()

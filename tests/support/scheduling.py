@@ -4,9 +4,8 @@ from collections import defaultdict
 from pathlib import Path
 
 import pytest
+from random_order.config import Config as RandomOrderConfig  # type: ignore[import-untyped]
 from xdist.scheduler import LoadFileScheduling
-
-from tests.support.shared_servers import SHARING_DIRECTORIES, sharing_key
 
 SPARK = "tests/system/spark/"
 SPARK_BATCH = f"{SPARK}batch/"
@@ -19,14 +18,13 @@ def group_of(nodeid: str) -> str:
     """Name the group of tests that one worker runs together, because they share something expensive.
 
     The Spark tests form two groups, each of which shares a session. As one group, they would outlast all
-    other tests. All tests with "pulsar" in their id share a broker, and those of a directory share nodes.
+    other tests. All tests with "pulsar" in their id share a broker.
     """
     if nodeid.startswith(SPARK):
         return SPARK_BATCH if nodeid.startswith(SPARK_BATCH) else SPARK
     if PULSAR in nodeid.lower():
         return PULSAR
-    path = nodeid.partition("::")[0]
-    return path.rpartition("/")[0] if path.startswith(SHARING_DIRECTORIES) else path
+    return nodeid.partition("::")[0]
 
 
 class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist is untyped
@@ -36,15 +34,20 @@ class LongestFirstScheduling(LoadFileScheduling):  # type: ignore[misc]  # xdist
         return group_of(nodeid)
 
 
+def is_shuffled(config: pytest.Config) -> bool:
+    """Return whether the command line asks pytest-random-order for a random order."""
+    return bool(RandomOrderConfig(config).is_enabled)
+
+
 def sort_longest_first(items: list[pytest.Item]) -> None:
-    """Put the longest groups first. Within a group, put the tests together that can share servers."""
+    """Put the longest groups first."""
     seconds: defaultdict[str, float] = defaultdict(float)
     for item in items:
         seconds[group_of(item.nodeid)] += _estimate_seconds(item)
 
-    def rank(item: pytest.Item) -> tuple[float, str, tuple[bool, tuple[str, ...]], Path]:
+    def rank(item: pytest.Item) -> tuple[float, str, Path]:
         group = group_of(item.nodeid)
-        return -seconds[group], group, sharing_key(item), item.path
+        return -seconds[group], group, item.path
 
     items.sort(key=rank)
 
@@ -56,6 +59,6 @@ def _estimate_seconds(item: pytest.Item) -> float:
         return 60
     if markers & {"browser", "pulsar"} or "flink" in fixtures:
         return 10
-    if "processes" in fixtures or "sites" in fixtures:
+    if "process_factory" in fixtures or "sites" in fixtures:
         return 3 if "slow" in markers else 1
     return 0.2 if "sandbox" in fixtures or markers & {"slow", "django_db"} else 0.02

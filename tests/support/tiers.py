@@ -12,7 +12,6 @@ import pytest
 from launch.subjects import find_subject
 from launch.testing import TIERS
 from tests.support.paths import ROOT
-from tests.support.shared_servers import shared_fixtures
 
 UNIT_TESTS = ROOT / "tests" / "unit"
 DEFAULT_MARKER = re.compile(rb"pytest\.mark\.(core|essential)\b")
@@ -33,7 +32,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("core")
     if "pulsar_cluster" in fixtures:
         item.add_marker("pulsar")
-    if "sites" in fixtures or ("processes" in fixtures and not shared_fixtures(item)):
+    if "sites" in fixtures or "processes" in fixtures:
         item.add_marker("slow")
     if item.get_closest_marker("sweep") and next(sweep_cases[item.nodeid.partition("[")[0]]) % SWEEP_STEP:
         item.add_marker("slow")

@@ -199,7 +199,6 @@ def test_audit_filters(command: Command) -> None:
     assert topic in command("audit", "list", "--action", "topic.create").out
 
 
-@pytest.mark.fresh_servers
 def test_audit_export_reads_all_pages(command: Command, tmp_path: Path) -> None:
     events = 1_005
     grants = [("permissions", "grant", "public", f"role-{n % 3}", "consume") for n in range(3)]

@@ -66,7 +66,6 @@ def test_ctrl_c_neither_loses_nor_repeats_messages(
 
 
 @pytest.mark.nightly
-@pytest.mark.fresh_servers
 def test_ctrl_c_exits_while_server_is_down(command: Command, live_node: LiveNode) -> None:
     topic = "topic://public/default/alone"
     assert command("topics", "create", topic).status == 0

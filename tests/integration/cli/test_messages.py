@@ -201,7 +201,6 @@ def test_signal_flushes_piped_lines(command: Command) -> None:
         assert len(printed(command, "messages", "browse", number.name, "-n", "2000")) == 901
 
 
-@pytest.mark.fresh_servers
 def test_signal_reports_unconfirmed_lines(command: Command, live_node: LiveNode) -> None:
     with piped_producer(command, TOPIC, "--flush-timeout", "0.2") as (process, pipe):
         live_node.process.kill_group()

@@ -34,8 +34,7 @@ from tests.support.values import non_null
 from tests.support.waiting import TIMEOUT_SECONDS, eventually, wait_until
 from tools.old_topic import OldTopic
 
-# A shared node would still be cleaning up after the previous test, and that work would be counted.
-pytestmark = [pytest.mark.slow, pytest.mark.fresh_servers]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

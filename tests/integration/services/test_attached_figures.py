@@ -37,7 +37,7 @@ def read_runs(rest: Rest, path: str, field: str) -> list[Any]:
 
 
 def read_samples() -> dict[str, float]:
-    lines = ClusterCollector().render().decode().splitlines()  # The shared one has a cache.
+    lines = ClusterCollector().render().decode().splitlines()  # The node's own collector has a cache.
     samples = [line for line in lines if 'subscription="billing"' in line]
     return {line.partition("{")[0]: float(line.split()[-1]) for line in samples}
 

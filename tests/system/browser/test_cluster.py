@@ -101,7 +101,6 @@ async def test_see_autoscale_schedule_and_stalled_components(
 
 
 @pytest.mark.nightly
-@pytest.mark.fresh_servers
 async def test_see_a_saturated_node_and_move_a_topic(console: Console, repeat: Repeat) -> None:
     page, url = console.page, "https://node-2.example:8443"
     orders, clicks = [await run_sync(make_topic, name, segments=1) for name in ("orders", "clicks")]

@@ -540,7 +540,6 @@ def test_deleted_or_recreated_topic_fails_the_job(flink: Cluster, topic: Topic, 
     assert_fails(flink.submit(topic.source(), restore=checkpoint, settings=RESTARTS), "deleted and recreated")
 
 
-@pytest.mark.fresh_servers
 @pytest.mark.expected_errors(DATABASE_OUTAGE)
 def test_job_survives_a_database_restart_but_not_a_rollback(flink: Cluster, topic: Topic) -> None:
     append(topic.record, 0, "1")

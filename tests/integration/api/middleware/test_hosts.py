@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.rest.slow_requests import RawRequest, send_all_raw
 from tests.support.ws.raw_peer import UPGRADE, request
@@ -43,7 +41,6 @@ def test_pipelined_websocket_upgrade_is_rejected(processes: ProcessFactory) -> N
     assert results["both"].statuses == (200, 426)
 
 
-@pytest.mark.fresh_servers
 def test_missing_host_logs_no_error(live_node: LiveNode) -> None:
     asyncio.run(send_all_raw(live_node, {"outsider": request("/livez", (), {"Connection": "close"})}))
     log = live_node.process.log.tail(20)

@@ -44,7 +44,6 @@ def test_views_override_the_csp(rest: Rest) -> None:
     assert "connect-src 'self' ws://testserver" in Client().get("/login")["Content-Security-Policy"]
 
 
-@pytest.mark.fresh_servers
 async def test_query_strings_are_not_logged(live_node: LiveNode) -> None:
     path = f"lookup/public/default/nothing?token={live_node.admin_token}"
     async with raw_socket(live_node, path):

@@ -1,7 +1,6 @@
 """Rate limits for REST requests and console logins."""
 
 import time
-from collections.abc import Iterator
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +9,7 @@ from django.test import Client
 from pytest_django.fixtures import Settings
 
 from scalable.api.core import logins
-from scalable.api.core.throttling import MAX_CALLERS, RequestLimiter, address_key, request_limiter
+from scalable.api.core.throttling import MAX_CALLERS, RequestLimiter, address_key
 from scalable.domain.errors import TooManyRequests
 from scalable.models.audit import AuditEvent
 from tests.support import plain_http
@@ -48,12 +47,9 @@ def test_bucket_count_is_bounded(settings: Settings) -> None:
 
 
 @pytest.fixture
-def low_rate_limit(settings: Settings) -> Iterator[None]:
+def low_rate_limit(settings: Settings) -> None:
     """Allow one request per caller."""
     settings.SCALABLE_REQUESTS_PER_SECOND = 0.001
-    request_limiter._meters.clear()
-    yield
-    request_limiter._meters.clear()
 
 
 def test_throttled_request_has_retry_after(db: None, low_rate_limit: None) -> None:

@@ -34,7 +34,7 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         return len(statements)
 
     rest.json(NAMESPACE)  # Connecting runs statements of its own.
-    current_timeline()  # An earlier test may have left the connection open without its cached timeline.
+    current_timeline()  # Each test starts without the cached timeline of its connection.
     monkeypatch.setattr(psycopg.Cursor, "execute", record)  # Django does not see the storage statements.
     assert {
         "create": count("PUT", f"?numInitialSegments={segments}"),
