@@ -73,6 +73,7 @@ def test_application_sums_the_subscriptions_of_its_name(rest: Rest) -> None:
         "deadLetters": 3,
         "lagExact": True,
         "backlogInEntries": False,
+        "backlogKnown": True,
         "stale": False,
     }
     assert list_applications(rest, "namespace=public/staging")[BILLING]["msgBacklog"] == 1
