@@ -184,7 +184,8 @@ def _list_items(collection: Any) -> list[Any]:
 
 def _read_attributes(owner: object) -> dict[str, Any]:
     attributes = dict(getattr(owner, "__dict__", {}))
-    for name in _list_slots(type(owner)):
+    kind: type = type(owner)
+    for name in _list_slots(kind):
         if hasattr(owner, name):
             attributes[name] = getattr(owner, name)
     return attributes
