@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, Self
 import msgspec
 from msgspec.structs import force_setattr
 
-from scalable.domain.attached_lag import Waits, follow_backlog, next_inspection_ms
+from scalable.domain.attached_backlogs import TrackedBacklogs, next_inspection_ms, track_backlog
 from scalable.domain.attached_obstacles import Obstacle, RetentionObstacle, VersionObstacle, refuse
 from scalable.domain.autoscale.policy import DEFAULTS, AutoScalePolicy, EffectivePolicy, resolve
 from scalable.domain.errors import ChangeUnsupported, InvalidParameter, TopicNotManaged
@@ -371,6 +371,7 @@ class MissingCursors(_Struct, frozen=True):
 class Observation(_Struct, frozen=True):
     """The result of one poll. `loads` has the active segments whose rates are known.
 
+    `waits` has the backlogs that are being tracked for their age.
     `placed_since_ms` is the first poll that found the present segments on their present brokers.
     `counters` has the brokers' counts by segment id, and `unrecorded` what the history still owes to them.
     The traffic since the previous poll `is_counted` if either the rates or the counters tell it.
@@ -378,7 +379,7 @@ class Observation(_Struct, frozen=True):
 
     at_ms: int = 0
     stats: RemoteStats = RemoteStats()
-    waits: Waits = {}
+    waits: TrackedBacklogs = {}
     inspect_at_ms: int | None = None
     loads: dict[int, RemoteRates] = {}
     zero_since_ms: dict[int, int] = {}
@@ -408,7 +409,7 @@ class Observation(_Struct, frozen=True):
         since_ms = [self.zero_since_ms.get(segment_id, self.at_ms) for segment_id in self.loads]
         return self.rates == Rates() and self.at_ms - max(since_ms, default=self.at_ms) >= duration_ms
 
-    def with_waits(self, waits: Waits) -> Self:
+    def with_waits(self, waits: TrackedBacklogs) -> Self:
         """Also set `inspect_at_ms`, by which a query finds the topics that are due for an inspection."""
         return msgspec.structs.replace(self, waits=waits, inspect_at_ms=next_inspection_ms(waits))
 
@@ -472,18 +473,18 @@ def observe(
     return msgspec.structs.replace(current, is_counted=is_counted)
 
 
-def follow_backlogs(current: Observation, waits: Waits) -> Observation:
+def track_backlogs(current: Observation, waits: TrackedBacklogs) -> Observation:
     """Add the backlogs to an observation, given the `waits` of the last one."""
-    followed: Waits = {}
+    tracked: TrackedBacklogs = {}
     for name, subscription in current.stats.subscriptions.items():
         has_consumers = any(consumer.connected for consumer in subscription.consumers)
         for segment_id, backlog in subscription.segments.items():
             if backlog.msg_backlog > 0:
                 previous = waits.get(name, {}).get(segment_id)
-                followed.setdefault(name, {})[segment_id] = follow_backlog(
+                tracked.setdefault(name, {})[segment_id] = track_backlog(
                     previous, backlog.msg_backlog, has_consumers=has_consumers, at_ms=current.at_ms
                 )
-    return current.with_waits(followed)
+    return current.with_waits(tracked)
 
 
 def find_ack_rate(subscription: RemoteSubscription) -> float | None:

@@ -20,9 +20,9 @@ from scalable.domain.attached import (
     Observation,
     RemoteStats,
     RemoteSubscription,
-    follow_backlogs,
     pulsar_policy,
     tenant_prefix,
+    track_backlogs,
 )
 from scalable.domain.attached_obstacles import (
     BrokerVersion,
@@ -546,7 +546,7 @@ def write_subscription(incarnation: int, name: str, state: RemoteSubscription | 
     if state is not None:
         subscriptions[name] = state
         alone = Observation(milliseconds(database_now()), RemoteStats(subscriptions={name: state}))
-        waits |= follow_backlogs(alone, {}).waits
+        waits |= track_backlogs(alone, {}).waits
 
     missing_cursors = dict(observation.missing_cursors)
     if name in missing_cursors and (

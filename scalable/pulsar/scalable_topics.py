@@ -17,7 +17,7 @@ import msgspec
 
 from scalable.domain.attached import Override, RemoteStats
 from scalable.domain.attached_changes import validate_subscription
-from scalable.domain.attached_lag import RemoteSegmentStats
+from scalable.domain.attached_segment_stats import RemoteSegmentStats
 from scalable.domain.errors import InvalidName, InvalidRange, PulsarUnavailable, SchemaInvalid
 from scalable.domain.names import TOPIC_SCHEME, NamespaceName, SegmentName, TopicName, validate_part
 from scalable.domain.operations import OperationKind

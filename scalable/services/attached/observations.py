@@ -16,8 +16,8 @@ from scalable.domain.attached import (
     Observation,
     RemoteStats,
     RemoteSubscription,
-    follow_backlogs,
     observe,
+    track_backlogs,
     user_subscriptions,
 )
 from scalable.domain.attached_cursors import follow_missing_cursors
@@ -138,7 +138,7 @@ class _Batch:
 
         stats = reading.stats
         current = observe(stats, layout, previous=previous, at_ms=self.at_ms, counters=reading.counters)
-        current = self._add_history(attachment, follow_backlogs(current, last.waits), last, previous)
+        current = self._add_history(attachment, track_backlogs(current, last.waits), last, previous)
 
         missing_cursors = last.missing_cursors
         if reading.is_direct:

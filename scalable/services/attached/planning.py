@@ -1,7 +1,7 @@
-"""Decide which topics a poll reads on their own, and which the brokers' reports keep current."""
+"""Decide which topics a poll reads directly, and which the brokers' reports keep current."""
 
 import random
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from scalable.domain.attached import Attachment, Observation
@@ -24,13 +24,15 @@ class Plan:
 
     Attributes:
         resting: The incarnations of the idle topics whose report has not changed.
-        reported: The readings that follow from the brokers' reports, also for some of the `direct` topics.
-        direct: The topics to read on their own, the most urgent first.
+        reported: The readings of the topics for which the brokers' reports are enough.
+        direct: The topics to read directly, the most urgent first.
+        substitutes: The brokers' figures for some of those, in case the poll does not get to them.
     """
 
     resting: list[int] = field(default_factory=list)
-    reported: dict[str, Reading] = field(default_factory=dict)
+    reported: list[Reading] = field(default_factory=list)
     direct: list[str] = field(default_factory=list)
+    substitutes: dict[str, Reading] = field(default_factory=dict)
 
 
 def plan_poll(
@@ -41,47 +43,62 @@ def plan_poll(
     new_names: Collection[str],
     at_ms: int,
 ) -> Plan:
-    def read_at_ms(name: str) -> int:
-        return mirrors[name].read_at_ms or 0 if name in mirrors else at_ms - NEW_TOPIC_AGE_MS
-
-    # Only a topic's own response proves that it was deleted.
-    direct = {name for name, attachment in mirrors.items() if attachment.needs_reading or name not in listed}
-    direct.update(sorted(mirrors.keys() - direct, key=read_at_ms)[:ROTATED_TOPICS])
-    obstructed = [name for name in mirrors.keys() - direct if mirrors[name].retention_obstacle]
-    direct.update(sorted(obstructed, key=read_at_ms)[:ROTATED_OBSTRUCTED])
-
     plan = Plan()
-    awake = {}
+    direct = _choose_direct(mirrors, listed)
+
+    # A resting topic costs no more than comparing a digest, so its observation is not even loaded.
+    digests = {}
     for name, attachment in mirrors.items():
         digest = brokers.digest(name)
         if attachment.rest_digest == digest and not attachment.stale and name not in direct:
             plan.resting.append(attachment.incarnation)
         else:
-            awake[name] = digest
+            digests[name] = digest
 
-    observations = attached.read_observations([mirrors[name].incarnation for name in awake])
+    observations = attached.read_observations([mirrors[name].incarnation for name in digests])
     on_silent_brokers = set()
-    for name, digest in awake.items():
-        attachment = mirrors[name]
-        last = observations.get(attachment.incarnation, Observation())
-        if reading := _read_report(brokers, name, attachment, last, digest, at_ms):
-            plan.reported[name] = reading
-
-        if reading is None or last.has_unconfirmed_cursors:
-            direct.add(name)
+    for name, digest in digests.items():
+        last = observations.get(mirrors[name].incarnation, Observation())
         if any(segment.owner_broker in brokers.silent for segment in last.stats.layout.segments.values()):
             on_silent_brokers.add(name)
 
-    # Requests that wait for a slow broker must not use up the time of the others.
-    plan.direct = [*direct, *new_names]
+        reading = _read_report(brokers, name, mirrors[name], last, digest, at_ms)
+        if reading is None:
+            direct.add(name)
+        elif name in direct or last.has_unconfirmed_cursors:
+            direct.add(name)
+            plan.substitutes[name] = reading
+        else:
+            plan.reported.append(reading)
+
+    # Requests that wait for a slow broker go last, so that they do not use up the time of the others.
+    read_at_ms = {name: mirrors[name].read_at_ms or 0 for name in direct}
+    read_at_ms |= dict.fromkeys(new_names, at_ms - NEW_TOPIC_AGE_MS)
+    plan.direct = list(read_at_ms)
     random.shuffle(plan.direct)
-    plan.direct.sort(key=lambda name: (name in on_silent_brokers, read_at_ms(name)))
+    plan.direct.sort(key=lambda name: (name in on_silent_brokers, read_at_ms[name]))
     return plan
+
+
+def _choose_direct(mirrors: Mapping[str, Attachment], listed: Collection[str]) -> set[str]:
+    """Return the topics to read directly, whatever the brokers report."""
+
+    def choose_oldest(names: Iterable[str], count: int) -> list[str]:
+        return sorted(names, key=lambda name: mirrors[name].read_at_ms or 0)[:count]
+
+    # A missing name in a list does not prove that the topic was deleted. Only its own response does.
+    direct = {name for name, attachment in mirrors.items() if attachment.needs_reading or name not in listed}
+    direct.update(choose_oldest(mirrors.keys() - direct, ROTATED_TOPICS))
+
+    obstructed = [name for name in mirrors.keys() - direct if mirrors[name].retention_obstacle]
+    direct.update(choose_oldest(obstructed, ROTATED_OBSTRUCTED))
+    return direct
 
 
 def _read_report(
     brokers: BrokerStats, name: str, attachment: Attachment, last: Observation, digest: str, at_ms: int
 ) -> Reading | None:
+    """Return None if the reports lack the topic, or show a change that only a direct reading can explain."""
     report = brokers.find(name)
     if report is None or not agrees(report, last):
         return None

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached import NO_OFFSET, Attachment, user_subscriptions
-from scalable.domain.attached_lag import RemoteCursor
+from scalable.domain.attached_segment_stats import RemoteCursor
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     BacklogAgeUnknown,

@@ -125,33 +125,48 @@ def test_topic_rests_only_once_its_stored_load_is_zero(pulsar: SimulatedPulsar) 
     assert orders.get().rest_digest
 
 
-@pytest.mark.parametrize("change", ["split", "subscription", "move", "deletion", "page", "mode"])
-def test_topic_is_read_on_its_own_when_more_than_its_figures_change(
-    rest: Rest, pulsar: SimulatedPulsar, change: str
-) -> None:
-    quiet = pulsar.topics["quiet"]
-    if change == "split":
-        quiet.layout = quiet.layout.apply(quiet.layout.plan_split(0), milliseconds(pulsar.now()))
-    elif change == "subscription":
-        quiet.backlogs["audit"] = 0
-    elif change == "move":
-        quiet.broker = "one:8080"
-    elif change == "deletion":
-        del pulsar.topics["quiet"]
-    elif change == "page":
-        rest.json(f"{MIRRORS}/quiet/stats/summary")
-    else:
-        rest.call("PUT", f"{MIRRORS}/quiet/attachment", {"mode": "manage"})
+def assert_only_read_for_a_while(pulsar: SimulatedPulsar, name: str) -> None:
+    """The next report leads to direct readings of this topic alone, after which reports are enough again."""
     pulsar.run(60)
-
-    if change == "deletion":
-        assert list(list_stats(rest)) == ["orders"]
-        return
-    assert list_read_topics(pulsar) == {"quiet"}
-    assert len(rest.json(f"{MIRRORS}/quiet")["segments"]) == len(quiet.layout.segments)
+    assert list_read_topics(pulsar) == {name}
 
     pulsar.run(20)
     assert not list_read_topics(pulsar)
+
+
+def test_split_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    quiet = pulsar.topics["quiet"]
+    quiet.layout = quiet.layout.apply(quiet.layout.plan_split(0), milliseconds(pulsar.now()))
+    assert_only_read_for_a_while(pulsar, "quiet")
+    assert len(rest.json(f"{MIRRORS}/quiet")["segments"]) == 3
+
+
+def test_new_subscription_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    pulsar.topics["quiet"].backlogs["audit"] = 0
+    assert_only_read_for_a_while(pulsar, "quiet")
+    assert rest.json(f"{MIRRORS}/quiet/stats")["subscriptions"].keys() == {"audit", "billing"}
+
+
+def test_topic_on_another_broker_is_read_directly(pulsar: SimulatedPulsar) -> None:
+    pulsar.topics["quiet"].broker = "one:8080"
+    assert_only_read_for_a_while(pulsar, "quiet")
+
+
+def test_viewed_topic_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    rest.json(f"{MIRRORS}/quiet/stats/summary")
+    assert_only_read_for_a_while(pulsar, "quiet")
+
+
+def test_topic_with_a_new_mode_is_read_directly(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    rest.call("PUT", f"{MIRRORS}/quiet/attachment", {"mode": "manage"})
+    assert_only_read_for_a_while(pulsar, "quiet")
+    assert rest.json(f"{MIRRORS}/quiet/attachment")["managed"]
+
+
+def test_deleted_topic_loses_its_mirror(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    del pulsar.topics["quiet"]
+    pulsar.run(60)
+    assert list(list_stats(rest)) == ["orders"]
 
 
 def test_resting_topic_reports_its_lag(rest: Rest, pulsar: SimulatedPulsar) -> None:

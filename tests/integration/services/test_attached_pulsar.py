@@ -419,7 +419,7 @@ def test_credentials_and_topics_stay_private(rest: Rest, remote: Remote) -> None
 def test_all_namespaces_are_discovered_up_to_a_limit(
     rest: Rest, remote: Remote, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.services.attached.poller.MAX_TOPICS", 1)
+    monkeypatch.setattr("scalable.services.attached.listing.MAX_TOPICS", 1)
     remote.call("PUT", "2")
     rest.call("POST", CLUSTER, {"namespaces": []})
     poll()

@@ -6,20 +6,16 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from scalable.domain.attached_lag import (
+from scalable.domain.attached_backlogs import (
     BROKER_DELAY_MS,
-    MAX_MARKS,
-    AttachedLag,
-    CursorConsumer,
-    RemoteCursor,
-    RemoteSegmentStats,
-    Waits,
+    MAX_REMAINDERS,
+    TrackedBacklogs,
     add_inspection,
-    explain_lag,
-    follow_backlog,
     list_due_segments,
-    measure_lag,
+    track_backlog,
 )
+from scalable.domain.attached_lag import AttachedLag, explain_lag, measure_lag
+from scalable.domain.attached_segment_stats import CursorConsumer, RemoteCursor, RemoteSegmentStats
 from scalable.domain.stats import LAGGING_MS
 
 ENTRY_BYTES = 1_000
@@ -33,7 +29,7 @@ class Segment:
         self.gives_ages = gives_ages
         self.has_consumer = True
         self.published: deque[int] = deque()
-        self.waits: Waits = {}
+        self.waits: TrackedBacklogs = {}
         self.inspections = 0
         self.highest_lag_ms = 0
         self._acked_at: str | None = None
@@ -62,7 +58,7 @@ class Segment:
     def _poll(self) -> None:
         at_ms = self.second * 1000
         previous = self.waits.get("s", {}).get(0)
-        wait = follow_backlog(previous, len(self.published), has_consumers=self.has_consumer, at_ms=at_ms)
+        wait = track_backlog(previous, len(self.published), has_consumers=self.has_consumer, at_ms=at_ms)
         self.waits = {"s": {0: wait}} if self.published else {}
 
         if list_due_segments(self.waits, now_ms=at_ms):
@@ -70,7 +66,7 @@ class Segment:
             stats = RemoteSegmentStats(self._byte_rate_in, {"s": self._read_cursor()})
             self.waits = add_inspection(self.waits, 0, stats, at_ms=at_ms)
 
-        self.waits = msgspec.json.decode(msgspec.json.encode(self.waits), type=Waits)
+        self.waits = msgspec.json.decode(msgspec.json.encode(self.waits), type=TrackedBacklogs)
         self.highest_lag_ms = max(self.highest_lag_ms, self.lag.lag_ms)
         assert self.lag.is_exact or self.lag.lag_ms <= self.true_lag_ms
 
@@ -145,7 +141,7 @@ def test_slow_consumer_has_a_close_lower_bound() -> None:
     segment.run(7_200, rate_in=10, rate_acked=5)
     inspection = segment.waits["s"][0].inspection
     assert inspection
-    assert len(inspection.marks) <= MAX_MARKS
+    assert len(inspection.remainders) <= MAX_REMAINDERS
     assert segment.lag.lag_ms > 0.8 * segment.true_lag_ms
     assert (segment.lag.is_exact, segment.cause) == (False, ("slow_consumers", None))
 
@@ -172,7 +168,18 @@ def test_delayed_messages_are_no_lag_unless_a_consumer_holds_others(
         oldest_backlog_message_age_seconds=3_600,
         consumers=(CursorConsumer("worker", permits, unacknowledged),),
     )
-    waits = {"s": {0: follow_backlog(None, 100, has_consumers=True, at_ms=1)}}
+    waits = {"s": {0: track_backlog(None, 100, has_consumers=True, at_ms=1)}}
     for at_ms in range(30_000, 4 * BROKER_DELAY_MS, 30_000):
         waits = add_inspection(waits, 0, RemoteSegmentStats(0, {"s": cursor}), at_ms=at_ms)
     assert (measure_lag(waits["s"], now_ms=4 * BROKER_DELAY_MS).lag_ms > 0) == is_lagging
+
+
+def test_backlog_that_version_0_7_has_stored_keeps_its_evidence() -> None:
+    inspection = {"atMs": 9, "backlogBytes": 5, "marks": [[1, 2]], "holders": {"a": "t"}, "stalled": ["a"]}
+    stored = {
+        "billing": {
+            "0": {"entries": 1, "inspectAtMs": 2, "stillSinceMs": 3, "fellAtMs": 4, "inspection": inspection}
+        }
+    }
+    backlogs = msgspec.convert(stored, TrackedBacklogs, str_keys=True)
+    assert msgspec.json.decode(msgspec.json.encode(backlogs)) == stored

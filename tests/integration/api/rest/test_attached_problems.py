@@ -240,7 +240,7 @@ def test_outage_is_one_problem_and_ends_no_other(rest: Rest, cluster: Cluster, a
 def test_cluster_at_its_limit_or_overrun_is_a_problem(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.services.attached.poller.MAX_TOPICS", 1)
+    monkeypatch.setattr("scalable.services.attached.listing.MAX_TOPICS", 1)
     cluster.backlogs = {"orders": {}, "payments": {}}
     cluster.poll(0)
     assert cluster.causes() == ["topic_limit"]
