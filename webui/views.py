@@ -32,6 +32,8 @@ class Viewer(Protocol):
 
     def list_refusals(self, path: str) -> Mapping[str, Mapping[str, object]]: ...
 
+    def is_attached(self, path: str) -> bool: ...
+
     def to_json(self) -> dict[str, Any]: ...
 
 
@@ -142,8 +144,9 @@ def _shell_context(request: HttpRequest, page: Page, path: dict[str, str]) -> di
     scope = request.GET.get("namespace", "")
     query = {"namespace": scope} if scope else {}
     namespace = f"{path['tenant']}/{path['namespace']}" if path else ""
-    refusals = viewer.list_refusals(f"{namespace}/{topic}" if topic else namespace or scope)
-    attached = "localStorage" in refusals
+    shown_path = f"{namespace}/{topic}" if topic else namespace or scope
+    refusals = viewer.list_refusals(shown_path)
+    attached = viewer.is_attached(shown_path)
     tabs = TOPIC_TABS if topic else ()
 
     links = {}

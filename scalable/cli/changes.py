@@ -14,9 +14,8 @@ from scalable.cli.output import Output
 from scalable.cli.params import Target
 from scalable.cli.terminal import escape_for
 from scalable.client import Admin
-from scalable.domain.attached import is_attached
 from scalable.domain.configuration.changes import level_of
-from scalable.domain.configuration.pulsar_policies import is_pulsar_policy
+from scalable.domain.configuration.pulsar_policies import is_pulsar_policy, is_stored_here
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, NEW_TOPIC, Setting, list_settings
 from scalable.domain.errors import ChangeHarmful, ScalableError, TemporaryFailure, UnknownField
 from scalable.domain.names import TOPIC_SCHEME
@@ -184,7 +183,7 @@ def quota_removals(target: Target, only: Sequence[str]) -> list[rest.SettingChan
         setting_change(target, setting, None)
         for field, setting in by_field.items()
         if field in only
-        or (not only and (is_pulsar_policy(target, setting) or not is_attached(target.tenant)))
+        or (not only and (is_pulsar_policy(target, setting) or is_stored_here(target, setting)))
     ]
 
 

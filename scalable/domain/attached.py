@@ -622,8 +622,14 @@ class Attachment:
         return {"cluster": self.cluster, "mode": self.mode, "managed": self.managed, "stale": self.stale}
 
 
-def restrict_policy(policy: AutoScalePolicy) -> AutoScalePolicy:
-    """Limit a policy to what Pulsar's admin API can do: halves and pairs, one at a time."""
+def restrict_policy(policy: AutoScalePolicy, tenant: str) -> AutoScalePolicy:
+    """Limit an attached topic's policy to what Pulsar's admin API can do: halves and pairs, one at a time.
+
+    A local topic's policy stays as it is.
+    """
+    if not is_attached(tenant):
+        return policy
+
     return replace(
         policy,
         max_actions_per_tick=1,

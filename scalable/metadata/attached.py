@@ -20,6 +20,7 @@ from scalable.domain.attached import (
     Observation,
     RemoteStats,
     RemoteSubscription,
+    is_attached,
     pulsar_policy,
     tenant_prefix,
     track_backlogs,
@@ -45,7 +46,7 @@ from scalable.metadata.clock import (
     to_datetime,
 )
 from scalable.metadata.leases import Lease
-from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLoad, Subscription
+from scalable.models import AttachedCluster, AttachedTopic, Namespace, SegmentLoad, Subscription, Topic
 from scalable.models.credentials import Credential
 from scalable.pulsar.client import PulsarConfig
 from scalable.wire.rest import ClusterState
@@ -408,6 +409,13 @@ def read_pulsar_policies(incarnations: Collection[int] | None = None) -> dict[in
 def select_stale() -> QuerySet[AttachedTopic, Any]:
     """Return a subquery for the incarnations of the stale topics."""
     return AttachedTopic.objects.exclude(_is_fresh()).values("pk")
+
+
+def filter_paths(paths: Collection[str], condition: Q) -> set[str]:
+    """Return the attached topics among `paths` that meet a condition on `Topic`. Local ones need no query."""
+    names = {path.rpartition("/")[2] for path in paths if is_attached(path)}
+    rows = Topic.objects.filter(condition, name__in=names)
+    return {"/".join(row) for row in rows.values_list("namespace__tenant", "namespace__name", "name")}
 
 
 def list_due_inspections(cluster: str, *, now_ms: int, limit: int) -> dict[int, TopicName]:

@@ -26,7 +26,6 @@ from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce, Concat
 
 from scalable.db.rows import update_rows
-from scalable.domain.attached import is_attached
 from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.replication import SUBSCRIPTION_PREFIX
 from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, estimate_clear_seconds, update_sizing
@@ -560,20 +559,10 @@ _STORED_COLUMNS = (
 _PROTECT = "SELECT id FROM {table} WHERE id = ANY(%s::bigint[]) FOR KEY SHARE SKIP LOCKED"
 
 
-def count_segments(incarnations: Collection[int]) -> tuple[dict[int, int], dict[int, int]]:
-    """Return the number of active segments of each local topic, and of each attached one."""
-    rows = list(
-        Topic.objects.filter(pk__in=incarnations).values_list("pk", "active_segments", "namespace__tenant")
-    )
-
-    local_counts = {}
-    attached_counts = {}
-    for incarnation, count, tenant in rows:
-        if is_attached(tenant):
-            attached_counts[incarnation] = count
-        else:
-            local_counts[incarnation] = count
-    return local_counts, attached_counts
+def count_segments(incarnations: Collection[int]) -> list[tuple[int, str, int]]:
+    """Return the incarnation, the tenant and the number of active segments of each topic that exists."""
+    rows = Topic.objects.filter(pk__in=incarnations)
+    return list(rows.values_list("pk", "namespace__tenant", "active_segments"))
 
 
 def read_tenants(incarnations: Collection[int]) -> dict[int, str]:

@@ -22,7 +22,7 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import is_attached, restrict_policy
+from scalable.domain.attached import restrict_policy
 from scalable.domain.autoscale.policy import AutoScalePolicy, resolve, violations
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.reports.advice import (
@@ -281,9 +281,7 @@ def _judge_topics(
 
         recorded_minutes = minutes_of_topic.filter(pc.field("minute_ms").is_valid())
         load = _to_load(recorded_minutes, ranges.filter(is_of_topic), suspect, week)
-        policy = policies[suspect.policy_id]
-        if is_attached(_tenant(suspect.topic)):
-            policy = restrict_policy(policy)
+        policy = restrict_policy(policies[suspect.policy_id], _tenant(suspect.topic))
 
         outcome: Advice | Reason | None
         try:

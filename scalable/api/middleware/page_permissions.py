@@ -16,6 +16,7 @@ from scalable.api.core.authentication import user_to_subject
 from scalable.api.rest.access import serialize_identity
 from scalable.api.rest.topics import serialize_refusals
 from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.attached import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden
 from scalable.metadata import features
@@ -115,6 +116,10 @@ class Viewer:
     def list_refusals(self, path: str) -> Mapping[str, Mapping[str, object]]:
         """Return what a topic, or the topics of a namespace, cannot do, and why."""
         return serialize_refusals(Scope(*path.split("/", 2)))
+
+    def is_attached(self, path: str) -> bool:
+        """Return whether a topic or namespace is in an attached cluster. A page chooses its words by that."""
+        return is_attached(path)
 
     def to_json(self) -> dict[str, Any]:
         """Return the data that a page embeds to set up its controls without a request."""

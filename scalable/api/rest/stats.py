@@ -23,7 +23,6 @@ from scalable.api.rest.subscriptions import (
 from scalable.api.rest.topics import parse_filters, serialize_range
 from scalable.domain.access import Permission, Subject
 from scalable.domain.annotations import Annotation
-from scalable.domain.autoscale.policy import AXES
 from scalable.domain.errors import (
     InvalidFilter,
     SegmentNotFound,
@@ -49,8 +48,8 @@ from scalable.services.stats import collector
 from scalable.services.stats import segments as segment_stats
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.collector import History, StatsSummary
+from scalable.services.stats.results import SubscriptionStats, TopicStats
 from scalable.services.stats.segments import SegmentDetails, SegmentSubscription
-from scalable.services.stats.subscriptions import SubscriptionStats, TopicStats
 from scalable.storage.types import Block
 from scalable.wire import rest
 
@@ -79,7 +78,7 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
         record = subscription.subscription
         subscriptions[record.name] = serialize_subscription_stats(subscription, session_lookup(record))
 
-    rates = _total_rates(stats)
+    rates = stats.rates
     return {
         **serialize_flags(stats),
         "layout": {
@@ -94,8 +93,8 @@ def serialize_topic_stats(stats: TopicStats) -> rest.TopicStats:
             "lastMergeAt": _format_time(topic.last_merge_at_ms) if topic.last_merge_at_ms else None,
             "lastRebucketAt": _format_time(topic.last_rebucket_at_ms) if topic.last_rebucket_at_ms else None,
         },
-        "loadKnown": stats.pulsar_rates is not None if stats.attachment else stats.loads.known,
-        "segmentSizesKnown": stats.attachment is None,
+        "loadKnown": stats.are_rates_known,
+        "segmentSizesKnown": stats.has_segment_sizes,
         "msgRateIn": rates.msg_rate_in,
         "byteRateIn": rates.byte_rate_in,
         "msgRateOut": rates.msg_rate_out,
@@ -196,14 +195,6 @@ def _serialize_load(load: LoadRecord | None) -> rest.LayoutSegmentLoad | None:
         "byteRateOut": load.rates.bytes_rate_out,
         "ageSeconds": round(max(0.0, time.time() - load.modified_at_ms / 1000), 3),
     }
-
-
-def _total_rates(stats: TopicStats) -> Rates:
-    if stats.attachment:
-        return stats.pulsar_rates or Rates()
-
-    by_segment = [load.rates.by_metric() for load in stats.loads.loads.values()]
-    return Rates(*(round(sum(rates[metric] for rates in by_segment), 3) for metric in AXES))
 
 
 def _backlog_bytes(stats: TopicStats) -> int:
@@ -541,7 +532,7 @@ def serialize_backlogs(
     return {
         **serialize_flags(stats),
         "storageSize": stats.storage_bytes,
-        "segmentSizesKnown": stats.attachment is None,
+        "segmentSizesKnown": stats.has_segment_sizes,
         "totals": totals,
         "segments": _serialize_segment_backlogs(stats),
         "subscriptions": in_selected_segment,

@@ -98,7 +98,8 @@ from scalable.services.effects.seeks import MovePreview, preview_move, preview_u
 from scalable.services.messages import redrive as redrive_service
 from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
-from scalable.services.stats.subscriptions import Assignments, SubscriptionStats, TopicStats
+from scalable.services.stats.results import SubscriptionStats, TopicStats
+from scalable.services.stats.subscriptions import Assignments
 from scalable.services.subscriptions import key_ranges, lifecycle
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
@@ -331,7 +332,7 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
         **_serialize_settings(stats.subscription),
         **serialize_flags(stats),
         "durable": True,
-        "offsetsKnown": stats.attachment is None,
+        "offsetsKnown": stats.has_offsets,
         "msgBacklog": stats.backlog.messages,
         "backlogExact": stats.backlog.exact,
         "backlogSize": sum(usage.backlog_bytes for usage in stats.usage.values()),
@@ -345,9 +346,9 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
 
 def serialize_flags(stats: TopicStats | SubscriptionStats) -> rest.FigureFlags:
     return {
-        "backlogInEntries": stats.attachment is not None,
+        "backlogInEntries": stats.counts_entries,
         "backlogKnown": stats.is_backlog_known,
-        "stale": bool(stats.attachment and stats.attachment.stale),
+        "stale": stats.is_stale,
     }
 
 

@@ -33,6 +33,7 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
+from scalable.domain.attached import is_attached
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, REPLICATED, ROLES
 from scalable.domain.errors import OwnedByPulsar, SubscriptionNotFound
 from scalable.domain.load import abbreviate_key
@@ -387,10 +388,10 @@ def peek(invocation: Invocation, admin: Admin, topic: TopicName, subscription: s
         for message in admin.peek(topic, subscription, count=count)
     ]
 
-    is_from_pulsar = any("pulsarId" in row for row in rows)
+    is_from_pulsar = is_attached(topic.tenant)
     position = "pulsarId" if is_from_pulsar else "offset"
     invocation.output.rows(rows, ("segmentId", position, "key", "value"), empty="No messages.")
-    if is_from_pulsar:
+    if is_from_pulsar and rows:
         invocation.output.note("Pulsar reports only the backlog's age, so some of these may be acknowledged.")
 
 

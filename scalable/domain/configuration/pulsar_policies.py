@@ -47,11 +47,15 @@ _POLICY_NAMES: dict[Setting, PolicyName] = {
 }
 
 
+def is_stored_here(scope: SettingScope, setting: Setting) -> bool:
+    """This server stores all settings of a local topic or namespace, but only a few of an attached one."""
+    return setting.is_for_all_topics or not is_attached(scope.tenant)
+
+
 def list_pulsar_policies(scope: SettingScope) -> tuple[Setting, ...]:
     """Return the settings of a topic or namespace that Pulsar, and not this server, stores."""
-    if not is_attached(scope.tenant):
-        return ()
-    return TOPIC_POLICIES if isinstance(scope, TopicName) else PULSAR_POLICIES
+    policies = TOPIC_POLICIES if isinstance(scope, TopicName) else PULSAR_POLICIES
+    return tuple(setting for setting in policies if not is_stored_here(scope, setting))
 
 
 def is_pulsar_policy(scope: SettingScope, setting: Setting) -> bool:

@@ -27,7 +27,6 @@ from scalable.db import prepared
 from scalable.db.rows import update_rows
 from scalable.domain import replication
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.attached import is_attached
 from scalable.domain.diagnosis.problems import (
     KINDS,
     OUTLOOK_SUBJECT,
@@ -263,18 +262,12 @@ def filter_by_status(topics: QuerySet[Topic], status: StatusFilter) -> QuerySet[
 
 def find_stale_paths(paths: Collection[str]) -> set[str]:
     """Return those of the topics that are attached and stale. Local topics need no query."""
-    return _find_attached_paths(paths, Q(pk__in=attached.select_stale()))
+    return attached.filter_paths(paths, Q(pk__in=attached.select_stale()))
 
 
 def find_unknown_paths(paths: Collection[str]) -> set[str]:
     """Like `find_stale_paths`, but also return the topics with a subscription whose backlog is unknown."""
-    return _find_attached_paths(paths, _is_unknown())
-
-
-def _find_attached_paths(paths: Collection[str], condition: Q) -> set[str]:
-    names = {path.rpartition("/")[2] for path in paths if is_attached(path)}
-    rows = Topic.objects.filter(condition, name__in=names)
-    return {"/".join(row) for row in rows.values_list("namespace__tenant", "namespace__name", "name")}
+    return attached.filter_paths(paths, _is_unknown())
 
 
 def _is_unknown() -> Q:

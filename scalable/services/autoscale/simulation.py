@@ -10,7 +10,7 @@ from itertools import accumulate, groupby
 import numpy as np
 from django.conf import settings
 
-from scalable.domain.attached import is_attached, restrict_policy
+from scalable.domain.attached import restrict_policy
 from scalable.domain.autoscale.policy import MAX_SECONDS, parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange
@@ -73,9 +73,8 @@ def simulate_policy(*, name: TopicName, override: object, window: TimeRange) -> 
     ).policy
     proposed = resolve_auto_scale_policy(topic=parsed, namespace=topic.namespace_policy).policy
     validate(proposed)
-    if is_attached(name.tenant):
-        current = restrict_policy(current)
-        proposed = restrict_policy(proposed)
+    current = restrict_policy(current, name.tenant)
+    proposed = restrict_policy(proposed, name.tenant)
 
     with _cpu_budget(name.tenant, window.duration_ms // 1000) as check_budget:
         history = _read_rollups(topic.incarnation, window)

@@ -86,6 +86,7 @@ def _read_batch(
     topics: Sequence[TopicRecord], policies: Mapping[int, AutoScalePolicy], now_ms: int
 ) -> _BatchData:
     incarnations = [topic.incarnation for topic in topics]
+    attached_incarnations = {topic.incarnation for topic in topics if is_attached(topic.name.tenant)}
     loads: dict[int, dict[int, Any]] = {incarnation: {} for incarnation in incarnations}
     for (incarnation, segment_id), record in load.load_records(incarnations).items():
         loads[incarnation][segment_id] = record
@@ -104,13 +105,11 @@ def _read_batch(
             [incarnation for incarnation in incarnations if policies[incarnation].merge_waits_for_lag]
         ),
         merged_for_ms=_reverted_merges(topics, policies, now_ms=now_ms),
-        attachments=attached.read_mirrors(
-            [topic.incarnation for topic in topics if is_attached(topic.name.tenant)]
-        ),
+        attachments=attached.read_mirrors(attached_incarnations),
         settled={
             topic.incarnation: find_settled(topic)
             for topic in topics
-            if _is_deep(topic, policies[topic.incarnation])
+            if topic.incarnation not in attached_incarnations and _is_deep(topic, policies[topic.incarnation])
         },
         nodes=_read_nodes() if needs_nodes else {},
         leader_urls=controller.read_leader_urls(incarnations) if needs_nodes else {},
@@ -139,7 +138,7 @@ def _read_nodes() -> dict[str, NodeLoad]:
 def _is_deep(topic: TopicRecord, policy: AutoScalePolicy) -> bool:
     """Return whether `maxDagDepth` could prevent a merge. Only such topics cost extra queries."""
     merge_count = sum(len(segment.parent_ids) >= 2 for segment in topic.layout.segments.values())
-    return 0 < policy.max_dag_depth <= merge_count and not is_attached(topic.name.tenant)
+    return 0 < policy.max_dag_depth <= merge_count
 
 
 def _inputs(topic: TopicRecord, policy: AutoScalePolicy, data: _BatchData, now_ms: int) -> Inputs:
@@ -200,7 +199,7 @@ def _for_attached(inputs: Inputs, attachment: Attachment) -> Inputs:
 
     snapshot = replace(
         inputs.snapshot,
-        policy=restrict_policy(inputs.snapshot.policy),
+        policy=restrict_policy(inputs.snapshot.policy, inputs.topic.name.tenant),
         halves_only=True,
         bucket_consumers=None,  # All of Pulsar's stream consumers can share entry buckets.
         suspended_by=suspended_by,

@@ -5,7 +5,6 @@ from functools import cache, partial
 from time import monotonic
 
 from scalable.domain.access import Subject
-from scalable.domain.attached import is_attached
 from scalable.domain.configuration import pulsar_policies
 from scalable.domain.configuration.changes import Address, Change, Configuration, namespace_of
 from scalable.domain.configuration.pulsar_policies import QUOTA_SETTINGS, TOPIC_POLICIES
@@ -23,7 +22,7 @@ from scalable.services.effects.preview import BUDGET_SECONDS
 
 
 def is_for_pulsar(change: Change) -> bool:
-    return is_attached(change.scope.tenant) and not change.setting.is_for_all_topics
+    return not pulsar_policies.is_stored_here(change.scope, change.setting)
 
 
 def find_effects(

@@ -4,9 +4,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from scalable.domain.attached import is_attached
 from scalable.domain.configuration.changes import Address, Configuration, level_of, namespace_of
-from scalable.domain.configuration.pulsar_policies import is_pulsar_policy, list_pulsar_policies
+from scalable.domain.configuration.pulsar_policies import (
+    is_pulsar_policy,
+    is_stored_here,
+    list_pulsar_policies,
+)
 from scalable.domain.configuration.settings import (
     NEW_SUBSCRIPTION,
     SETTINGS,
@@ -66,8 +69,7 @@ def _add_pulsar_policies(present: Configuration, scope: SettingScope) -> Configu
 
 def list_available(scope: SettingScope, level: SettingLevel) -> list[Setting]:
     """Return the settings that a topic or namespace, or a topic's subscriptions, have."""
-    is_local = not is_attached(scope.tenant)
-    return [setting for setting in list_settings(level) if is_local or setting.is_for_all_topics]
+    return [setting for setting in list_settings(level) if is_stored_here(scope, setting)]
 
 
 class Shown(NamedTuple):
@@ -82,11 +84,12 @@ def show_settings(*, scope: SettingScope) -> Shown:
     """Like `read_settings`, with the policies that Pulsar stores."""
     available = list_available(scope, level_of(scope))
     present = read_settings(scope=scope)
-    if not is_attached(scope.tenant):
+    in_pulsar = list_pulsar_policies(scope)
+    if not in_pulsar:
         return Shown(available, present)
 
     try:
-        return Shown([*list_pulsar_policies(scope), *available], _add_pulsar_policies(present, scope))
+        return Shown([*in_pulsar, *available], _add_pulsar_policies(present, scope))
     except (CredentialUnreadable, PulsarRefused, PulsarUnavailable, TooManyRequests, TopicDeleted) as error:
         return Shown(available, present, error)
 

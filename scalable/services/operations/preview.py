@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import check_supported, is_attached
 from scalable.domain.autoscale.split import balanced_cuts
 from scalable.domain.errors import SegmentsProtected
 from scalable.domain.load import (
@@ -24,6 +23,7 @@ from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
 from scalable.services.load import loads_for_decision
+from scalable.services.operations.backends import operation_backend_for
 from scalable.services.operations.requests import (
     Planner,
     merge_planner,
@@ -113,8 +113,7 @@ def _preview(name: TopicName, planner: Planner, expected_epoch: int | None) -> P
 
     plan = planner(topic.layout)
     now_ms = milliseconds(database_now())
-    if is_attached(name.tenant):
-        check_supported(plan, topic.layout)
+    operation_backend_for(name).check_plan(topic, plan)
     after = topic.layout.apply(plan, now_ms)
     children, basis = _children(topic, plan, now_ms)
 

@@ -15,7 +15,6 @@ from django.db import transaction
 from scalable import events
 from scalable.domain import segments
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import check_supported, is_attached
 from scalable.domain.errors import (
     OperationNotAbortable,
     OperationNotRetriable,
@@ -25,13 +24,13 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.operations import OperationKind, Outcome, may_abort
 from scalable.domain.topics import Layout, LayoutChange
-from scalable.metadata import attached, topics
 from scalable.metadata import operations as operation_metadata
+from scalable.metadata import topics
 from scalable.metadata.operations import OperationRecord
-from scalable.metadata.retention import trim_operations
 from scalable.metadata.topics import TopicRecord
 from scalable.services import audit, limits
-from scalable.services.attached.obstacles import require_upgraded_workers
+from scalable.services.operations.backends import operation_backend_for
+from scalable.services.operations.phases import publish_operation
 
 __all__ = [
     "OperationRecord",
@@ -238,11 +237,7 @@ def _begin(
     if plan.kind is OperationKind.REBUCKET:
         topic.layout.check_buckets(plan, pending)
 
-    if is_attached(topic.name.tenant):
-        _check_attached(topic, plan)
-        topics.touch(topic.incarnation)  # Pulsar allocates the ids.
-    else:
-        topics.reserve(topic, topic.layout.reserve(plan))
+    operation_backend_for(topic.name).admit(topic, plan)
 
     operation = operation_metadata.insert(
         incarnation=topic.incarnation,
@@ -270,21 +265,6 @@ def _begin(
     events.publish(events.OperationRequested(operation.operation_id))
     publish_operation(operation, has_ended=False)
     return operation
-
-
-def _check_attached(topic: TopicRecord, plan: LayoutChange) -> None:
-    attached.read_mirror(topic.incarnation).check_managed()
-    check_supported(plan, topic.layout)
-    require_upgraded_workers()
-    # Concurrent changes in Pulsar could choose the same child ids.
-    for running in operation_metadata.unfinished([topic.incarnation]):
-        raise SegmentClaimed(segment_id=running.plan.parent_ids[0], operation_id=running.operation_id)
-    trim_operations(topic.incarnation)  # The retention sweep does this for local topics.
-
-
-def publish_operation(operation: OperationRecord, *, has_ended: bool) -> None:
-    """Notify watchers and waiting requests that an operation has changed."""
-    events.publish(events.OperationChanged(operation.operation_id, operation.incarnation, has_ended))
 
 
 def get_operation(*, name: TopicName, operation_id: str) -> OperationRecord:

@@ -3,9 +3,7 @@
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import astuple, dataclass, field, replace
-from functools import cache
 from typing import NamedTuple
 
 from django.db import transaction
@@ -13,24 +11,15 @@ from django.db import transaction
 from scalable.domain.access import Subject
 from scalable.domain.attached import (
     STALE_AFTER_SECONDS,
-    Observation,
-    RemoteStats,
-    RemoteSubscription,
-    find_ack_rate,
-    is_attached,
 )
-from scalable.domain.attached_lag import measure_lag
-from scalable.domain.errors import SegmentStoreMissing, SubscriptionNotFound, TopicNotFound
+from scalable.domain.errors import SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName, validate_part
-from scalable.domain.sizing import BEHIND_MS
 from scalable.domain.stats import (
-    RATE_WINDOW_MS,
     STEP_MS,
     Gap,
     Levels,
     Measurement,
     Rates,
-    SubscriptionLevels,
     TimeRange,
     Traffic,
     history_steps,
@@ -39,65 +28,18 @@ from scalable.domain.stats import (
     reported_until_ms,
     step_start,
 )
-from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.backlog import drained_segments
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
-from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.topics import Layout
-from scalable.metadata import access, attached, gaps, presence, stats, stats_schedule, subscriptions
+from scalable.metadata import access, gaps, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.pending import list_due
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
-from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.services.access.authorization import visible_scopes
-from scalable.services.controller.blocked_keys import read_counts
-from scalable.services.decoding import Scan
-from scalable.services.subscriptions.backlog import (
-    Backlog,
-    SegmentBacklog,
-    SegmentUsage,
-    read_backlog,
-    read_lags,
-)
-from scalable.services.subscriptions.counting import RangeBacklog
-from scalable.services.subscriptions.due import count_messages, group_by_range
-from scalable.storage.registry import get_storage
-from scalable.storage.types import Block, CursorBacklog, SegmentLag
+from scalable.services.stats.backends import StatsBackend, stats_backend_for
+from scalable.services.stats.local_measurements import DividedCounter
+from scalable.storage.types import Block
 
 # Measurements
 
 TOPICS_PER_BATCH = 200
 WORK_SECONDS = 5.0
-TENANT_SCAN_SECONDS = 2.0
-"""How long one run counts a tenant's divided backlogs. The rest are estimates."""
-
-
-class DividedCounter:
-    """Counts divided backlogs within a budget per topic, and a time limit per tenant."""
-
-    def __init__(self) -> None:
-        self._spent_seconds: dict[str, float] = defaultdict(float)
-
-    def count(
-        self, tenant: str, incarnation: int, records: Sequence[SubscriptionRecord]
-    ) -> dict[int, Backlog]:
-        """Count a topic's backlogs until the budget or the tenant's time is spent. Return them by id."""
-        deadline = time.monotonic() + TENANT_SCAN_SECONDS - self._spent_seconds[tenant]
-        scan = Scan(elapsed_seconds=deadline - time.monotonic())
-        read_layout = cache(subscriptions.read_layout)
-
-        backlogs = {}
-        with suppress(TopicNotFound, SegmentStoreMissing):
-            for record in records:
-                if scan.is_spent:
-                    break
-                started_at = time.monotonic()
-                if started_at >= deadline:
-                    break
-
-                backlogs[record.subscription_id] = read_backlog(record, read_layout(incarnation), scan)
-                self._spent_seconds[tenant] += time.monotonic() - started_at
-        return backlogs
 
 
 @transaction.atomic
@@ -139,229 +81,15 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
 def measure(
     incarnations: list[int], *, now_ms: int, counter: DividedCounter | None = None
 ) -> dict[int, Measurement]:
-    """Measure the topics that exist. Only divided backlogs and blocked keys need queries of their own."""
-    until_ms = reported_until_ms(now_ms)
-    traffic = stats.sum_traffic(
-        incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
-    )
-    sizes = get_storage().topic_sizes(incarnations=incarnations)
-    records = subscriptions.list_for_topics(incarnations)
+    """Measure the topics that exist, with one call for each kind of topic."""
+    by_backend: dict[StatsBackend, dict[int, int]] = defaultdict(dict)
+    for incarnation, tenant, active_segments in stats.count_segments(incarnations):
+        by_backend[stats_backend_for(tenant)][incarnation] = active_segments
 
-    lags = defaultdict(list)
-    for lag in read_lags(incarnations):
-        lags[lag.incarnation, lag.subscription].append(lag)
-
-    divided = [record for record in records if _has_divided_backlog(lags[record.incarnation, record.name])]
-    counted = _count_divided(divided, counter or DividedCounter()) if divided else {}
-
-    by_subscription: dict[int, dict[int, SubscriptionLevels]] = defaultdict(dict)
-    for record in records:
-        segments = lags[record.incarnation, record.name]
-        by_subscription[record.incarnation][record.subscription_id] = _subscription_levels(
-            record, segments, counted.get(record.subscription_id), now_ms
-        )
-
-    segment_counts, attached_segment_counts = stats.count_segments(incarnations)
-    measurements = measure_attached(attached_segment_counts, records, now_ms=now_ms)
-    for incarnation, active_segments in segment_counts.items():
-        subscription_levels = by_subscription[incarnation]
-        backlog = sum(levels.backlog for levels in subscription_levels.values() if not levels.is_redrive)
-        measurements[incarnation] = Measurement(
-            traffic.get(incarnation, Traffic()).rates(RATE_WINDOW_MS),
-            Levels(backlog, sizes.get(incarnation, 0), active_segments),
-            subscription_levels,
-        )
+    measurements = {}
+    for backend, segment_counts in by_backend.items():
+        measurements |= backend.measure(segment_counts, now_ms=now_ms, counter=counter or DividedCounter())
     return measurements
-
-
-def _has_divided_backlog(segments: Sequence[SegmentLag]) -> bool:
-    return any(segment.is_divided and segment.backlog for segment in segments)
-
-
-def _count_divided(records: Sequence[SubscriptionRecord], counter: DividedCounter) -> dict[int, Backlog]:
-    by_topic = defaultdict(list)
-    for record in records:
-        by_topic[record.incarnation].append(record)
-
-    backlogs: dict[int, Backlog] = {}
-    for incarnation, tenant in stats.read_tenants(list(by_topic)).items():
-        backlogs |= counter.count(tenant, incarnation, by_topic[incarnation])
-    return backlogs
-
-
-def _subscription_levels(
-    record: SubscriptionRecord, segments: Sequence[SegmentLag], counted: Backlog | None, now_ms: int
-) -> SubscriptionLevels:
-    """`counted` has the backlog of divided segments, if there was time to count it."""
-    unacknowledged = {segment.segment_id: segment.backlog for segment in segments}
-    is_exact = not _has_divided_backlog(segments)
-    if counted is not None:
-        unacknowledged |= counted.unacknowledged
-        is_exact = counted.exact
-    acknowledged = {
-        str(segment.segment_id): segment.stable_offset - unacknowledged[segment.segment_id]
-        for segment in segments
-    }
-
-    honours_delays = record.type == SubscriptionType.QUEUE or record.has_deferred
-    ages_ms = {}
-    for segment in segments:
-        waiting_since_ms = segment.due_at_ms if honours_delays else segment.oldest_at_ms
-        if unacknowledged[segment.segment_id] and waiting_since_ms:
-            ages_ms[segment.segment_id] = now_ms - waiting_since_ms
-    lag_ms = max([0, *ages_ms.values()])
-
-    behind = []
-    for segment in segments:
-        segment_age_ms = ages_ms.get(segment.segment_id, 0)
-        for first_hash, last_hash, since_ms in segment.ranges:
-            if since_ms and min(now_ms - since_ms, segment_age_ms) >= BEHIND_MS:
-                behind.append(KeyRange(segment.segment_id, (first_hash, last_hash)))
-
-    counts = read_counts(record, sum(segment.set_aside for segment in segments))
-    due = _count_due(record) if counts.pending_messages and lag_ms >= BEHIND_MS else {}
-    return SubscriptionLevels(
-        sum(unacknowledged.values()),
-        lag_ms,
-        acknowledged,
-        is_exact,
-        [*behind, *due],
-        counts,
-        sum(due.values()),
-        is_paused=record.pause is not None,
-        is_redrive=record.name.startswith(REDRIVE_PREFIX),
-    )
-
-
-def _count_due(record: SubscriptionRecord) -> dict[KeyRange, int]:
-    """Count the pending messages that are due, by key range.
-
-    A range with only one such key is left out, because another consumer could not help with it.
-    """
-    due_keys = list_due([record.subscription_id])[record.subscription_id]
-    keys = [key for key in due_keys if not key.attempt]
-    if not keys:
-        return {}
-
-    owned = subscriptions.current_ownerships(record.subscription_id).owned
-    counts_by_range = count_messages(record, group_by_range(record, owned, keys))
-    return {key_range: counts.total() for key_range, counts in counts_by_range.items() if len(counts) > 1}
-
-
-# Attached topics
-#
-# Pulsar reports no offsets or registration times, so those are 0. Its backlogs count entries, each of which
-# can be a batch, so they are not exact.
-
-_NO_CURSOR = CursorBacklog(
-    segment_id=0,
-    subscription="",
-    position=0,
-    acknowledged=0,
-    start_offset=0,
-    end_offset=0,
-    terminated=False,
-    stable_offset=0,
-    aborted=0,
-    next_offset=0,
-    frontier=0,
-    first_offset=0,
-)
-
-
-def measure_attached(
-    active_segments: Mapping[int, int], records: Sequence[SubscriptionRecord], *, now_ms: int
-) -> dict[int, Measurement]:
-    """Measure attached topics, given their segment counts by incarnation. A stale topic has no rates."""
-    observations = attached.read_observations(list(active_segments))
-    records_by_topic = defaultdict(list)
-    for record in records:
-        records_by_topic[record.incarnation].append(record)
-
-    measured = {}
-    for incarnation, attachment in attached.read_mirrors(list(observations)).items():
-        stats = observations[incarnation].stats
-        by_subscription = {
-            record.subscription_id: _attached_levels(
-                observations[incarnation], record, is_stale=attachment.stale, now_ms=now_ms
-            )
-            for record in records_by_topic[incarnation]
-        }
-
-        backlog = sum(subscription.backlog for subscription in by_subscription.values())
-        levels = Levels(backlog, max(0, stats.storage_size), active_segments[incarnation])
-        rates = None if attachment.stale else observations[incarnation].rates
-        measured[incarnation] = Measurement(
-            rates, levels, by_subscription, is_stale=attachment.stale, counts_entries=True
-        )
-    return measured
-
-
-def _attached_levels(
-    observation: Observation, record: SubscriptionRecord, *, is_stale: bool, now_ms: int
-) -> SubscriptionLevels:
-    remote = find_attached_subscription(observation.stats, record)
-    has_all_cursors = record.name not in observation.missing_cursors
-    levels = SubscriptionLevels(
-        max(0, remote.msg_backlog), None, None, backlog_exact=False, is_backlog_known=has_all_cursors
-    )
-    if is_stale:
-        return levels
-
-    lag = measure_lag(observation.waits.get(record.name, {}), now_ms=now_ms)
-    has_ack_rate = observation.has_rates or not remote.consumers
-    return levels._replace(
-        lag_ms=lag.lag_ms if has_all_cursors or lag.lag_ms else None,
-        lag_exact=has_all_cursors and lag.is_exact and bool(lag.lag_ms or not levels.backlog),
-        ack_rate=find_ack_rate(remote) if has_ack_rate else None,
-    )
-
-
-def find_attached_subscription(stats: RemoteStats, record: SubscriptionRecord) -> RemoteSubscription:
-    return stats.subscriptions.get(record.name, RemoteSubscription())
-
-
-def to_backlog(remote: RemoteSubscription, layout: Layout) -> Backlog:
-    unacknowledged = {
-        segment_id: segment.msg_backlog
-        for segment_id, segment in remote.segments.items()
-        if segment_id in layout.segments
-    }
-    drained = drained_segments(layout, unacknowledged)
-    segments = {
-        segment_id: SegmentBacklog(
-            layout.segments[segment_id],
-            (_NO_CURSOR,),
-            count,
-            (RangeBacklog(KeyRange(segment_id), count, 0, segment_id in drained),),
-            exact=False,
-        )
-        for segment_id, count in unacknowledged.items()
-    }
-
-    if remote.type is not SubscriptionType.STREAM:
-        return Backlog(segments)
-    ordered_segments = [segment for _, segment in sorted(layout.segments.items())]
-    return Backlog(segments, ordered_segments, frozenset(unacknowledged) - drained)
-
-
-def to_usage(remote: RemoteSubscription) -> dict[int, SegmentUsage]:
-    return {
-        segment_id: SegmentUsage(segment.backlog_size, segment.unacked_messages)
-        for segment_id, segment in remote.segments.items()
-    }
-
-
-def to_consumers(remote: RemoteSubscription) -> tuple[AssignedConsumer, ...]:
-    return tuple(
-        AssignedConsumer(
-            consumer.consumer_name,
-            0,
-            tuple(KeyRange(segment_id) for segment_id in consumer.segment_ids),
-            not consumer.segment_ids,
-        )
-        for consumer in remote.consumers
-    )
 
 
 # History
@@ -524,12 +252,8 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
         if (levels := measured.subscriptions.get(summary.subscription_id))
     ]
 
-    if is_attached(name.tenant):
-        attached.request_reading(incarnation)
-        producers = len(attached.read_observation(incarnation).stats.producers)
-        return StatsSummary(measured, producers, current)
-    block = get_storage().find_blocks(incarnation=incarnation).get(incarnation)
-    return StatsSummary(measured, presence.count_clients(incarnation).producers, current, block)
+    activity = stats_backend_for(name.tenant).read_activity(incarnation)
+    return StatsSummary(measured, activity.producers, current, activity.block)
 
 
 def lagging_subscriptions(*, incarnation: int) -> dict[str, SubscriptionSummary]:

@@ -323,7 +323,7 @@ def test_real_broker_keeps_a_topic_current(
         last_read_at_ms = read_at_ms()
 
         topic.drain(0)
-        poll_for(lambda seen: not seen.stats.has_backlog, "the end of the backlog")
+        poll_for(lambda seen: not seen.waits, "the end of the backlog")
         assert read_at_ms() == last_read_at_ms
 
         with topic.consumer("billing"):

@@ -325,7 +325,8 @@ def test_operation_reads_the_layout_before_each_attempt(rest: Rest, remote: Remo
     assert remote.layout_changes == ["POST split/1"]
 
 
-def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote) -> None:
+def test_topic_is_not_deleted_during_its_split(rest: Rest, remote: Remote, settings: Any) -> None:
+    settings.SCALABLE_OPERATION_WAIT_SECONDS = 0.1  # A deletion first waits for the operation to end.
     rest.call("POST", CLUSTER, {"allows": ["topics"]})
     set_mode(rest, "manage")
     key = request_split(rest, remote, 0)

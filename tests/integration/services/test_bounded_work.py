@@ -10,7 +10,7 @@ from django.db import connection
 from scalable.domain.subscriptions import dead_letters
 from scalable.services.decoding import Scan
 from scalable.services.messages import browse, redrive
-from scalable.services.stats import collector
+from scalable.services.stats import collector, local_measurements
 from scalable.services.stats.subscriptions import topic_stats
 from scalable.services.subscriptions import peek, seek
 from scalable.services.topics.lifecycle import TopicRecord
@@ -62,7 +62,7 @@ def test_expensive_backlog_is_an_estimate(records: Sequence[Record]) -> None:
 
 
 def test_expensive_topic_leaves_the_others_exact(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(collector, "TENANT_SCAN_SECONDS", 600)
+    monkeypatch.setattr(local_measurements, "TENANT_SCAN_SECONDS", 600)
     lagging_topic("bombs", ZEROS, batches=6)
     lagging_topic("orders", SMALL, batches=6)
     found = measured(rest)
@@ -70,7 +70,7 @@ def test_expensive_topic_leaves_the_others_exact(rest: Rest, monkeypatch: pytest
 
 
 def test_tenant_without_time_gets_estimates(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(collector, "TENANT_SCAN_SECONDS", 0)
+    monkeypatch.setattr(local_measurements, "TENANT_SCAN_SECONDS", 0)
     lagging_topic("orders", SMALL, batches=6)
     assert measured(rest)["orders"] == (2, False)
 

@@ -4,7 +4,8 @@ from collections.abc import Callable
 
 from scalable.domain.operations import Phase
 from scalable.models import Operation
-from scalable.services.operations.executor import Probe, ProbePoint, drive_operation
+from scalable.services.operations.executor import drive_operation
+from scalable.services.operations.phases import Probe, ProbePoint
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics.lifecycle import TopicRecord
 from tests.support.topology import append_everywhere, read_all, read_layout, store_ids

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 
 import httpx
 import pytest
+import pytest_asyncio
 from playwright.async_api import expect
 
 from tests.support.attached import find_problems, poll
@@ -13,12 +14,12 @@ from tests.support.native_topics import NativeTopic, network
 from tests.support.pulsar import PulsarCluster
 from tests.support.rest.client import Rest
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.nightly, pytest.mark.pulsar]
 
 CLUSTER = "scalable-attachments/prod"
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="session")
 async def topic(
     console: Console, pulsar_cluster: PulsarCluster, pulsar_namespace: str
 ) -> AsyncIterator[NativeTopic]:

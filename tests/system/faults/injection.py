@@ -9,7 +9,7 @@ from enum import StrEnum
 import redis
 
 from scalable.domain.operations import Phase
-from scalable.services.operations.executor import ProbePoint
+from scalable.services.operations.phases import ProbePoint
 
 EVENTS = "faults:events"
 WAIT_SECONDS = 120

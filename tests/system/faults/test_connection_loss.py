@@ -12,7 +12,8 @@ from scalable.domain.operations import OperationKind, Outcome, Phase
 from scalable.metadata.operations import read
 from scalable.models import Operation
 from scalable.services.operations import executor
-from scalable.services.operations.executor import ProbePoint, drive_operation
+from scalable.services.operations.executor import drive_operation
+from scalable.services.operations.phases import ProbePoint
 from tests.support.services.interruptions import assert_consistent
 from tests.support.topology import append_everywhere, drive, make_topic, request
 from tests.system.faults.scenarios import PHASES

@@ -14,7 +14,7 @@ from scalable.domain.operations import OperationKind, Phase
 from scalable.metadata.operations import read
 from scalable.models import Operation
 from scalable.services.operations import executor
-from scalable.services.operations.executor import ProbePoint
+from scalable.services.operations.phases import ProbePoint
 from tests.support.waiting import wait_until
 from tests.system.faults.injection import Fault, FaultKind, wait_for_event
 from tests.system.faults.scenarios import PHASES, Scenario, create_scenarios, finished

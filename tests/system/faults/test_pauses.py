@@ -14,7 +14,7 @@ from launch.processes.logs import DATABASE_OUTAGE, PAUSED_CLIENT
 from scalable.domain.operations import OperationKind
 from scalable.metadata.operations import read
 from scalable.services.operations import executor
-from scalable.services.operations.executor import ProbePoint
+from scalable.services.operations.phases import ProbePoint
 from scalable.services.topics import lifecycle as topics
 from tests.support.waiting import wait_until
 from tests.system.faults.injection import Event, Fault, FaultKind, wait_for_event

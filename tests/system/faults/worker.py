@@ -14,7 +14,7 @@ def install_probe(**_: Any) -> None:
     # These modules need Django to be set up.
     from scalable.domain.operations import Phase
     from scalable.metadata.operations import read
-    from scalable.services.operations import executor
+    from scalable.services.operations import executor, phases
     from tests.system.faults.injection import Event, Fault, report_event
 
     drive_operation = executor.drive_operation
@@ -22,7 +22,7 @@ def install_probe(**_: Any) -> None:
     def drive_with_faults(*, operation_id: str, runner: str) -> None:
         with redis.Redis.from_url(settings.SCALABLE_REDIS_URL) as client:
 
-            def probe(phase: Phase, point: executor.ProbePoint) -> None:
+            def probe(phase: Phase, point: phases.ProbePoint) -> None:
                 operation = read(operation_id)
                 fault = Fault.parse(operation.reason)
                 if fault and operation.attempts == 1 and (fault.phase, fault.point) == (phase, point):

@@ -114,7 +114,9 @@ def start_server(processes: ProcessFactory, directory: Path) -> LiveNode:
     return node
 
 
-@pytest.mark.expected_errors("PulsarUnavailable", "cannot be asked for their version", r"^\w+-broker-\d+\.log")
+@pytest.mark.expected_errors(
+    "PulsarUnavailable", "cannot be asked for their version", r"^\w+-broker-\d+\.log"
+)
 def test_no_message_is_lost_across_splits_merges_and_a_crash(
     processes: ProcessFactory, tmp_path: Path
 ) -> None:

@@ -17,10 +17,31 @@ def test_no_wait_can_swallow_a_cancellation() -> None:
     assert [path for path in sources if "asyncio.wait_for(" in path.read_text()] == []
 
 
-def test_endpoints_ask_for_capabilities_and_not_where_a_topic_is_stored() -> None:
-    imports = re.compile(r"^from scalable\.domain\.attached import (\([^)]*|.*)\bis_attached\b", re.MULTILINE)
-    sources = (ROOT / "scalable/api").rglob("*.py")
-    assert [path for path in sources if imports.search(path.read_text())] == []
+def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
+    """Ask for a capability or use a backend instead. See docs/design/attached-clusters.md."""
+    known_calls = {
+        "scalable/api/middleware/page_permissions.py": 1,
+        "scalable/cli/commands/produce.py": 1,
+        "scalable/cli/commands/subscriptions.py": 1,
+        "scalable/domain/configuration/pulsar_policies.py": 1,
+        "scalable/domain/reports/daily.py": 1,
+        "scalable/services/autoscale/snapshot.py": 1,
+        "scalable/services/diagnosis/findings.py": 1,
+        "scalable/services/diagnosis/lag.py": 1,
+        "scalable/services/limits.py": 1,
+        "scalable/services/policies.py": 1,
+        "scalable/services/topics/watch.py": 2,
+    }
+    call = re.compile(r"(?<!def )(?<!self\.)(?<!viewer\.)\bis_attached\(")
+
+    calls = {}
+    for package in ("scalable", "spark", "tasks", "webui"):
+        for path in (ROOT / package).rglob("*.py"):
+            name = path.relative_to(ROOT)
+            is_exempt = not {"attached", "backends", "capabilities"}.isdisjoint(name.with_suffix("").parts)
+            if not is_exempt and (count := len(call.findall(path.read_text()))):
+                calls[name.as_posix()] = count
+    assert calls == known_calls
 
 
 def test_links_in_top_level_documents_resolve() -> None:

@@ -11,7 +11,7 @@ from scalable.db import prepared
 from scalable.metadata.clock import to_datetime
 from scalable.models import LoadRollup, Topic
 from scalable.services.autoscale import simulation
-from scalable.services.operations import executor
+from scalable.services.operations import local
 from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation, snapshot_rows
 from tests.support.scaling import evaluate_at_rate, evaluate_topic, record_history
@@ -52,7 +52,7 @@ def test_simulation_shows_what_actually_happened(rest: Rest, monkeypatch: pytest
     rest.call("POST", f"{NAMESPACE}/orders/autoScalePolicy", {"enabled": False})
     for after_ms, operation in ((65_000, "split/0"), (125_000, "merge/1/2"), (300_000, "split/3")):
         fetch_now = partial(to_datetime, before["fromMs"] + after_ms)
-        monkeypatch.setattr(executor, "NOW", Mock(defer=Mock(return_value=fetch_now)))
+        monkeypatch.setattr(local, "NOW", Mock(defer=Mock(return_value=fetch_now)))
         complete_operation(rest, f"{NAMESPACE}/orders/{operation}")
     result = rest.call("POST", SIMULATE, {}).json()
     actual = result["actual"]

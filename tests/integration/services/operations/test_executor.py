@@ -8,7 +8,8 @@ from scalable.domain.errors import OperationNotAbortable
 from scalable.domain.operations import OperationKind, Outcome, Phase
 from scalable.metadata.operations import read, take_lease
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import ProbePoint, drive_operation
+from scalable.services.operations.executor import drive_operation
+from scalable.services.operations.phases import ProbePoint
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics.lifecycle import TopicRecord

@@ -11,7 +11,7 @@ from scalable.metadata.operations import read
 from scalable.models import Operation, Segment
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import ProbePoint
+from scalable.services.operations.phases import ProbePoint
 from scalable.services.operations.requests import OperationRecord
 from scalable.services.topics import lifecycle as topics
 from scalable.storage.registry import SegmentStorage, override_storage

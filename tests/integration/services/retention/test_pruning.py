@@ -30,7 +30,7 @@ from scalable.services import retention as pruning
 from scalable.services.load import advance_watermark
 from scalable.services.operations import executor
 from scalable.services.operations import requests as operation_requests
-from scalable.services.operations.executor import ProbePoint
+from scalable.services.operations.phases import ProbePoint
 from scalable.services.subscriptions import lifecycle as subscriptions
 from scalable.services.topics import lifecycle as topics
 from scalable.services.topics import watch

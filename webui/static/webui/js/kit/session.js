@@ -12,7 +12,7 @@
  * @property {?string} pageNamespace The namespace in the path of a topic's tab or of a settings page.
  * @property {?string} topic "tenant/namespace/topic" on a topic's tabs.
  * @property {boolean} attached Whether that namespace, or else the scope, is in an attached Pulsar cluster.
- *   This selects words, such as "entries". For what a topic can do, ask `supports`.
+ *   This selects words, such as "entries", and figures. For what a topic can do, ask `supports`.
  * @property {Record<string, Api.Refusal>} refusals What that topic or namespace cannot do, by capability.
  * @property {Api.Response<"identity">} identity
  * @property {string[]} profiles The autoscaling profiles.

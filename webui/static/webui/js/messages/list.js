@@ -1,22 +1,6 @@
 /** The list on the Messages tab: its filters, columns and pages, and the selection of dead letters. */
 
-import {
-  banner,
-  bindFilters,
-  button,
-  byId,
-  emptyState,
-  equivalents,
-  format,
-  h,
-  icon,
-  localTable,
-  params,
-  poll,
-  render,
-  segmented,
-  supports,
-} from "../kit/index.js";
+import { banner, bindFilters, button, byId, config, emptyState, equivalents, format, h, icon, localTable, params, poll, render, segmented } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { openColumnPicker } from "./column_picker.js";
 import {
@@ -46,7 +30,7 @@ const TAIL_INTERVAL_MS = 1000;
 const BROWSE_INTERVAL_MS = 24 * 3_600_000;
 
 /** Pulsar's messages have neither offsets nor storage times. */
-const hasOffsets = supports("localStorage");
+const hasOffsets = !config.attached;
 const form = /** @type {HTMLFormElement} */ (byId("filters"));
 const filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime), "reason"];
 const noFilters = Object.fromEntries(filterNames.map((name) => [name, null]));

@@ -1,17 +1,6 @@
 /** Who reads which keys of a subscription. The `consumer` parameter selects one consumer. */
 
-import {
-  button,
-  byId,
-  emptyState,
-  format,
-  h,
-  localTable,
-  params,
-  pill,
-  render,
-  supports,
-} from "../kit/index.js";
+import { button, byId, config, emptyState, format, h, localTable, params, pill, render } from "../kit/index.js";
 import { countBacklog } from "../stats/figures.js";
 import { topic } from "./store.js";
 
@@ -48,7 +37,7 @@ const table = localTable(byId("drain-state"), {
   label: "Key ranges",
   prefix: "ranges-",
   pageSize: 8,
-  sort: !supports("localStorage") ? "-msgBacklog" : "-lagMs",
+  sort: config.attached ? "-msgBacklog" : "-lagMs",
   key: rangeKey,
   dependsOn: ["consumer"],
   filter: (row) => !params.get("consumer") || isSelected(row),

@@ -1,6 +1,6 @@
 /** The live state of the page's topic. The header and the tab share one watch. */
 
-import { api, config, live, supports, topicUrl } from "../kit/index.js";
+import { api, config, live, topicUrl } from "../kit/index.js";
 import { watchTopic } from "./watch.js";
 
 const changes = new EventTarget();
@@ -75,4 +75,4 @@ watchTopic(topic.name, {
 });
 
 /** What changing a subscription needs. Those in Pulsar belong to no role, so only administrators may. */
-export const subscriptionPermission = supports("localStorage") ? "consume" : "admin";
+export const subscriptionPermission = config.attached ? "admin" : "consume";

@@ -8,6 +8,7 @@ import {
   banner,
   button,
   can,
+  config,
   facts,
   format,
   h,
@@ -31,7 +32,7 @@ import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { subscriptionPermission, topic } from "./store.js";
 
 const MAX_PREVIEWED_SEGMENTS = 8;
-const isStoredHere = supports("localStorage");
+const isStoredHere = !config.attached;
 const command = (verb, name, ...options) => [
   "subscriptions",
   verb,

@@ -1,18 +1,6 @@
 /** A topic's subscriptions tab. The `subscription` parameter selects one. */
 
-import {
-  api,
-  button,
-  byId,
-  emptyState,
-  h,
-  localTable,
-  onAction,
-  params,
-  poll,
-  render,
-  supports,
-} from "../kit/index.js";
+import { api, button, byId, config, emptyState, h, localTable, onAction, params, poll, render, supports } from "../kit/index.js";
 import { subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
@@ -44,7 +32,7 @@ const table = localTable(byId("subscriptions"), {
   key: (row) => row.name,
   columns: [
     { ...subscriptionColumns.name, cell: selectionLink },
-    ...(!supports("localStorage")
+    ...(config.attached
       ? ["type", "status", "consumers", "rate", "backlog", "lag"]
       : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag", "clears"]
     ).map((name) => subscriptionColumns[name]),

@@ -1,20 +1,6 @@
 /** The card that describes the selected segment. */
 
-import {
-  api,
-  can,
-  facts,
-  format,
-  h,
-  menu,
-  pill,
-  poll,
-  render,
-  supports,
-  timeChart,
-  timeRange,
-  timeRangeQuery,
-} from "../../kit/index.js";
+import { api, can, config, facts, format, h, menu, pill, poll, render, timeChart, timeRange, timeRangeQuery } from "../../kit/index.js";
 import { hotKeyList } from "../../messages/hot_keys.js";
 import { countBacklog } from "../../stats/figures.js";
 import { topic } from "../store.js";
@@ -100,7 +86,7 @@ export function mountPanel(card, view) {
           Sealed: [formatTime(segment.sealedAtMs), ", continued in ", links(lineage.children(segment))],
         }),
         ...(stored &&
-          supports("localStorage") && {
+          !config.attached && {
             Storage: [
               format.bytes(stored.storageSize),
               " · ",

@@ -1,18 +1,6 @@
 /** The table of a topic's segments. It always shows the present. */
 
-import {
-  bindFilters,
-  byId,
-  emptyState,
-  format,
-  h,
-  localTable,
-  menu,
-  meter,
-  params,
-  pill,
-  supports,
-} from "../../kit/index.js";
+import { bindFilters, byId, config, emptyState, format, h, localTable, menu, meter, params, pill } from "../../kit/index.js";
 import { topic } from "../store.js";
 import { bucketCount, canChangeLayout, layoutButtons } from "./actions.js";
 import { isActive } from "./lineage.js";
@@ -111,7 +99,7 @@ export function mountTable(element, view) {
         ),
       })),
       numeric("Backlog", "backlog", (segment) => stored(segment)?.msgBacklog, format.compact),
-      ...(!supports("localStorage")
+      ...(config.attached
         ? [{ label: "Broker", priority: 1, cell: (segment) => stored(segment)?.broker ?? "–" }]
         : [
             {

@@ -1,0 +1,30 @@
+"""What a split, merge or rebucket does differently for a local and for an attached topic."""
+
+from typing import Protocol
+
+from scalable.domain.attached import is_attached
+from scalable.domain.names import TopicName
+from scalable.domain.topics import LayoutChange
+from scalable.metadata.operations import OperationLease, OperationRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.operations.attached import AttachedOperations
+from scalable.services.operations.local import LocalOperations
+from scalable.services.operations.phases import Probe
+
+
+class OperationBackend(Protocol):
+    def check_plan(self, topic: TopicRecord, plan: LayoutChange) -> None:
+        """Raise ChangeUnsupported for a shape of change that this kind of topic cannot have."""
+
+    def admit(self, topic: TopicRecord, plan: LayoutChange) -> None:
+        """Prepare a topic for a new operation, or raise why it cannot start. This needs the topic lock."""
+
+    def commit(self, operation: OperationRecord, lease: OperationLease, probe: Probe) -> OperationRecord:
+        """Change the layout, and store and return the operation in the phase COMMITTED. Raises LeaseLost."""
+
+    def reassign_consumers(self, incarnation: int) -> None:
+        """Bring the topic's subscriptions in line with its new layout. This is safe to repeat."""
+
+
+def operation_backend_for(name: TopicName) -> OperationBackend:
+    return AttachedOperations() if is_attached(name.tenant) else LocalOperations()

@@ -1,0 +1,37 @@
+"""Where stats come from: a local topic's storage, or the last poll of an attached one."""
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from scalable.domain.attached import is_attached
+from scalable.domain.names import TopicName
+from scalable.domain.stats import Measurement
+from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.metadata.topics import TopicRecord
+from scalable.services.stats.attached import AttachedStats
+from scalable.services.stats.local import LocalStats
+from scalable.services.stats.local_measurements import DividedCounter
+from scalable.services.stats.results import Activity, SubscriptionStats, TopicStats
+
+
+class StatsBackend(Protocol):
+    def measure(
+        self, active_segments: Mapping[int, int], *, now_ms: int, counter: DividedCounter
+    ) -> dict[int, Measurement]:
+        """Measure many topics for the lists and the history, given their segment counts by incarnation."""
+
+    def read_topic(self, name: TopicName) -> TopicStats:
+        """Return the stats of a topic with all its segments and subscriptions. Raises TopicNotFound."""
+
+    def read_subscription(self, topic: TopicRecord, record: SubscriptionRecord) -> SubscriptionStats: ...
+
+    def read_activity(self, incarnation: int) -> Activity:
+        """Return what a topic's summary has besides its measurement."""
+
+
+_LOCAL = LocalStats()
+_ATTACHED = AttachedStats()
+
+
+def stats_backend_for(tenant: str) -> StatsBackend:
+    return _ATTACHED if is_attached(tenant) else _LOCAL
