@@ -25,7 +25,7 @@ from celery.signals import (
 from django.db import Error, connection
 
 from scalable.db.backend.deadlines import SHORT_STATEMENT_SECONDS, limit_statements
-from scalable.metadata import features
+from scalable.metadata import features_in_use
 from scalable.metadata.cluster import ScheduleEntry
 from scalable.services import cluster, probes, quotas, storage
 from scalable.services.diagnosis.runs import diagnose_services_if_stale
@@ -171,17 +171,17 @@ def _send_heartbeats(name: str, threads: int) -> None:
 CRONTAB_INTERVAL = timedelta(days=1)
 """The schedule uses crontab entries only for daily tasks."""
 IS_NEEDED: dict[str, Callable[[], bool]] = {
-    "abort-failed-transactions": features.has_open_transactions,
-    "advance-migrations": features.has_pending_migrations,
-    "delete-expired-transactions": features.has_transaction_records,
-    "finish-namespace-deletions": features.has_deleting_namespaces,
-    "poll-attached-clusters": features.has_attached_clusters,
+    "abort-failed-transactions": features_in_use.has_open_transactions,
+    "advance-migrations": features_in_use.has_pending_migrations,
+    "delete-expired-transactions": features_in_use.has_transaction_records,
+    "finish-namespace-deletions": features_in_use.has_deleting_namespaces,
+    "poll-attached-clusters": features_in_use.has_attached_clusters,
     "reclaim-disk-space": quotas.may_need_disk_space,
-    "sweep-operations": features.has_unfinished_operations,
+    "sweep-operations": features_in_use.has_unfinished_operations,
     "sweep-pulsar-storage": storage.is_pulsar_used,
-    "sweep-replicated-subscriptions": features.has_replicated_subscriptions,
-    "sweep-replication": features.has_peers,
-    "sweep-spark-jobs": features.has_recent_jobs,
+    "sweep-replicated-subscriptions": features_in_use.has_replicated_subscriptions,
+    "sweep-replication": features_in_use.has_peers,
+    "sweep-spark-jobs": features_in_use.has_recent_jobs,
 }
 """Beat asks these each time the task is due. While the answer is no, the task is idle and is not sent."""
 

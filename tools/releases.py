@@ -143,7 +143,10 @@ def main() -> int:
 
 def record(sandbox: Sandbox) -> int:
     """Replace the last release by this code, if it has a later version and passes the check."""
-    from scalable.metadata import schema, versions  # These modules need `django.setup`.
+    from scalable.metadata import (
+        db_schema,
+        versions,  # These modules need `django.setup`.
+    )
 
     previous = json.loads(versions.LAST_RELEASE.read_text())["version"]
     if not is_older(previous, VERSION):
@@ -157,7 +160,7 @@ def record(sandbox: Sandbox) -> int:
         "checksum": versions.hash_schema(),
         "migration": versions.find_last_migration(),
         "accepted": {},
-        "functions": schema.list_signatures(schema.read_source()),
+        "functions": db_schema.list_signatures(db_schema.read_source()),
     }
     versions.LAST_RELEASE.write_text(json.dumps(released, indent=2) + "\n")
     return 0
@@ -181,9 +184,9 @@ def check(sandbox: Sandbox) -> int:
 
 
 def _compare_schema(released: Mapping[str, Any], sandbox: Sandbox) -> Iterator[tuple[str, str]]:
-    from scalable.metadata import schema, versions
+    from scalable.metadata import db_schema, versions
 
-    yield from compare_functions(released["functions"], schema.list_signatures(schema.read_source()))
+    yield from compare_functions(released["functions"], db_schema.list_signatures(db_schema.read_source()))
     if versions.find_last_migration() != released["migration"]:
         sandbox.start()
         call_command("migrate", "scalable", released["migration"], verbosity=0)

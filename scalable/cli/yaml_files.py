@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from scalable.domain.documents.paths import format_path
+from scalable.domain.configuration.documents.paths import format_path
 from scalable.domain.strict_json import DuplicateKey, unique_keys
 
 MAX_CHARACTERS = 8_000_000

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from scalable.domain.access import Permission, Scope
-from scalable.domain.attached import Allowance, is_attached, split_tenant
-from scalable.domain.attached_obstacles import VersionObstacle, forbids_all_changes, refuse
+from scalable.domain.attached.obstacles import VersionObstacle, forbids_all_changes, refuse
+from scalable.domain.attached.topics import Allowance, is_attached, split_tenant
 from scalable.domain.errors import NamespaceNotFound, NotAllowedByCluster, OwnedByPulsar, ScalableError
 
 

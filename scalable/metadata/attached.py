@@ -12,7 +12,14 @@ from django.db.models import Count, Exists, F, OuterRef, Q, QuerySet
 
 from scalable.db import prepared
 from scalable.db.rows import update_rows
-from scalable.domain.attached import (
+from scalable.domain.attached.obstacles import (
+    BrokerVersion,
+    RetentionObstacle,
+    VersionObstacle,
+    find_version_obstacle,
+    forbids_all_changes,
+)
+from scalable.domain.attached.topics import (
     STALE_AFTER_SECONDS,
     Allowance,
     Attachment,
@@ -24,13 +31,6 @@ from scalable.domain.attached import (
     pulsar_policy,
     tenant_prefix,
     track_backlogs,
-)
-from scalable.domain.attached_obstacles import (
-    BrokerVersion,
-    RetentionObstacle,
-    VersionObstacle,
-    find_version_obstacle,
-    forbids_all_changes,
 )
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.capabilities import ClusterAccess

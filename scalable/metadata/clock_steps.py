@@ -91,7 +91,7 @@ UPDATE {{table}} AS stored SET {{assignments}} FROM (
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class StoredWait:
     """A kind of wait that a table stores.
 
     Attributes:
@@ -106,18 +106,18 @@ class Wait:
     condition: str = "true"
 
     @classmethod
-    def since(cls, table: str, column: str, condition: str = "true") -> "Wait":
+    def since(cls, table: str, column: str, condition: str = "true") -> "StoredWait":
         """Describe a wait of which only the start is stored, such as a heartbeat."""
         start = f"to_timestamp({column} / 1000.0)" if column.endswith("_ms") else column
         return cls(table, start, (column,), condition)
 
     @classmethod
-    def until(cls, table: str, column: str, seconds: float, condition: str = "true") -> "Wait":
+    def until(cls, table: str, column: str, seconds: float, condition: str = "true") -> "StoredWait":
         """Describe a wait of at most `seconds` of which only the end is stored, such as a lease."""
         return cls(table, f"({column} - make_interval(secs => {seconds}))", (column,), condition)
 
 
-def restart(wait: Wait) -> None:
+def restart(wait: StoredWait) -> None:
     """Let the waits that began in the future begin now."""
     statement = _RESTART.format(
         table=wait.table,

@@ -15,7 +15,7 @@ from django.db.models.functions import Greatest
 
 from scalable.db import prepared
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import TENANT_PREFIX
+from scalable.domain.attached.topics import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import (
     TEN_MINUTES,

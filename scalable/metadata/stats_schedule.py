@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 from django.db import connection, transaction
 
-from scalable.domain.attached import STALE_AFTER_SECONDS
+from scalable.domain.attached.topics import STALE_AFTER_SECONDS
 from scalable.domain.stats import RATE_WINDOW_MS, STEP_MS
 
 MAX_MEASUREMENT_INTERVAL_MS = 1_800_000

@@ -13,7 +13,7 @@ from django.db import connection
 
 from scalable import migrations
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION, VERSION, is_older
-from scalable.metadata import schema
+from scalable.metadata import db_schema
 from scalable.metadata.clock import seconds_from_now
 from scalable.models import Heartbeat, Release
 
@@ -35,7 +35,7 @@ def find_last_migration() -> str:
 
 def hash_schema() -> str:
     """Return a checksum that changes with each new migration and each edit of the SQL functions."""
-    return hashlib.sha256((find_last_migration() + schema.read_source()).encode()).hexdigest()[:8]
+    return hashlib.sha256((find_last_migration() + db_schema.read_source()).encode()).hexdigest()[:8]
 
 
 def name_build() -> str:

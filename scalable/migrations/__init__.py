@@ -1,1 +1,1 @@
-"""Table and data migrations. See `scalable.metadata.schema` for SQL functions and triggers."""
+"""Table and data migrations. See `scalable.metadata.db_schema` for SQL functions and triggers."""

@@ -6,7 +6,7 @@ from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
 
-from scalable.domain.attached import CLUSTER_PATTERN, MAX_DIRECT_TOPICS, Mode
+from scalable.domain.attached.topics import CLUSTER_PATTERN, MAX_DIRECT_TOPICS, Mode
 from scalable.models.credentials import Credential, CredentialField
 from scalable.models.topics import Topic
 

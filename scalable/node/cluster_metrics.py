@@ -5,8 +5,8 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from scalable.domain.credential_expiry import MIN_TOKEN_LIFETIME_MS
 from scalable.domain.diagnosis.problems import KINDS, Severity
-from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS
 from scalable.domain.payload_tables import PayloadTable, State
 from scalable.domain.replication import LinkState
 from scalable.domain.reports.capacity import HORIZON_DAYS

@@ -37,11 +37,11 @@ from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.usage import LoadSource
 from scalable.metadata.subscriptions import SubscriptionRecord
+from scalable.node.cpu_accounting import DELIVERY_COSTS
 from scalable.node.fairness import Reservation
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
-from scalable.node.work import DELIVERY_COSTS
 from scalable.services.messages import streams
 from scalable.services.replication.progress import DeliveryFilter, cut_batch
 from scalable.storage.pulsar import payloads

@@ -32,9 +32,9 @@ from scalable.domain.load import IDLE_INTERVAL_SECONDS, HotKeys, abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.domain.stats import STEP_MS, Traffic
 from scalable.domain.usage import LoadSource
+from scalable.node.cpu_accounting import NO_WORK, Reading, WorkLedger
 from scalable.node.executor import Call
 from scalable.node.notifier import Watch, notifier, policy_key, topic_key
-from scalable.node.work import NO_WORK, Reading, WorkLedger
 from scalable.services.messages import load_samples
 from scalable.services.messages.load_samples import NewSegment, TopicSampling
 from scalable.services.reports.daily import record_gap

@@ -15,8 +15,8 @@ import httpx
 import msgspec
 from django.http.request import validate_host
 
+from scalable.domain.attached.untrusted import clean_text
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
-from scalable.domain.untrusted import clean_text
 from scalable.pulsar.client import PulsarConfig
 from scalable.wire.certificates import TlsFiles
 from scalable.wire.transport import MIN_BYTES_PER_SECOND, shared_context

@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 
 from django.http.request import split_domain_port
 
+from scalable.domain.attached.untrusted import clean_text
 from scalable.domain.errors import FrameInvalid, FrameUnknownType, PulsarRefused, PulsarUnavailable
-from scalable.domain.untrusted import clean_text
 from scalable.pulsar.admin import (
     MAX_REASON_LENGTH,
     MAX_REDIRECTS,

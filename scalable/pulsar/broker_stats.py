@@ -8,7 +8,7 @@ from typing import NamedTuple
 import httpx
 import msgspec
 
-from scalable.domain.broker_stats import SegmentReport, TopicReport
+from scalable.domain.attached.broker_stats import SegmentReport, TopicReport
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME
 from scalable.pulsar.admin import PulsarAdmin, has_too_many_values
 from scalable.pulsar.all_brokers import BrokerUrls, ask_brokers

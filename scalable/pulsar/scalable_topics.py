@@ -15,16 +15,16 @@ from urllib.parse import quote
 import httpx
 import msgspec
 
-from scalable.domain.attached import Override, RemoteStats
-from scalable.domain.attached_changes import validate_subscription
-from scalable.domain.attached_segment_stats import RemoteSegmentStats
+from scalable.domain.attached.segment_stats import RemoteSegmentStats
+from scalable.domain.attached.subscriptions import validate_subscription
+from scalable.domain.attached.topics import Override, RemoteStats
+from scalable.domain.attached.untrusted import clean_properties
 from scalable.domain.errors import InvalidName, InvalidRange, PulsarUnavailable, SchemaInvalid
 from scalable.domain.names import TOPIC_SCHEME, NamespaceName, SegmentName, TopicName, validate_part
 from scalable.domain.operations import OperationKind
 from scalable.domain.schemas import Schema, SchemaVersion
 from scalable.domain.segments import bucket_count
 from scalable.domain.topics import Layout, LayoutChange, layout_from_json
-from scalable.domain.untrusted import clean_properties
 from scalable.pulsar.admin import PulsarAdmin, parse_json
 from scalable.wire.schemas.values import parse_schema
 

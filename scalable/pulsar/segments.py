@@ -13,7 +13,7 @@ from http import HTTPStatus
 from math import ceil
 from typing import NamedTuple
 
-from scalable.domain.attached import READER_PREFIX
+from scalable.domain.attached.topics import READER_PREFIX
 from scalable.domain.errors import BatchInvalid, PulsarRefused, PulsarUnavailable, TooManyProperties
 from scalable.domain.migration import Position
 from scalable.pulsar.broker import TIMEOUT_SECONDS, Broker, Brokers

@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import httpx
 
-from scalable.domain.attached_obstacles import SAFE_OR_LATER, BrokerVersion, parse_version
+from scalable.domain.attached.obstacles import SAFE_OR_LATER, BrokerVersion, parse_version
 from scalable.domain.errors import PulsarRefused, PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.pulsar.admin import PulsarAdmin

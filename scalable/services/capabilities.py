@@ -3,7 +3,7 @@
 import re
 
 from scalable.domain.access import Scope
-from scalable.domain.attached import CLUSTER_PATTERN, is_attached, split_tenant
+from scalable.domain.attached.topics import CLUSTER_PATTERN, is_attached, split_tenant
 from scalable.domain.capabilities import Capability, ClusterAccess, find_deselection, find_refusal
 from scalable.domain.errors import ScalableError
 from scalable.metadata import attached

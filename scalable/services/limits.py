@@ -16,7 +16,7 @@ from django.db import transaction
 
 from scalable.domain import limits
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.errors import LimitExceeded, TenantProtected
 from scalable.domain.limits import MAX_VALUE, Limit

@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import (
     EffectivePolicy,
@@ -23,9 +23,10 @@ from scalable.domain.autoscale.schedules import admit_one_time_schedules
 from scalable.domain.configuration.settings import RETENTION, Setting
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import Resolved, SettingSource, resolve
-from scalable.metadata import attached, autoscale, namespaces, overrides, retention, topics
+from scalable.metadata import attached, autoscale, namespaces, retention, topics
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.metadata.overrides import Overrides
+from scalable.metadata.configuration import overrides
+from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import audit, limits
 
 # Resolve autoscale policies against the server's defaults

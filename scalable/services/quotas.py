@@ -1,4 +1,4 @@
-"""Quotas, message TTL and subscription expiry: their settings, usage and enforcement."""
+"""Quotas: their settings, usage and enforcement. Their sweep also runs the TTL and subscription expiry."""
 
 import logging
 import math
@@ -16,45 +16,46 @@ from typing import Any, NamedTuple
 from cachetools import TTLCache, cached
 from django.db import connection, transaction
 
-from scalable import events
 from scalable.db.backend.deadlines import limit_statements
 from scalable.domain.access import Permission, Subject
 from scalable.domain.errors import DiskFull, InvalidParameter, QuotaExceeded, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.quotas import Quota, QuotaLimit, QuotaUsage
-from scalable.domain.ranges import clip_ranges
 from scalable.domain.replication import is_reserved
 from scalable.domain.storage import StorageBackend
-from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.topics import Layout
 from scalable.metadata import limits as limit_metadata
-from scalable.metadata import overrides, stats, subscriptions, topics
 from scalable.metadata import quotas as quota_metadata
-from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata import subscriptions, topics
+from scalable.metadata.configuration import overrides
 from scalable.metadata.quotas import MAX_CACHED_TOPICS, QuotaCache, QuotaRecord
-from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.metadata.topics import namespace_id
-from scalable.pulsar.client import is_configured
 from scalable.services import audit, payload_tables
 from scalable.services.access import authorization
+from scalable.services.eviction import (
+    BATCHES_PER_ROUND,
+    EXTRA_SEARCH_STEPS,
+    MAX_EVICTION_ROUNDS,
+    Among,
+    Plan,
+    evict,
+    search_ranges,
+    select_oldest,
+)
 from scalable.services.limits import list_storage_limits, measure_tenant
+from scalable.services.message_ttl import expire_messages
 from scalable.services.retention import (
     Batches,
     Constraints,
-    count_divided_losses,
-    delete_batches,
-    queue_names,
     read_constraints,
 )
-from scalable.services.subscriptions.backlog import read_backlog
-from scalable.services.subscriptions.cursors import delete_cursors
-from scalable.services.subscriptions.pending import end_evicted_retry_delays
-from scalable.services.subscriptions.reconcile import reconcile_subscriptions
+from scalable.services.subscription_expiry import plan_subscription_expiry
 from scalable.storage.postgres import disk
 from scalable.storage.postgres.trim_search import TrimSearch
-from scalable.storage.pulsar import catalog, payloads
+from scalable.storage.pulsar import catalog
 from scalable.storage.registry import get_storage
-from scalable.storage.types import MAX_TRIM_BYTES, SPARE_NOTHING, CursorBacklog, CursorUsage, Spare
+from scalable.storage.types import SPARE_NOTHING, CursorBacklog, CursorUsage, Spare
 
 logger = logging.getLogger(__name__)
 
@@ -590,26 +591,9 @@ def _require_disk_share(tenant: str, batches: Sequence[bytes]) -> None:
         _require_space(tenant, refusal)
 
 
-# Eviction ahead of retention
+# Eviction for size limits
 #
-# Each function measures the topic and selects batches without a lock, which usually finds no work. Under the
-# topic lock, it selects again `among` the segments that it has found, so that it cannot race with a seek, a
-# new subscription, a quota change or another eviction. All of them raise TopicNotFound.
-
-Among = Collection[int] | None
-"""The ids of the segments to select from under the lock. It is None for the selection without the lock."""
-Plan = Callable[[QuotaRecord, Among], Batches]
-"""Selects the batches that one round deletes."""
-
-MAX_EVICTION_ROUNDS = 50
-BATCHES_PER_ROUND = 1_000
-EXTRA_SEARCH_STEPS = 10
-
-
-def expire_messages(incarnation: int, *, seconds: float = math.inf) -> None:
-    """Delete the messages that have been deliverable for longer than the topic's TTL."""
-    search = TrimSearch(incarnation, "ttl", extra_steps=EXTRA_SEARCH_STEPS)
-    _evict(incarnation, lambda _: partial(_plan_expiry, search), counter="expired_messages", seconds=seconds)
+# These functions raise TopicNotFound.
 
 
 def enforce_size(
@@ -626,7 +610,7 @@ def enforce_size(
     def measure(topic: QuotaRecord) -> Plan:
         return partial(_plan_size, search, backlog_search, usage=_measure_for_quota(topic))
 
-    _evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds, seconds=seconds)
+    evict(incarnation, measure, counter="dropped_messages", max_rounds=max_rounds, seconds=seconds)
 
     if search.has_skipped:
         quota = quota_metadata.read(incarnation).quota
@@ -648,27 +632,9 @@ def trim_acknowledged(incarnation: int, *, target_bytes: int, on_disk: bool = Fa
         excess_bytes = _measure_size(incarnation, on_disk=on_disk) - target_bytes
         return partial(_oldest_acknowledged, search, size_bytes=excess_bytes, on_disk=on_disk)
 
-    _evict(incarnation, measure, counter="dropped_messages")
+    evict(incarnation, measure, counter="dropped_messages")
     if search.has_skipped and _measure_size(incarnation, on_disk=on_disk) <= target_bytes:
         search.pause()
-
-
-def _plan_expiry(search: TrimSearch, topic: QuotaRecord, among: Among) -> Batches:
-    if topic.quota.message_ttl_seconds is None:
-        return {}
-
-    cutoff_ms = milliseconds(database_now()) - topic.quota.message_ttl_seconds * 1000
-    ends = get_storage().offsets_at(
-        incarnation=topic.incarnation, time_ms=cutoff_ms, kept=True, segment_ids=among
-    )
-
-    spare = spare_unexpired(subscriptions.list_for_topic(topic.incarnation), cutoff_ms)
-    return _oldest(topic, _search(search, among, ends, spare), spare=spare)
-
-
-def spare_unexpired(records: Sequence[SubscriptionRecord], cutoff_ms: int) -> Spare:
-    """The TTL of a delayed message starts when the message is due."""
-    return Spare(queues=queue_names(records), due_after_ms=cutoff_ms)
 
 
 def _plan_size(
@@ -689,7 +655,7 @@ def _plan_size(
             if may_drop and search.is_exhausted:
                 segments = subscriptions.read_layout(topic.incarnation, among).segments
                 all_offsets = {segment_id: [(0, maxsize)] for segment_id in segments}
-                return _oldest(topic, all_offsets, limit.reclaim_bytes)
+                return select_oldest(topic, all_offsets, limit.reclaim_bytes)
         elif may_drop:
             slowest = max(usage.backlogs, key=lambda name: usage.backlogs[name])
             return _oldest_in_backlog(backlog_search, topic, among, slowest, limit.reclaim_bytes)
@@ -717,11 +683,11 @@ def _oldest_in_backlog(
         positions[cursor.segment_id] = min(cursor.position, positions.get(cursor.segment_id, maxsize))
 
     backlog_offsets = {segment_id: [(position, maxsize)] for segment_id, position in positions.items()}
-    backlog_batches = _oldest(topic, backlog_offsets, size_bytes)
+    backlog_batches = select_oldest(topic, backlog_offsets, size_bytes)
 
     spare = read_constraints(topic.incarnation, backlog_batches).spare
     ends = {segment_id: positions[segment_id] for segment_id in backlog_batches}
-    earlier_batches = _oldest(topic, _search(search, among, ends, spare), spare=spare)
+    earlier_batches = select_oldest(topic, search_ranges(search, among, ends, spare), spare=spare)
     return earlier_batches or backlog_batches
 
 
@@ -745,7 +711,7 @@ def _oldest_acknowledged(
     ends, spare = find_unneeded(topic, constraints, subscriptions.read_layout(topic.incarnation, among))
     if on_disk:
         ends = catalog.find_local_ends(topic.incarnation, ends, max_batches=BATCHES_PER_ROUND)
-    return _oldest(topic, _search(search, among, ends, spare), size_bytes, spare)
+    return select_oldest(topic, search_ranges(search, among, ends, spare), size_bytes, spare)
 
 
 def find_unneeded(
@@ -771,161 +737,9 @@ def find_unneeded(
     return unneeded_ends, SPARE_NOTHING
 
 
-def _search(search: TrimSearch, among: Among, ends: Mapping[int, int], spare: Spare) -> Batches:
-    """Return the ranges to select from. Under the lock, they are those that were found without it."""
-    if among is None:
-        search.advance(ends, spare)
-    return search.list_found(ends)
-
-
-def _oldest(
-    topic: QuotaRecord,
-    ranges: Batches,
-    size_bytes: int = MAX_TRIM_BYTES,
-    spare: Spare = SPARE_NOTHING,
-) -> Batches:
-    return get_storage().find_deletable(
-        incarnation=topic.incarnation,
-        ranges=ranges,
-        size_bytes=min(size_bytes, MAX_TRIM_BYTES),
-        max_batches=BATCHES_PER_ROUND,
-        spare=spare,
-    )
-
-
-def _evict(
-    incarnation: int,
-    measure: Callable[[QuotaRecord], Plan],
-    *,
-    counter: str,
-    max_rounds: int = MAX_EVICTION_ROUNDS,
-    seconds: float = math.inf,
-) -> None:
-    """Delete batches in rounds. `measure` measures the topic, and returns the function that selects them.
-
-    The unacknowledged messages among the deleted ones are added to the topic's `counter`.
-    """
-    has_dropped = False
-    deadline = time.monotonic() + seconds
-    for _ in range(max_rounds):
-        topic = quota_metadata.read(incarnation)
-        plan = measure(topic)
-        expected = plan(topic, None)
-        if not expected:
-            break
-
-        with payloads.retain():
-            if is_configured():  # Counting reads messages. The transaction cannot wait for Pulsar.
-                count_divided_losses(incarnation, expected)
-
-            # Another deletion may have made space before the selection, so measure again. One that comes
-            # later takes the same oldest batches, so never go beyond those.
-            plan = measure(topic)
-            with transaction.atomic():
-                topics.lock_row(incarnation)
-                topic = quota_metadata.read(incarnation)
-                batches = _limit_to(plan(topic, expected), expected)
-                deleted, unacknowledged = delete_batches(incarnation, batches)
-                quota_metadata.increment(
-                    incarnation, {counter: unacknowledged, "trimmed_messages": deleted - unacknowledged}
-                )
-
-        if unacknowledged:
-            logger.warning(
-                "Deleted %d unacknowledged messages of %s (%s)", unacknowledged, topic.name, counter
-            )
-            reconcile_subscriptions(topic_id=incarnation)  # A sealed segment may now be drained.
-            has_dropped = True
-        if time.monotonic() >= deadline:
-            break
-
-    if has_dropped:
-        end_evicted_retry_delays(incarnation)
-
-
-def _limit_to(batches: Batches, expected: Batches) -> Batches:
-    """Leave out the batches that follow a segment's last expected batch."""
-    limited = {}
-    for segment_id, ranges in batches.items():
-        _, expected_end = expected[segment_id][-1]
-        if clipped := clip_ranges(tuple(ranges), 0, expected_end):
-            limited[segment_id] = clipped
-    return limited
-
-
-# Subscription expiry
-
-EXPIRY_ACTOR = "subscription-expiry"
-SUBSCRIPTIONS_PER_SWEEP = 2_000
-
+# Sweeps
 
 Step = Callable[[], None]
-
-
-def _plan_subscription_expiry() -> Iterator[Step]:
-    """Start or reset the idle clocks of subscriptions, and delete the expired ones."""
-    candidates = quota_metadata.find_expiry_candidates(limit=SUBSCRIPTIONS_PER_SWEEP)
-    quotas = {topic.incarnation: topic.quota for topic in quota_metadata.read_many(candidates)}
-    if not quotas:
-        return
-
-    records = subscriptions.list_for_topics(list(quotas))
-    subscription_ids = [record.subscription_id for record in records]
-    idle_ms = subscriptions.read_idle_ms(subscription_ids)
-    consumers = stats.count_consumers(subscription_ids, list(quotas))
-
-    for subscription_id, subscription in zip(subscription_ids, records, strict=True):
-        if not can_expire(subscription):
-            continue
-
-        if is_in_use(subscription, consumers):
-            if subscription_id in idle_ms:
-                yield partial(subscriptions.mark_active, subscription_id)
-        elif subscription_id not in idle_ms:
-            yield partial(subscriptions.mark_idle, subscription_id)
-        elif is_overdue(idle_ms[subscription_id], quotas[subscription.incarnation]):
-            yield partial(_expire_subscription, subscription)
-
-
-def can_expire(subscription: SubscriptionRecord) -> bool:
-    # A redrive's subscription keeps the next redrive from publishing duplicates.
-    is_redrive = subscription.name.startswith(REDRIVE_PREFIX) and not subscription.holds_pruning
-    return not (is_redrive or is_reserved(subscription.name))
-
-
-def is_in_use(subscription: SubscriptionRecord, ids_with_consumers: Collection[int | None]) -> bool:
-    # The consumers of a replicated subscription may be on a peer.
-    has_consumers = subscription.replicated or subscription.subscription_id in ids_with_consumers
-    return has_consumers or subscription.pause is not None
-
-
-def is_overdue(idle_ms: int, quota: Quota) -> bool:
-    if not quota.subscription_expiry_seconds:
-        return False
-    return idle_ms >= quota.subscription_expiry_seconds * 1000
-
-
-@transaction.atomic
-def _expire_subscription(subscription: SubscriptionRecord) -> None:
-    topic = topics.lock_incarnation(subscription.incarnation)
-    subscriptions.lock_many([subscription.subscription_id])
-    idle_ms = subscriptions.read_idle_ms([subscription.subscription_id]).get(subscription.subscription_id, 0)
-    if not is_overdue(idle_ms, quota_metadata.read(topic.incarnation).quota):
-        return  # A consumer has just connected.
-
-    target = f"{topic.name}/subscriptions/{subscription.name}"
-    backlog = read_backlog(subscription, topic.layout).messages
-    subscriptions.delete(subscription.subscription_id)
-    delete_cursors(subscription, topic.layout)
-
-    before = {"type": subscription.type.value, "backlogMessages": backlog}
-    audit.record("subscription.expire", target, actor=EXPIRY_ACTOR, before=before)
-    quota_metadata.increment(topic.incarnation, {"expired_subscriptions": 1})
-    events.publish(events.AssignmentChanged(subscription.subscription_id, topic.incarnation))
-    logger.warning("Expired %s with a backlog of %d messages", target, backlog)
-
-
-# Sweeps
 
 MAX_TRIMMED_TOPICS = 100
 TOPIC_SHARE = 0.5
@@ -937,7 +751,7 @@ def sweep_quotas(*, seconds: float) -> None:
 
     The database selects what needs work from the present state, so no change has to announce itself.
     """
-    steps = [*_plan_subscription_expiry(), *_plan_evictions(seconds * TOPIC_SHARE), *_plan_shared_limits()]
+    steps = [*plan_subscription_expiry(), *_plan_evictions(seconds * TOPIC_SHARE), *_plan_shared_limits()]
     random.shuffle(steps)  # So that a slow or failing topic cannot starve the others.
 
     deadline = time.monotonic() + seconds

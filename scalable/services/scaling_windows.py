@@ -13,9 +13,10 @@ from scalable.domain.autoscale.policy import read_one_time_schedules
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules
 from scalable.domain.errors import ScalingWindowNotFound
 from scalable.domain.names import SettingScope
-from scalable.metadata import overrides, scaling_windows
+from scalable.metadata import scaling_windows
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.configuration import overrides
 from scalable.services import policies
 from scalable.services.access.authorization import visible_scopes
 

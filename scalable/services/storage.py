@@ -11,8 +11,8 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.errors import InvalidParameter, ScalableError
 from scalable.domain.names import SettingScope
 from scalable.domain.storage import StorageBackend, StoragePolicy, resolve_storage
-from scalable.metadata import overrides
 from scalable.metadata import quotas as quota_metadata
+from scalable.metadata.configuration import overrides
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig, import_pulsar, is_configured
 from scalable.services import audit, quotas

@@ -7,7 +7,7 @@ from django.db import connection
 
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION, can_migrate_beside, is_older
-from scalable.metadata import schema, versions
+from scalable.metadata import db_schema, versions
 from scalable.metadata.cluster import HEARTBEAT_TIMEOUT_MS
 from scalable.utils.servers import await_servers, retry_during_outage
 
@@ -23,7 +23,7 @@ def prepare_process(*, needs_valkey: bool) -> None:
     try:
         retry_during_outage(require_usable_database)
         # `migrate` refuses this only for a new installation, because the remedy needs downtime.
-        if problem := retry_during_outage(lambda: schema.find_encoding_problem(connection)):
+        if problem := retry_during_outage(lambda: db_schema.find_encoding_problem(connection)):
             logger.warning("%s", problem)
     finally:
         connection.close()

@@ -22,7 +22,7 @@ from pyspark.sql import Column, DataFrame, SparkSession, Window
 from pyspark.sql import functions as sf
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import restrict_policy
+from scalable.domain.attached.topics import restrict_policy
 from scalable.domain.autoscale.policy import AutoScalePolicy, resolve, violations
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.reports.advice import (

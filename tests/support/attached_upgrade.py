@@ -9,7 +9,7 @@ import pytest
 
 from scalable.cli.root import run
 from scalable.client import Admin
-from scalable.domain.attached import HOLD, Allowance
+from scalable.domain.attached.topics import HOLD, Allowance
 from scalable.domain.errors import (
     Forbidden,
     NotAllowedByCluster,

@@ -28,7 +28,7 @@ SOURCES = (
     "scalable/**/*.sql",
     "scalable/domain/versions.py",
     "scalable/management/commands/migrate.py",
-    "scalable/metadata/schema.py",
+    "scalable/metadata/db_schema.py",
     "scalable/migrations/*.py",
 )
 """The files that determine the content of a migrated database."""

@@ -16,10 +16,10 @@ from scalable.api.core.authentication import user_to_subject
 from scalable.api.rest.access import serialize_identity
 from scalable.api.rest.topics import serialize_refusals
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden
-from scalable.metadata import features
+from scalable.metadata import features_in_use
 from scalable.services.access import authorization
 from scalable.services.access import grants as access_grants
 
@@ -59,10 +59,10 @@ PAGE_PERMISSIONS: Mapping[str, Permission] = {
 }
 """The permission that each page requires in the scope of its path. Unlisted pages are forbidden."""
 OPTIONAL_PAGES: Mapping[str, Callable[[], bool]] = {
-    "transactions": features.has_transaction_records,
-    "replication": features.has_peers_or_sources,
-    "pulsar": features.has_attached_clusters,
-    "migrations": features.has_migrations,
+    "transactions": features_in_use.has_transaction_records,
+    "replication": features_in_use.has_peers_or_sources,
+    "pulsar": features_in_use.has_attached_clusters,
+    "migrations": features_in_use.has_migrations,
 }
 """The sidebar lists these pages only once their feature is in use."""
 

@@ -8,8 +8,8 @@ from scalable.api.core.parsing import Body, Query
 from scalable.api.rest.common import TOPIC
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached import Allowance, Attachment, Mode
-from scalable.domain.attached_obstacles import Obstacle, explain
+from scalable.domain.attached.obstacles import Obstacle, explain
+from scalable.domain.attached.topics import Allowance, Attachment, Mode
 from scalable.domain.errors import (
     AttachedClusterNotFound,
     AttachmentConflict,

@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from scalable.api.core.parsing import Query
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import (
     CredentialUnreadable,
     NotAllowedByCluster,
@@ -22,10 +22,10 @@ from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.clock import MAX_TIME_MS
+from scalable.node.cpu_accounting import REST_REQUEST_US
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
-from scalable.node.work import REST_REQUEST_US
 from scalable.services import dependents
 from scalable.wire import rest
 from scalable.wire.frames import Publish

@@ -18,6 +18,7 @@ from scalable.domain.configuration.changes import (
     level_of,
     parse_scope,
 )
+from scalable.domain.configuration.history import PastChange
 from scalable.domain.configuration.settings import (
     SETTINGS,
     Setting,
@@ -43,7 +44,6 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SettingScope, TopicName, validate_part
-from scalable.domain.topic_history import PastChange
 from scalable.metadata.audit import AuditRecord
 from scalable.services.configuration import changes, history
 from scalable.services.configuration.changes import Outcome, Report

@@ -23,9 +23,8 @@ from scalable.api.rest.common import (
 )
 from scalable.api.rest.router import Router, require_json
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.capabilities import Capability
-from scalable.domain.conditions import Condition, parse_condition
 from scalable.domain.errors import (
     BatchInvalid,
     DatabaseRolledBack,
@@ -57,6 +56,7 @@ from scalable.domain.errors import (
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
+from scalable.domain.search_conditions import Condition, parse_condition
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.dead_letters import FAILURE_REASON, shorten_reason
 from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS

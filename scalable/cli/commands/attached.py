@@ -9,7 +9,7 @@ import click
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import TEXT_FILE, topic_argument, yes_option
 from scalable.client import Admin
-from scalable.domain.attached import Allowance, Mode, tenant_prefix
+from scalable.domain.attached.topics import Allowance, Mode, tenant_prefix
 from scalable.domain.names import TopicName
 from scalable.wire.rest import AttachedCluster
 

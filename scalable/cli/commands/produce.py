@@ -21,7 +21,7 @@ from scalable.cli.params import TIMEOUT, pairs_to_dict, property_option, topic_a
 from scalable.cli.schemas import TargetSchemas
 from scalable.cli.sender import Sender
 from scalable.client import AsyncProducer
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.names import TopicName
 from scalable.wire.records.batch import Record
 

@@ -33,7 +33,7 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, REPLICATED, ROLES
 from scalable.domain.errors import OwnedByPulsar, SubscriptionNotFound
 from scalable.domain.load import abbreviate_key

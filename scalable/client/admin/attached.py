@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
 from scalable.client.credentials import mask
-from scalable.domain.attached import Allowance, Mode
+from scalable.domain.attached.topics import Allowance, Mode
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 

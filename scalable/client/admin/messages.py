@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from scalable.client.admin.http import RestClient, topic_path
-from scalable.domain.conditions import format_equality
 from scalable.domain.names import TopicName
+from scalable.domain.search_conditions import format_equality
 from scalable.wire import rest
 
 

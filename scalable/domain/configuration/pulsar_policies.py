@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 import msgspec
 from msgspec.structs import replace
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import (
     BACKLOG_QUOTA,
     MESSAGE_TTL,

@@ -3,9 +3,9 @@
 import shlex
 from typing import Literal
 
-from scalable.domain.attached import MissingCursors, RemoteSubscription
-from scalable.domain.attached_changes import is_sendable
-from scalable.domain.attached_obstacles import OLDEST_SAFE_VERSION, Obstacle, explain
+from scalable.domain.attached.obstacles import OLDEST_SAFE_VERSION, Obstacle, explain
+from scalable.domain.attached.subscriptions import is_sendable
+from scalable.domain.attached.topics import MissingCursors, RemoteSubscription
 from scalable.domain.diagnosis.problems import Finding, Problem, Resource, Severity
 
 CLUSTER_SUBJECT = "pulsar/"

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from msgspec import to_builtins
 
-from scalable.domain.attached_changes import is_sendable
+from scalable.domain.attached.subscriptions import is_sendable
 from scalable.domain.failover import SETTINGS_FIX, Difference
 from scalable.domain.load import MINUTE_MS
 from scalable.domain.names import TOPIC_SCHEME, TopicName

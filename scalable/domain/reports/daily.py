@@ -10,7 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.names import TopicName
 
 TOPICS_FILE = "topics.json"

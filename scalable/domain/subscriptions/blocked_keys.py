@@ -44,7 +44,7 @@ class PendingCounts(NamedTuple):
         return self.bound is not None or self.failing_keys >= max(MANY_KEYS, ack_rate)
 
 
-class Wait(NamedTuple):
+class Blocker(NamedTuple):
     """Others wait for a consumer's acknowledgements. `amount` counts keys for "keys", and else key ranges."""
 
     consumer: str

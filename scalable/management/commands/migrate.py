@@ -17,7 +17,7 @@ from psycopg.pq import TransactionStatus
 from scalable.db.backend.deadlines import limit_statements
 from scalable.domain.versions import OLDEST_COMPATIBLE_VERSION
 from scalable.metadata import versions as version_metadata
-from scalable.metadata.schema import SchemaUnusable, check_schema, claim_schema, install_functions
+from scalable.metadata.db_schema import SchemaUnusable, check_schema, claim_schema, install_functions
 from scalable.services import clock_steps, versions
 from scalable.storage.postgres import disk
 from scalable.utils.servers import check_database

@@ -1,4 +1,4 @@
--- Triggers on the metadata tables. `manage.py migrate` installs this file (see scalable/metadata/schema.py).
+-- Triggers on the metadata tables. `manage.py migrate` installs this file (see scalable/metadata/db_schema.py).
 
 -- Check that active segments cover a hash range and the hash on either side of that range. The exclusion constraint
 -- keeps the active segments disjoint, so it is enough to add up their sizes.

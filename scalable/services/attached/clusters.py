@@ -9,8 +9,8 @@ import httpx
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.attached import Allowance, Attachment, Mode, is_attached, validate_cluster
-from scalable.domain.attached_obstacles import OLDEST_SAFE_VERSION, BrokerVersion
+from scalable.domain.attached.obstacles import OLDEST_SAFE_VERSION, BrokerVersion
+from scalable.domain.attached.topics import Allowance, Attachment, Mode, is_attached, validate_cluster
 from scalable.domain.errors import (
     AttachmentConflict,
     InvalidParameter,

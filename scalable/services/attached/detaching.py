@@ -9,7 +9,7 @@ from time import monotonic
 
 from django.db import transaction
 
-from scalable.domain.attached import ACTOR, Attachment, tenant_prefix
+from scalable.domain.attached.topics import ACTOR, Attachment, tenant_prefix
 from scalable.metadata import attached
 from scalable.metadata.attached import PollLease
 from scalable.pulsar import scalable_topics

@@ -10,7 +10,7 @@ from itertools import islice
 from time import monotonic
 from typing import NamedTuple
 
-from scalable.domain.attached import Attachment, RemoteStats
+from scalable.domain.attached.topics import Attachment, RemoteStats
 from scalable.domain.errors import PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.domain.names import TopicName
 from scalable.metadata import attached

@@ -9,7 +9,7 @@ from typing import Any
 
 from django.db import transaction
 
-from scalable.domain.attached import (
+from scalable.domain.attached.topics import (
     ACTOR,
     Attachment,
     Override,

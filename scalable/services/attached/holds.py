@@ -6,12 +6,12 @@ Version 0.7 took one before each layout change, because Pulsar 5.0.1 did not wai
 
 from django.db import transaction
 
-from scalable.domain.attached import ACTOR, HOLD, Attachment, RemoteStats, local_name
+from scalable.domain.attached.topics import ACTOR, HOLD, Attachment, RemoteStats, local_name
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.metadata import attached, topics
 from scalable.metadata.attached import PollLease
-from scalable.pulsar import changes as calls
 from scalable.pulsar import scalable_topics
+from scalable.pulsar import writes as calls
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services import audit
 from scalable.services.attached.obstacles import require_upgraded_workers

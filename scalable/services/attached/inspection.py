@@ -6,8 +6,8 @@ from itertools import islice
 
 from django.db import transaction
 
-from scalable.domain.attached_backlogs import add_inspection, list_due_segments
-from scalable.domain.attached_segment_stats import RemoteSegmentStats
+from scalable.domain.attached.backlogs import add_inspection, list_due_segments
+from scalable.domain.attached.segment_stats import RemoteSegmentStats
 from scalable.domain.errors import PulsarRefused, PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.metadata import attached, topics

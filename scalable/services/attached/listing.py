@@ -7,7 +7,7 @@ from itertools import chain
 from time import monotonic
 from typing import NamedTuple
 
-from scalable.domain.attached import MAX_DIRECT_TOPICS, MAX_TOPICS, local_name
+from scalable.domain.attached.topics import MAX_DIRECT_TOPICS, MAX_TOPICS, local_name
 from scalable.domain.errors import InvalidName, PulsarRefused, PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.pulsar import scalable_topics

@@ -8,31 +8,16 @@ from typing import Any
 from django.db import transaction
 
 from scalable import events
-from scalable.domain import attached as attached_rules
-from scalable.domain.attached import (
-    ACTOR,
-    Attachment,
-    RemoteSubscription,
-    local_name,
-    tenant_prefix,
-)
+from scalable.domain.attached import topics as attached_rules
+from scalable.domain.attached.topics import ACTOR, Attachment, RemoteSubscription, local_name, tenant_prefix
 from scalable.domain.configuration.settings import DELETION_PROTECTION
 from scalable.domain.errors import TenantNotEmpty, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics import Layout
-from scalable.metadata import (
-    access,
-    attached,
-    autoscale,
-    load,
-    namespaces,
-    operations,
-    overrides,
-    retention,
-    topics,
-)
+from scalable.metadata import access, attached, autoscale, load, namespaces, operations, retention, topics
 from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, to_datetime
+from scalable.metadata.configuration import overrides
 from scalable.metadata.stats_schedule import schedule_measurement, schedule_measurement_on_commit
 from scalable.metadata.subscriptions import get_incarnation, read_layout
 from scalable.pulsar.scalable_topics import RemoteTopic

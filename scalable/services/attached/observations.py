@@ -10,7 +10,9 @@ from django.conf import settings
 from django.db import InterfaceError, OperationalError, transaction
 from msgspec.structs import replace
 
-from scalable.domain.attached import (
+from scalable.domain.attached.broker_stats import REFRESH_MS, settle_counters, spread
+from scalable.domain.attached.cursors import follow_missing_cursors
+from scalable.domain.attached.topics import (
     Attachment,
     Counters,
     Observation,
@@ -20,12 +22,10 @@ from scalable.domain.attached import (
     track_backlogs,
     user_subscriptions,
 )
-from scalable.domain.attached_cursors import follow_missing_cursors
-from scalable.domain.broker_stats import REFRESH_MS, settle_counters, spread
 from scalable.domain.errors import LeaseLost
 from scalable.domain.stats import STEP_MS, Gap, Traffic, step_start
 from scalable.domain.topics import Layout
-from scalable.metadata import attached, gaps, topics
+from scalable.metadata import attached, attached_gaps, topics
 from scalable.metadata.attached import PollLease
 from scalable.metadata.stats_schedule import schedule_measurement
 from scalable.services.attached.mirror import publish_changes
@@ -215,7 +215,7 @@ class _Batch:
         if self._changed:
             publish_changes(self._changed)
 
-        gaps.add(self._gaps)
+        attached_gaps.add(self._gaps)
         schedule_measurement(self._measured)  # This takes all the locks for the history, in their order.
         for start_ms, traffic in self._traffic.items():
             record_traffic(traffic=traffic, at_ms=start_ms)

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from django.db import transaction
 
-from scalable.domain.attached import ACTOR, Attachment, local_name
-from scalable.domain.attached_obstacles import BrokerVersion, RetentionObstacle, VersionObstacle
+from scalable.domain.attached.obstacles import BrokerVersion, RetentionObstacle, VersionObstacle
+from scalable.domain.attached.topics import ACTOR, Attachment, local_name
 from scalable.domain.errors import PulsarRefused
 from scalable.domain.names import NamespaceName
 from scalable.metadata import attached, topics

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from django.conf import settings
 
-from scalable.domain.attached import Attachment, find_result, is_disabled
+from scalable.domain.attached.topics import Attachment, find_result, is_disabled
 from scalable.domain.errors import PulsarUnavailable, TopicDeleted
 from scalable.metadata import attached, operations
 from scalable.metadata.operations import OperationLease, OperationRecord

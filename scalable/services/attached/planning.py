@@ -4,8 +4,8 @@ import random
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from scalable.domain.attached import Attachment, Observation
-from scalable.domain.broker_stats import REFRESH_MS, agrees, update_levels, update_rates
+from scalable.domain.attached.broker_stats import REFRESH_MS, agrees, update_levels, update_rates
+from scalable.domain.attached.topics import Attachment, Observation
 from scalable.metadata import attached
 from scalable.pulsar.broker_stats import BrokerStats
 from scalable.services.attached.observations import Reading

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, NamedTuple
 
 from scalable.domain.access import Scope
-from scalable.domain.attached import local_name, split_tenant
+from scalable.domain.attached.topics import local_name, split_tenant
 from scalable.domain.configuration.changes import level_of
 from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies, RankedPolicies, Write
 from scalable.domain.configuration.settings import Setting
@@ -24,7 +24,7 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import policies as calls
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services import capabilities
-from scalable.services.attached.changes import Attempt, connect, read_topic
+from scalable.services.attached.attempts import Attempt, connect, read_topic
 
 MAX_SURVEYED_TOPICS = 500
 

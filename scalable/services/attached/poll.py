@@ -4,9 +4,9 @@ import logging
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 
-from scalable.domain.attached import Attachment
+from scalable.domain.attached.topics import Attachment
+from scalable.domain.attached.untrusted import clean_text
 from scalable.domain.errors import LeaseLost, ScalableError
-from scalable.domain.untrusted import clean_text
 from scalable.metadata import attached
 from scalable.metadata.attached import PollLease
 from scalable.services.attached import mirror

@@ -22,7 +22,7 @@ from time import monotonic
 from django.conf import settings
 from django.db import connections
 
-from scalable.domain.attached_obstacles import forbids_all_changes
+from scalable.domain.attached.obstacles import forbids_all_changes
 from scalable.domain.errors import LeaseLost, PulsarRefused, PulsarUnavailable
 from scalable.metadata import attached
 from scalable.metadata.attached import PollLease

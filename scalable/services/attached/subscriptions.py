@@ -7,9 +7,9 @@ and PulsarOutcomeUnknown or PulsarChangeIgnored afterwards.
 import time
 from collections.abc import Iterable, Iterator, Sequence
 
-from scalable.domain import attached_changes as rules
-from scalable.domain.attached import NO_OFFSET, Attachment, RemoteStats, RemoteSubscription, local_name
-from scalable.domain.attached_cursors import list_missing_ids, needs_cursors
+from scalable.domain.attached import subscriptions as rules
+from scalable.domain.attached.cursors import list_missing_ids, needs_cursors
+from scalable.domain.attached.topics import NO_OFFSET, Attachment, RemoteStats, RemoteSubscription, local_name
 from scalable.domain.errors import (
     ConsumersConnected,
     OwnedByPulsar,
@@ -21,12 +21,12 @@ from scalable.domain.errors import (
 from scalable.domain.names import NamespaceName, SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, Segment
-from scalable.pulsar import changes as calls
 from scalable.pulsar import cursors, scalable_topics
+from scalable.pulsar import writes as calls
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.policies import describe_replay_limits, find_replay_harm
 from scalable.services.attached import mirror
-from scalable.services.attached.changes import Attempt, read_stats, read_topic
+from scalable.services.attached.attempts import Attempt, read_stats, read_topic
 from scalable.services.effects.seeks import MovePreview
 from scalable.services.subscriptions.seek import SegmentMove
 

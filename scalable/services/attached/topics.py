@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from scalable.domain.attached import Attachment, PulsarId, is_same_topic, local_name, split_tenant
-from scalable.domain.attached_changes import describe_clients
+from scalable.domain.attached.subscriptions import describe_clients
+from scalable.domain.attached.topics import Attachment, PulsarId, is_same_topic, local_name, split_tenant
 from scalable.domain.errors import (
     EpochMismatch,
     InvalidInitialSegments,
@@ -24,12 +24,12 @@ from scalable.domain.errors import (
 from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata import attached, operations
-from scalable.pulsar import changes as calls
 from scalable.pulsar import scalable_topics
+from scalable.pulsar import writes as calls
 from scalable.pulsar.broker import Brokers
 from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.services.attached import mirror
-from scalable.services.attached.changes import Attempt, connect, read_stats, read_topic
+from scalable.services.attached.attempts import Attempt, connect, read_stats, read_topic
 from scalable.services.messages.publish import NewMessage
 from scalable.services.topics.lifecycle import check_unprotected
 

@@ -10,7 +10,7 @@ from itertools import accumulate, groupby
 import numpy as np
 from django.conf import settings
 
-from scalable.domain.attached import restrict_policy
+from scalable.domain.attached.topics import restrict_policy
 from scalable.domain.autoscale.policy import MAX_SECONDS, parse_override, validate
 from scalable.domain.errors import InvalidParameter, TooManyRequests
 from scalable.domain.keyspace import HashRange

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.attached import Attachment, is_attached, restrict_policy
+from scalable.domain.attached.topics import Attachment, is_attached, restrict_policy
 from scalable.domain.autoscale.decision import FailureBackoffs, GuardCode, merged_for_ms
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds

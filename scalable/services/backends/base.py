@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from scalable.domain.access import Subject
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.schemas import SchemaVersion
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.services.effects.seeks import MovePreview

@@ -1,6 +1,6 @@
 """Choose a topic's backend."""
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.names import TopicName
 from scalable.services.backends.base import TopicBackend
 from scalable.services.backends.local import LocalBackend

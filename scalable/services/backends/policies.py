@@ -5,7 +5,7 @@ from dataclasses import astuple
 from typing import Any
 
 from scalable.domain.access import Scope, Subject
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.pulsar_policies import list_pulsar_policies
 from scalable.domain.configuration.settings import RETENTION

@@ -9,8 +9,8 @@ from functools import cache, cached_property, partial
 from msgspec.structs import replace
 
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached import NO_OFFSET, Attachment, user_subscriptions
-from scalable.domain.attached_segment_stats import RemoteCursor
+from scalable.domain.attached.segment_stats import RemoteCursor
+from scalable.domain.attached.topics import NO_OFFSET, Attachment, user_subscriptions
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     BacklogAgeUnknown,
@@ -33,7 +33,7 @@ from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.pulsar.segments import SegmentReader
 from scalable.services import capabilities
 from scalable.services.access import authorization
-from scalable.services.attached import changes, topics
+from scalable.services.attached import attempts, topics
 from scalable.services.attached.subscriptions import PulsarSubscription
 from scalable.services.backends.base import PageRequest, SubscriptionRequest
 from scalable.services.backends.pulsar_pages import read_page
@@ -176,9 +176,9 @@ class PulsarBackend:
             PulsarAdmin(config, deadline=self._deadline + CHECK_SECONDS) as admin,
         ):
             release_before_waiting()
-            yield admin, changes.read_topic(admin, self._mirror)
+            yield admin, attempts.read_topic(admin, self._mirror)
             # A topic that was created again during the read has segments and schemas of the same names.
-            changes.read_topic(admin, self._mirror)
+            attempts.read_topic(admin, self._mirror)
 
     # Changes
 
@@ -232,7 +232,7 @@ class PulsarBackend:
     def _open(self, subscription: str, subject: Subject) -> Iterator[PulsarSubscription]:
         # As for a local subscription that belongs to no role.
         authorization.require(subject=subject, permission=Permission.ADMIN, scope=self._scope)
-        with changes.connect(self._mirror.cluster) as admin:
+        with attempts.connect(self._mirror.cluster) as admin:
             yield PulsarSubscription(admin, self._mirror, subscription)
 
 

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import msgspec
 
-from scalable.domain.attached import NO_OFFSET, PulsarId
+from scalable.domain.attached.topics import NO_OFFSET, PulsarId
 from scalable.domain.errors import (
     BatchInvalid,
     BatchTooLarge,

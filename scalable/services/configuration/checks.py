@@ -29,7 +29,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.metadata import namespaces
-from scalable.metadata.overrides import Overrides
+from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import capabilities, limits, policies, storage
 from scalable.services.access import authorization, grants
 from scalable.services.subscriptions import roles

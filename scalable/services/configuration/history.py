@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from scalable.domain.access import Permission, Scope, Subject
+from scalable.domain.configuration.history import INHERITED_ACTIONS, TOPIC_ACTIONS, PastChange, explain
 from scalable.domain.names import TopicName
-from scalable.domain.topic_history import INHERITED_ACTIONS, TOPIC_ACTIONS, PastChange, explain
 from scalable.metadata import audit
 from scalable.metadata.audit import AuditRecord
 from scalable.metadata.identity import read_display_names

@@ -14,7 +14,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import attached
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar.policies import find_replay_harm
-from scalable.services.attached.changes import connect, read_stats
+from scalable.services.attached.attempts import connect, read_stats
 from scalable.services.attached.policies import Survey, set_policies, survey_topics
 from scalable.services.backends.base import SubscriptionRequest
 from scalable.services.backends.factory import backend_for

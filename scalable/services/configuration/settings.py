@@ -29,7 +29,7 @@ from scalable.domain.errors import (
     TopicNotFound,
 )
 from scalable.domain.names import SettingScope, TopicName
-from scalable.metadata import configuration
+from scalable.metadata.configuration import current_values
 from scalable.services.attached.policies import read_policies
 from scalable.services.policies import get_default
 
@@ -44,7 +44,7 @@ def read_defaults() -> dict[Setting, Any]:
 def read_values(addresses: Iterable[Address]) -> Configuration:
     """Raises NamespaceNotFound. A policy in Pulsar can also raise InvalidParameter and Pulsar's errors."""
     addresses = list(addresses)
-    present = configuration.read(addresses, defaults=read_defaults())
+    present = current_values.read(addresses, defaults=read_defaults())
 
     in_pulsar = {address.scope for address in addresses if is_pulsar_policy(address.scope, address.setting)}
     topic_count = sum(isinstance(scope, TopicName) for scope in in_pulsar)

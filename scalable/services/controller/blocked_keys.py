@@ -22,7 +22,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import BatchInvalid, InvalidParameter, SegmentStoreMissing
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.blocked_keys import BlockedKey, PendingCounts, Wait, WaitReason
+from scalable.domain.subscriptions.blocked_keys import BlockedKey, Blocker, PendingCounts, WaitReason
 from scalable.domain.subscriptions.pending import Location, PendingKey
 from scalable.metadata import pending, subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -114,7 +114,7 @@ def read_counts(record: SubscriptionRecord, set_aside: int) -> PendingCounts:
     return counts._replace(is_mostly_delayed=counts.bound == "messages" and is_mostly_delayed(record))
 
 
-def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
+def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Blocker]:
     """Return the consumers for whose acknowledgements others wait, with one entry for each reason.
 
     * "keys": The consumer holds messages of keys that now belong to another consumer.
@@ -151,7 +151,7 @@ def list_waits(record: SubscriptionRecord, backlog: Backlog) -> list[Wait]:
         for holder, count in pending.count_awaited(subscription_id, layout, ranges_by_owner).items():
             counts[holder, "keys"] = count
 
-    return sorted(Wait(consumer, reason, count) for (consumer, reason), count in counts.items())
+    return sorted(Blocker(consumer, reason, count) for (consumer, reason), count in counts.items())
 
 
 @transaction.atomic

@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from scalable.domain.attached import Attachment, RemoteSubscription, local_name
-from scalable.domain.attached_lag import explain_lag
+from scalable.domain.attached.lag import explain_lag
+from scalable.domain.attached.topics import Attachment, RemoteSubscription, local_name
 from scalable.domain.diagnosis.attached import (
     ClusterFault,
     describe_attached_dead_letters,

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from scalable.domain.certificates import describe_expiring, describe_unusable
+from scalable.domain.credential_expiry import MIN_TOKEN_LIFETIME_MS, describe_expiry
 from scalable.domain.diagnosis.problems import Finding
-from scalable.domain.expiry import MIN_TOKEN_LIFETIME_MS, describe_expiry
 from scalable.domain.replication import LinkState
 from scalable.metadata.replication import links, peers
 from scalable.metadata.replication.peers import PeerRecord

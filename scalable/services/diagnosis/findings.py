@@ -10,7 +10,7 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale.decision import GuardCode, Proposal
 from scalable.domain.autoscale.nodes import propose_node_splits
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations

@@ -3,10 +3,10 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
-from scalable.domain import changes
 from scalable.domain.access import Permission, Subject
 from scalable.domain.annotations import describe_layout_change
-from scalable.domain.changes import Change
+from scalable.domain.configuration import descriptions
+from scalable.domain.configuration.descriptions import Change
 from scalable.domain.diagnosis.history import RECURRENCE_MS, RETENTION_MS, EndedProblem, join_recurrences
 from scalable.domain.diagnosis.problems import Problem, ProblemFilter, ProblemKind
 from scalable.domain.names import TopicName
@@ -97,8 +97,8 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
     events = audit.list_resource_changes(
         topics,
         access.whole_namespaces(scopes).filter(pk__in=topics.values("namespace")),
-        actions=list(changes.RESOURCE_ACTIONS),
-        cluster_actions=list(changes.CLUSTER_ACTIONS) if subject.superuser and is_everything else [],
+        actions=list(descriptions.RESOURCE_ACTIONS),
+        cluster_actions=list(descriptions.CLUSTER_ACTIONS) if subject.superuser and is_everything else [],
         from_ms=from_ms,
         to_ms=to_ms + 1,  # The log has microseconds.
         limit=limit + 1,
@@ -114,12 +114,12 @@ def list_changes(*, subject: Subject, selector: TopicSelector, window: TimeRange
             None,
             move.describe(),
             actor=None,
-            may_cause=changes.MOVE_MAY_CAUSE,
+            may_cause=descriptions.MOVE_MAY_CAUSE,
         )
         for name, move in moved[:limit]
     ]
     listed += [
-        changes.describe_event(
+        descriptions.describe_event(
             event.action,
             event.target,
             at_ms=event.at_ms,
@@ -146,5 +146,5 @@ def _describe_operation(operation: OperationRecord) -> Change:
         subscription=None,
         text=describe_layout_change(kind, plan.parent_ids, plan.child_ids),
         actor=operation.actor,
-        may_cause=changes.OPERATION_MAY_CAUSE,
+        may_cause=descriptions.OPERATION_MAY_CAUSE,
     )

@@ -7,7 +7,7 @@ from time import monotonic
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.diagnosis.problems import Finding, Problem, describe_lag
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 from django.conf import settings
 
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached import tenant_prefix
+from scalable.domain.attached.topics import tenant_prefix
 from scalable.domain.diagnosis.attached import find_cluster
 from scalable.domain.diagnosis.problems import Problem, ProblemFilter, ProblemKind, Severity
 from scalable.domain.subscriptions.lag import PREDICTABLE_CAUSES

@@ -8,7 +8,8 @@ from scalable.domain.access import Subject
 from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.errors import SubscriptionNotFound
 from scalable.domain.names import SettingScope, TopicName
-from scalable.metadata import overrides, subscriptions
+from scalable.metadata import subscriptions
+from scalable.metadata.configuration import overrides
 from scalable.services import audit
 from scalable.services.quotas import to_json
 from scalable.services.subscriptions import roles

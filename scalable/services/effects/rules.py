@@ -8,7 +8,7 @@ from scalable.domain.effects import Effect
 from scalable.domain.quotas import QuotaUsage
 from scalable.metadata import stats, subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
-from scalable.services import quotas
+from scalable.services import eviction, message_ttl, quotas, subscription_expiry
 from scalable.services.effects.dry_run import Candidates, Cut, DryRun, Proposal, examine
 from scalable.services.retention import RetentionState
 from scalable.storage.postgres import trim_preview
@@ -70,7 +70,7 @@ def cut_by_ttl(runs: Sequence[DryRun]) -> Iterator[Cut]:
     ages = trim_preview.read_ages(cutoffs_ms, kept=True)
 
     for run, cause in selected:
-        spare = quotas.spare_unexpired(run.constraints.subscriptions, cutoffs_ms[run.incarnation])
+        spare = message_ttl.spare_unexpired(run.constraints.subscriptions, cutoffs_ms[run.incarnation])
         yield Cut(run, cause, ages[run.incarnation].offsets, spare)
 
 
@@ -155,7 +155,7 @@ def _may_drop(run: DryRun) -> bool:
 def _reclaim(candidates: Candidates, limit: QuotaUsage) -> None:
     """The sweep deletes in rounds, and stops after the first round that ends below the limit."""
     sizes = [piece.size_bytes for piece in candidates.pieces if not piece.is_sample] or [MAX_TRIM_BYTES]
-    round_bytes = min(MAX_TRIM_BYTES, quotas.BATCHES_PER_ROUND * math.ceil(sum(sizes) / len(sizes)))
+    round_bytes = min(MAX_TRIM_BYTES, eviction.BATCHES_PER_ROUND * math.ceil(sum(sizes) / len(sizes)))
     rounds = -limit.remaining_bytes // round_bytes + 1
     candidates.delete(min(limit.reclaim_bytes, rounds * round_bytes))
 
@@ -175,8 +175,10 @@ def _expire_subscriptions(runs: Sequence[DryRun]) -> None:
     consumers = stats.count_consumers(ids, list({run.incarnation for run, _, _ in exposed}))
 
     for run, record, cause in exposed:
-        if not quotas.is_in_use(record, consumers):
-            is_overdue = quotas.is_overdue(idle_ms.get(record.subscription_id, 0), run.proposal.quota)
+        if not subscription_expiry.is_in_use(record, consumers):
+            is_overdue = subscription_expiry.is_overdue(
+                idle_ms.get(record.subscription_id, 0), run.proposal.quota
+            )
             count, precision = run.count_backlog(record.name)
             when = "at once" if is_overdue else "unless a consumer connects in time"
             effect = Effect(
@@ -192,7 +194,7 @@ def _expire_subscriptions(runs: Sequence[DryRun]) -> None:
 
 def _find_expiry_cause(proposal: Proposal, record: SubscriptionRecord) -> int | None:
     is_new = not record.subscription_id
-    if is_new or not proposal.quota.subscription_expiry_seconds or not quotas.can_expire(record):
+    if is_new or not proposal.quota.subscription_expiry_seconds or not subscription_expiry.can_expire(record):
         return None
     if proposal.causes.expiry is None and (switched := proposal.replication.get(record.name)):
         return switched.cause

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from scalable.domain.access import Subject
+from scalable.domain.credential_expiry import format_time
 from scalable.domain.effects import Effect, describe_count
-from scalable.domain.expiry import format_time
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.undo import LastMove, Mark
 from scalable.metadata import retention

@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 
 from scalable.domain.access import Subject
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import BatchInvalid, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName

@@ -9,7 +9,7 @@ from typing import NamedTuple, Self
 from django.conf import settings
 from msgspec.structs import replace
 
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
 from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
 from scalable.domain.names import TopicName

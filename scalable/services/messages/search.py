@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from scalable.domain.conditions import Condition, JsonNumber
 from scalable.domain.errors import BatchInvalid
+from scalable.domain.search_conditions import Condition, JsonNumber
 from scalable.domain.subscriptions.failure_reasons import find_group
 from scalable.services.messages.decoder import TEXT_SCHEMAS, ReadSchema, ValueDecoder, schema_key
 from scalable.wire.records.batch import Record, decode_batch

@@ -9,7 +9,8 @@ from scalable.domain.migration import MigrationWarning
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.quotas import Quota
 from scalable.domain.schemas import SchemaVersion
-from scalable.metadata import namespaces, overrides, quotas
+from scalable.metadata import namespaces, quotas
+from scalable.metadata.configuration import overrides
 from scalable.metadata.migration import MigrationDetails
 from scalable.pulsar.source import Partition, Policies
 from scalable.pulsar.source_reader import Page

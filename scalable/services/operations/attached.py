@@ -5,7 +5,7 @@ from time import perf_counter
 from django.conf import settings
 from django.db import transaction
 
-from scalable.domain.attached import check_supported
+from scalable.domain.attached.topics import check_supported
 from scalable.domain.errors import SegmentClaimed
 from scalable.domain.operations import Phase
 from scalable.domain.topics import LayoutChange

@@ -15,7 +15,8 @@ from scalable.domain.failover import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
-from scalable.metadata import overrides, topics
+from scalable.metadata import topics
+from scalable.metadata.configuration import overrides
 from scalable.metadata.replication import failover as facts
 from scalable.metadata.replication import links, sources
 from scalable.metadata.replication.links import LinkLease

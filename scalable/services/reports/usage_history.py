@@ -29,7 +29,7 @@ from scalable.domain.reports.usage_history import (
     sustainable_cores,
 )
 from scalable.domain.stats import HOUR_MS, MAX_WINDOW_MS, step_start
-from scalable.metadata import gaps, quotas
+from scalable.metadata import attached_gaps, quotas
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.reports import usage_history
@@ -94,7 +94,7 @@ def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsa
         since_ms=start_ms, after=last_incarnation, limit=TOPICS_PER_PAGE
     ):
         incarnations = [topic.incarnation for topic in topics]
-        gaps_by_topic = gaps.list_by_topic(incarnations, from_ms=start_ms, now_ms=now_ms)
+        gaps_by_topic = attached_gaps.list_by_topic(incarnations, from_ms=start_ms, now_ms=now_ms)
         days = (
             summarize_day(
                 topic, start_ms=start_ms, now_ms=now_ms, gaps=gaps_by_topic.get(topic.incarnation, ())

@@ -30,7 +30,8 @@ from scalable.domain.schemas import (
     SchemaVersion,
     Strategy,
 )
-from scalable.metadata import overrides, presence, schemas, topics
+from scalable.metadata import presence, schemas, topics
+from scalable.metadata.configuration import overrides
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit
 from scalable.services.schemas.comparison import SchemaComparer, build_parser

@@ -8,14 +8,14 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
 
-from scalable.domain.attached import (
+from scalable.domain.attached.lag import measure_lag
+from scalable.domain.attached.topics import (
     Attachment,
     Observation,
     RemoteStats,
     RemoteSubscription,
     find_ack_rate,
 )
-from scalable.domain.attached_lag import measure_lag
 from scalable.domain.names import TopicName
 from scalable.domain.stats import (
     Levels,

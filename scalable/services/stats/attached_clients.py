@@ -3,7 +3,7 @@
 from contextlib import suppress
 from datetime import datetime
 
-from scalable.domain.attached import RemoteClient, RemoteStats, RemoteSubscription
+from scalable.domain.attached.topics import RemoteClient, RemoteStats, RemoteSubscription
 from scalable.metadata.presence import ConnectedClient
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Protocol
 
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.names import TopicName
 from scalable.domain.stats import Measurement
 from scalable.metadata.subscriptions import SubscriptionRecord

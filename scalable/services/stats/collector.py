@@ -9,9 +9,7 @@ from typing import NamedTuple
 from django.db import transaction
 
 from scalable.domain.access import Subject
-from scalable.domain.attached import (
-    STALE_AFTER_SECONDS,
-)
+from scalable.domain.attached.topics import STALE_AFTER_SECONDS
 from scalable.domain.errors import SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.domain.stats import (
@@ -28,7 +26,7 @@ from scalable.domain.stats import (
     reported_until_ms,
     step_start,
 )
-from scalable.metadata import access, gaps, stats, stats_schedule, subscriptions
+from scalable.metadata import access, attached_gaps, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.services.access.authorization import visible_scopes
@@ -57,7 +55,7 @@ def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     stats_schedule.discover_topics()
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
-    gaps.expire(started_at_ms)
+    attached_gaps.expire(started_at_ms)
 
     deadline = time.monotonic() + seconds
     measured_count = 0
@@ -86,7 +84,7 @@ def measure(
     for incarnation, tenant, active_segments in stats.count_segments(incarnations):
         by_backend[stats_backend_for(tenant)][incarnation] = active_segments
 
-    measurements = {}
+    measurements: dict[int, Measurement] = {}
     for backend, segment_counts in by_backend.items():
         measurements |= backend.measure(segment_counts, now_ms=now_ms, counter=counter or DividedCounter())
     return measurements
@@ -200,11 +198,11 @@ class _Coverage(NamedTuple):
 
 def _read_coverage(topics: stats.Topics, steps: range, now_ms: int) -> _Coverage:
     until_ms = reported_until_ms(now_ms)
-    poll_ms = gaps.read_oldest_poll_ms(topics)
+    poll_ms = attached_gaps.read_oldest_poll_ms(topics)
     if poll_ms is None:
         return _Coverage(until_ms, [], [])
 
-    all_gaps = gaps.list_ended(topics, from_ms=steps.start, to_ms=steps.stop + steps.step)
+    all_gaps = attached_gaps.list_ended(topics, from_ms=steps.start, to_ms=steps.stop + steps.step)
     if poll_ms > now_ms - STALE_AFTER_SECONDS * 1000:
         until_ms = min(until_ms, step_start(poll_ms))  # The next poll counts the rest.
     else:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import BatchInvalid, SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType

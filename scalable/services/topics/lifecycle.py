@@ -23,9 +23,10 @@ from scalable.domain.names import SAMPLES_TOPIC, NamespaceName, TopicName
 from scalable.domain.partitions import PARTITIONS_PROPERTY, count_partitions
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics import Layout, Segment
-from scalable.metadata import operations, overrides, subscriptions, topics
+from scalable.metadata import operations, subscriptions, topics
 from scalable.metadata.access import list_role_topics
 from scalable.metadata.clock import database_now, milliseconds
+from scalable.metadata.configuration import overrides
 from scalable.metadata.reports import usage_history
 from scalable.metadata.topics import Page, TopicFilter, TopicRecord, TopicSummaryRecord
 from scalable.services import audit, limits

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.utils import timezone
 
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached import is_attached
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import AUTO_CREATE_TOPICS
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName

@@ -2,7 +2,7 @@
 
 from typing import Any, Literal, NotRequired, TypedDict
 
-from scalable.domain.changes import ChangeKind
+from scalable.domain.configuration.descriptions import ChangeKind
 from scalable.domain.diagnosis.problems import ProblemKind, Severity
 from scalable.wire.rest.common import Page
 

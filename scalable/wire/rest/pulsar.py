@@ -2,8 +2,8 @@
 
 from typing import Literal, NotRequired, TypedDict
 
-from scalable.domain.attached import Allowance, Mode
-from scalable.domain.attached_obstacles import Obstacle
+from scalable.domain.attached.obstacles import Obstacle
+from scalable.domain.attached.topics import Allowance, Mode
 
 ClusterState = Literal["CONNECTING", "CONNECTED", "STALE", "DETACHING"]
 

@@ -19,7 +19,7 @@ from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import AuditEvent
-from scalable.services import quotas
+from scalable.services import message_ttl
 from scalable.services.decoding import Scan
 from scalable.services.messages import failure_reasons
 from scalable.services.messages import redrive as redrive_service
@@ -228,7 +228,7 @@ def test_redrive_includes_a_dead_letter_that_a_trim_has_kept() -> None:
     add_dead_letters([1])
     Rest().call("POST", f"{NAMESPACE}/{DEAD.name}/quota", {"messageTtlSeconds": 60})
     execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'", [])
-    quotas.expire_messages(get_incarnation(DEAD))
+    message_ttl.expire_messages(get_incarnation(DEAD))
     add_dead_letters([1])
     assert redrive(name=JOBS, subscription="s", dead_letter_topic=DEAD)[:3] == (2, 0, 0)
     assert [each["value"] for each in stored(JOBS)] == ["kept", "job"]

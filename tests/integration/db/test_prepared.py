@@ -7,7 +7,7 @@ import pytest
 from django.db import OperationalError, connection, connections, transaction
 
 from scalable.db import prepared
-from scalable.metadata.schema import install_functions
+from scalable.metadata.db_schema import install_functions
 from scalable.storage.registry import get_storage
 from tests.support.topology import make_topic
 

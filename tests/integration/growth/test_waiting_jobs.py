@@ -18,7 +18,7 @@ from scalable.domain.subscriptions.pending import PendingKey, identify_delayed
 from scalable.metadata import pending, subscriptions
 from scalable.metadata.replication import progress
 from scalable.metadata.topics import TopicRecord
-from scalable.services import quotas, retention
+from scalable.services import eviction, message_ttl, quotas, retention
 from scalable.services.effects.preview import find_effects
 from scalable.services.replication.subscriptions import synchronize
 from scalable.services.subscriptions.lifecycle import find_subscription
@@ -132,7 +132,7 @@ def test_waiting_jobs_cost_nothing(state: JobState, set_statistics: Callable[[],
     if state == "delayed":
         for topic in pair:
             set_quota(topic, messageTtlSeconds=600)
-        assert_flat_in_database(pair, partial(delete_finished, quotas.expire_messages))
+        assert_flat_in_database(pair, partial(delete_finished, message_ttl.expire_messages))
     assert tuple(map(count_stored, pair)) == SIZES
 
 
@@ -279,9 +279,9 @@ def test_jobs_that_finish_among_waiting_ones_are_deleted(monkeypatch: pytest.Mon
 def test_ttl_finds_an_expired_job_at_once() -> None:
     topic = make_queue(200)
     set_quota(topic, messageTtlSeconds=600)
-    delete_finished(quotas.expire_messages, topic)
+    delete_finished(message_ttl.expire_messages, topic)
     execute("UPDATE segment_batch SET deliver_at_ms = 1 WHERE base_offset = 150")
-    quotas.expire_messages(topic.incarnation)
+    message_ttl.expire_messages(topic.incarnation)
     assert count_stored(topic) == 199
 
 
@@ -309,7 +309,7 @@ def test_sweep_without_time_gives_each_topic_one_round(monkeypatch: pytest.Monke
 
 
 def test_quota_drops_waiting_jobs_while_others_keep_finishing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quotas, "BATCHES_PER_ROUND", 10)
+    monkeypatch.setattr(eviction, "BATCHES_PER_ROUND", 10)
     topic = make_queue(300)
     limit_bytes = size_bytes(topic) // 2
     set_quota(topic, storageBytes=limit_bytes, action="drop_oldest")
@@ -322,12 +322,12 @@ def test_quota_drops_waiting_jobs_while_others_keep_finishing(monkeypatch: pytes
 
 def test_trim_passes_undispatched_jobs_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trim_search, "MAX_SKIPPED_BATCHES", 30)
-    monkeypatch.setattr(quotas, "EXTRA_SEARCH_STEPS", 0)
+    monkeypatch.setattr(message_ttl, "EXTRA_SEARCH_STEPS", 0)
     topic, frontier = make_queue(101, "new"), 0
     execute("UPDATE segment_batch SET deliver_at_ms = 1e14 WHERE base_offset < 100")
     set_quota(topic, messageTtlSeconds=600)
     for _ in range(8):
-        quotas.expire_messages(topic.incarnation)
+        message_ttl.expire_messages(topic.incarnation)
         (cursor,) = get_storage().backlogs(incarnation=topic.incarnation)
         assert cursor.frontier - frontier <= 31
         frontier = cursor.frontier

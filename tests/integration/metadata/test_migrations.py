@@ -10,7 +10,7 @@ from django.db import ProgrammingError, connection
 from django.db.migrations.recorder import MigrationRecorder
 from django.test.utils import CaptureQueriesContext
 
-from scalable.metadata import schema
+from scalable.metadata import db_schema
 from tools.releases import read_catalog
 
 pytestmark = [pytest.mark.core, pytest.mark.django_db]
@@ -27,7 +27,7 @@ def fetch_value(query: str) -> Any:
 @pytest.fixture
 def extra_sql(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "extra.sql"
-    monkeypatch.setattr(schema, "SQL_FILES", (*schema.SQL_FILES, path))
+    monkeypatch.setattr(db_schema, "SQL_FILES", (*db_schema.SQL_FILES, path))
     return path
 
 
@@ -48,7 +48,7 @@ def test_database_with_records_of_deleted_migrations_is_upgraded() -> None:
 
 
 def test_current_functions_are_not_reinstalled() -> None:
-    assert not schema.install_functions(connection)
+    assert not db_schema.install_functions(connection)
 
 
 @pytest.mark.slow
@@ -68,7 +68,7 @@ def test_failed_installation_keeps_previous_functions(extra_sql: Path) -> None:
     triggers = fetch_value(TRIGGERS)
     extra_sql.write_text("not SQL")
     with pytest.raises(ProgrammingError):
-        schema.install_functions(connection)
+        db_schema.install_functions(connection)
     assert fetch_value(TRIGGERS) == triggers
 
 

@@ -8,8 +8,8 @@ from django.db import connection, transaction
 
 from scalable.client import Admin, Producer
 from scalable.metadata.cluster import DatabaseStatistics
+from scalable.node.cpu_accounting import APPEND_GROUP_US, STORED_BATCH_US, WorkLedger
 from scalable.node.usage import PROBE_SECONDS, UsageMeter
-from scalable.node.work import APPEND_GROUP_US, STORED_BATCH_US, WorkLedger
 from tests.support.metrics import read_metric
 from tests.support.processes import LiveNode
 from tests.support.waiting import wait_until

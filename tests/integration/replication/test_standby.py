@@ -15,7 +15,7 @@ from scalable.domain.access import Scope
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.metadata.metrics import most_lagging
 from scalable.models import Problem, SubscriptionReplication, TopicStats
-from scalable.services import quotas
+from scalable.services import message_ttl
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
 from scalable.services.controller.sessions import heartbeat_node
@@ -172,7 +172,7 @@ def test_messages_that_expired_only_on_the_peer_are_reported(east: Site, west: S
         admin(site).set_quota(TOPIC, message_ttl_seconds=1800)
         incarnation = site.topic.incarnation
         with site:
-            quotas.expire_messages(incarnation)
+            message_ttl.expire_messages(incarnation)
 
     subscribe(east)
     east.produce(10)

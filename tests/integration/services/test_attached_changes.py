@@ -336,7 +336,7 @@ def test_change_that_pulsar_only_pretends_is_an_error(
     orders.set_retention(minutes=1)
     orders.set_own(minutes=1, ttl_seconds=600, is_global=True)
     monkeypatch.setattr(PulsarAdmin, "request", request)
-    monkeypatch.setattr("scalable.services.attached.changes.READ_BACK_DELAYS_SECONDS", [0])
+    monkeypatch.setattr("scalable.services.attached.attempts.READ_BACK_DELAYS_SECONDS", [0])
     for method, path in [
         ("POST", f"{orders.billing}/skip-all"),
         ("DELETE", orders.billing),

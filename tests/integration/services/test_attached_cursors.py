@@ -23,7 +23,7 @@ def topic(
     rest: Rest, pulsar_cluster: PulsarCluster, pulsar_namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[NativeTopic]:
     """Any second reading confirms a missing cursor."""
-    monkeypatch.setattr("scalable.domain.attached_cursors.CONFIRMATION_MS", 1)
+    monkeypatch.setattr("scalable.domain.attached.cursors.CONFIRMATION_MS", 1)
     with pulsar_cluster.admin() as admin:
         topic = NativeTopic(rest, pulsar_cluster, admin, f"{pulsar_namespace}/orders")
         topic.set_namespace_retention(minutes=60)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from scalable.domain.stats import MAX_WINDOW_MS
-from scalable.metadata import gaps
+from scalable.metadata import attached_gaps
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.models import AttachedTopic, TopicGap, TopicStats
 from scalable.node.metrics import ClusterCollector
@@ -72,7 +72,7 @@ def test_missed_polls_are_a_gap(rest: Rest, pulsar: SimulatedPulsar, fault: str)
     ((day,),) = read_topic_pages(start_ms=now_ms - 3_600_000, now_ms=now_ms)
     assert day.is_incomplete
 
-    gaps.expire(now_ms + MAX_WINDOW_MS)
+    attached_gaps.expire(now_ms + MAX_WINDOW_MS)
     assert not TopicGap.objects.exists()
 
 

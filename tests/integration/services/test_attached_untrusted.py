@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from scalable.domain.attached import Observation
+from scalable.domain.attached.topics import Observation
 from scalable.domain.diagnosis.problems import Resource, describe_attached_lag
 from scalable.domain.errors import InvalidName
 from scalable.domain.names import TopicName
@@ -257,7 +257,7 @@ def test_unusable_answer_makes_only_its_topic_stale(
 def test_reading_that_the_database_rejects_makes_only_its_topic_stale(
     rest: Rest, pulsar: RecordingPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("scalable.domain.attached.clean_fields", lambda *fields: None)
+    monkeypatch.setattr("scalable.domain.attached.topics.clean_fields", lambda *fields: None)
     for name in ("first", "second", "third"):
         pulsar.add(name)
     topic = pulsar.add_altered("scratch", in_stats={"producers": [{"producerName": "\0"}]})

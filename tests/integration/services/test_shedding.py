@@ -14,8 +14,8 @@ from scalable.domain.usage import LOAD_WINDOWS, TopicWork, select_reported
 from scalable.metadata.clock import seconds_from_now
 from scalable.models import Node, Process, TopicMove
 from scalable.node import usage as node_usage
+from scalable.node.cpu_accounting import WorkLedger
 from scalable.node.sampling import sampler
-from scalable.node.work import WorkLedger
 from scalable.services import cluster
 from scalable.services.controller import moves
 from scalable.services.controller.assignment import current_placement

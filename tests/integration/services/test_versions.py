@@ -15,7 +15,7 @@ from django.db.models.signals import pre_migrate
 from scalable.domain.errors import UpgradeIncomplete
 from scalable.domain.versions import VERSION
 from scalable.management.commands import migrate
-from scalable.metadata import schema
+from scalable.metadata import db_schema
 from scalable.metadata import versions as version_metadata
 from scalable.models import Heartbeat, Release
 from scalable.services import cluster, versions
@@ -36,7 +36,7 @@ def execute(statement: str) -> list[tuple[object, ...]]:
 def extra_sql(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     path = tmp_path / "extra.sql"
     path.write_text("CREATE FUNCTION example() RETURNS integer RETURN 1;")
-    monkeypatch.setattr(schema, "SQL_FILES", (*schema.SQL_FILES, path))
+    monkeypatch.setattr(db_schema, "SQL_FILES", (*db_schema.SQL_FILES, path))
     return path
 
 
@@ -171,12 +171,12 @@ def test_functions_are_replaced_without_locking_tables(extra_sql: Path) -> None:
 def test_removed_function_stays_for_the_previous_version(
     extra_sql: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    schema.install_functions(connection)
+    db_schema.install_functions(connection)
     extra_sql.write_text("")
     for version, oldest, expected in (("90.0.0", VERSION, "example"), ("91.0.0", "90.0.0", None)):
-        monkeypatch.setattr(schema, "VERSION", version)
-        monkeypatch.setattr(schema, "OLDEST_COMPATIBLE_VERSION", oldest)
-        schema.install_functions(connection)
+        monkeypatch.setattr(db_schema, "VERSION", version)
+        monkeypatch.setattr(db_schema, "OLDEST_COMPATIBLE_VERSION", oldest)
+        db_schema.install_functions(connection)
         assert execute("SELECT to_regproc('example')::text") == [(expected,)]
 
 
@@ -211,10 +211,10 @@ def test_check_finds_a_changed_row_type() -> None:
 
 
 def test_check_finds_a_changed_signature() -> None:
-    source = schema.read_source()
-    old = schema.list_signatures(source)
+    source = db_schema.read_source()
+    old = db_schema.list_signatures(source)
     assert len(old) == source.count("\nCREATE FUNCTION")
-    new = schema.list_signatures(
+    new = db_schema.list_signatures(
         source.replace("current_timeline() RETURNS bigint", "current_timeline() RETURNS int")
     )
     assert list(dict(releases.compare_functions(old, new))) == ["scalable_current_timeline"]

@@ -15,7 +15,7 @@ from django.db import connections, transaction
 
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.metadata.schema import SQL_FILES
+from scalable.metadata.db_schema import SQL_FILES
 from scalable.services import transactions
 from scalable.storage.postgres.appends import APPEND, group_parameters, validate_batches
 from scalable.storage.postgres.base import CURSORS, to_json

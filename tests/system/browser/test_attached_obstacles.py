@@ -108,7 +108,7 @@ async def test_problem_creates_the_missing_cursors(
     console: Console, topic: NativeTopic, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = console.page
-    monkeypatch.setattr("scalable.domain.attached_cursors.CONFIRMATION_MS", 0)
+    monkeypatch.setattr("scalable.domain.attached.cursors.CONFIRMATION_MS", 0)
     console.call("POST", CLUSTER, {"allows": ["subscriptions"]})
     topic.leave_backlog()
     topic.call("POST", "/split/0")

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from scalable.domain.attached import (
+from scalable.domain.attached.topics import (
     ZERO_TRUSTED_AFTER_MS,
     Observation,
     RemoteLayout,

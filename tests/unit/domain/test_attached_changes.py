@@ -2,7 +2,7 @@
 
 import pytest
 
-from scalable.domain.attached_changes import validate_subscription
+from scalable.domain.attached.subscriptions import validate_subscription
 from scalable.domain.errors import InvalidName
 
 

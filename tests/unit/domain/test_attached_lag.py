@@ -6,7 +6,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from scalable.domain.attached_backlogs import (
+from scalable.domain.attached.backlogs import (
     BROKER_DELAY_MS,
     MAX_REMAINDERS,
     TrackedBacklogs,
@@ -14,8 +14,8 @@ from scalable.domain.attached_backlogs import (
     list_due_segments,
     track_backlog,
 )
-from scalable.domain.attached_lag import AttachedLag, explain_lag, measure_lag
-from scalable.domain.attached_segment_stats import CursorConsumer, RemoteCursor, RemoteSegmentStats
+from scalable.domain.attached.lag import AttachedLag, explain_lag, measure_lag
+from scalable.domain.attached.segment_stats import CursorConsumer, RemoteCursor, RemoteSegmentStats
 from scalable.domain.stats import LAGGING_MS
 
 ENTRY_BYTES = 1_000

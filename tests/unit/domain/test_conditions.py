@@ -3,7 +3,7 @@
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from scalable.domain.conditions import Condition, format_equality, parse_condition
+from scalable.domain.search_conditions import Condition, format_equality, parse_condition
 
 
 @given(st.text())

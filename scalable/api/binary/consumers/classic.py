@@ -190,7 +190,7 @@ class KeySharedConsumer(StreamConsumer):
         self.spawn(self._pending.run())
 
     def grant(self, permits: int) -> None:
-        self.allowance.on_permits_returned()
+        self.prefetch_limit.on_permits_returned()
         super().grant(permits)
 
     async def closed(self) -> None:
@@ -336,7 +336,7 @@ class KeySharedConsumer(StreamConsumer):
         return [RangeProgress(*key_range, cursor.generation) for key_range, cursor in self.cursors.items()]
 
     def measure_room(self, *, is_turn_of_ranges: bool) -> int:
-        """Return how many pending messages the consumer can claim now: its allowance, or 0.
+        """Return how many pending messages the consumer can claim now: its prefetch limit, or 0.
 
         It claims nothing while entries of the last claim are unsent, or while it is the turn of the ranges
         and they have something to send.
@@ -347,7 +347,7 @@ class KeySharedConsumer(StreamConsumer):
             return 0
 
         has_unsent_claim = any(entry.is_held and entry.unacknowledged for entry in self.outbox)
-        return 0 if has_unsent_claim else self.allowance.limit
+        return 0 if has_unsent_claim else self.prefetch_limit.limit
 
     async def exchange(self, request: SyncRequest) -> tuple[SyncResponse, list[DeliveredEntry]]:
         """Send a request to the leader. Return the response, and the entries of the messages that it claims.

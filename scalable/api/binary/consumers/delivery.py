@@ -26,8 +26,8 @@ from typing import Generic, TypeVar
 from uuid import UUID
 
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.allowance import Sending
 from scalable.api.binary.consumers.base import Consumer, Continuation, Id, decode_ack_set
+from scalable.api.binary.consumers.prefetch_limit import Sending
 from scalable.api.binary.names import Target, transaction_id
 from scalable.api.sessions.queue.session import QueueSession
 from scalable.api.sessions.stream.session import StreamSession

@@ -47,10 +47,10 @@ from uuid import UUID
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.allowance import Allowance
 from scalable.api.binary.consumers.base import Continuation, Id, decode_ack_set
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import DeliveredEntry, Selection
+from scalable.api.binary.consumers.prefetch_limit import PrefetchLimit
 from scalable.api.binary.consumers.stream import StreamConsumer
 from scalable.api.binary.entries import batch_entries
 from scalable.api.binary.names import Target
@@ -91,7 +91,7 @@ RESET_SECONDS = 30.0
 LOST_ACK_SECONDS = 10.0
 """How long a client that has reconnected may hold up its segment before it gets the last entry again."""
 FIRST_DOUBLING_SECONDS = 0.25
-"""The client's permits say nothing about its application, so they cannot lift the allowance."""
+"""The client's permits say nothing about its application, so they cannot lift the prefetch limit."""
 
 _by_name: dict[tuple[TopicName, str, str], "SegmentConsumer"] = {}
 """This node's consumers by topic, subscription and name."""
@@ -109,7 +109,7 @@ class SegmentConsumer(StreamConsumer):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
-        self.allowance = Allowance(FIRST_DOUBLING_SECONDS)
+        self.prefetch_limit = PrefetchLimit(FIRST_DOUBLING_SECONDS)
         self._registry_key = self.topic, command.subscription, self.name
         self._reader_identity = repr(
             (identify_client(connection, command.request_id), self.name, command.consumer_id)
@@ -143,7 +143,7 @@ class SegmentConsumer(StreamConsumer):
 
     def estimate_prefetch_limit(self) -> int:
         # The client returns its permits before the application has taken the messages.
-        return self.allowance.most_queued
+        return self.prefetch_limit.most_queued
 
     async def open(self) -> None:
         """Take the place of the member's previous consumer of the segment, and start reading.
@@ -212,7 +212,7 @@ class SegmentConsumer(StreamConsumer):
         if self.error and self._is_transactional:
             has_messages = any(cursor.is_awaited for cursor in self.cursors.values())
             if has_messages:
-                working_seconds = min(2 * self.allowance.latency_seconds, RESET_SECONDS)
+                working_seconds = min(2 * self.prefetch_limit.latency_seconds, RESET_SECONDS)
                 await self._request_reset(QUIET_SECONDS + working_seconds)
 
     async def closed(self) -> None:

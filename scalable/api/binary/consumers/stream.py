@@ -18,7 +18,7 @@ Terms (see docs/design/ordered-delivery.md and docs/design/pulsar-consumers.md):
   `Selection` pairs entries with such masks.
 * A *pending* message is unacknowledged, but stored in a row of its own, so that its range can pass it. An
   entry that `is_held` is one that this consumer has. One that is *set aside* waits instead of being sent.
-* The *allowance* limits the messages in the client's queue to about a second of work.
+* The *prefetch limit* limits the messages in the client's queue to about a second of work.
 
 Invariants:
 
@@ -43,7 +43,6 @@ from uuid import UUID
 from django.conf import settings
 
 from scalable.api.binary.connection import Connection
-from scalable.api.binary.consumers.allowance import Allowance
 from scalable.api.binary.consumers.base import Continuation, Id
 from scalable.api.binary.consumers.cursor import Cursor, State
 from scalable.api.binary.consumers.delivery import (
@@ -55,6 +54,7 @@ from scalable.api.binary.consumers.delivery import (
     require_whole_records,
 )
 from scalable.api.binary.consumers.outcomes import OutcomeWatcher
+from scalable.api.binary.consumers.prefetch_limit import PrefetchLimit
 from scalable.api.binary.entries import encode_singly, transcode, transcoding_cost
 from scalable.api.binary.names import Target
 from scalable.api.sessions.base import error_from_frame
@@ -131,7 +131,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         self._skipped: dict[KeyRange, Ranges] = {}
         """The offsets that an operator has skipped, according to the last assignment."""
 
-        self.allowance = Allowance()
+        self.prefetch_limit = PrefetchLimit()
         self.acknowledged_at = 0.0
         """The monotonic time of the client's last acknowledgement, in a transaction or not."""
         self._needing_permits: set[Cursor] = set()
@@ -524,10 +524,10 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         or it has parked entries. During a handover it leaves that set, and `resume` can put it back.
         """
         permits = min(self.permits, settings.SCALABLE_CONSUME_MAX_PERMITS)
-        # The ranges share the allowance, so that a busy range does not keep the others waiting. Adding 1
+        # The ranges share the prefetch limit, so that a busy range does not keep the others waiting. Adding 1
         # gives each range at least one message.
         if self.is_key_shared and self._needing_permits:
-            permits = min(permits, self.allowance.limit // len(self._needing_permits) + 1)
+            permits = min(permits, self.prefetch_limit.limit // len(self._needing_permits) + 1)
         if permits <= 0:
             return
 
@@ -627,12 +627,12 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         return entries
 
     def may_send(self) -> bool:
-        """Also respect the allowance, which keeps the client's queue short so that keys can move quickly."""
+        """Also respect the prefetch limit, which keeps the client's queue short so that keys can move."""
         if not super().may_send():
             return False
 
-        if wait_seconds := self.allowance.wait_seconds(time.monotonic()):
-            self.call_later("allowance", wait_seconds, self.granted)
+        if wait_seconds := self.prefetch_limit.wait_seconds(time.monotonic()):
+            self.call_later("prefetch_limit", wait_seconds, self.granted)
             return False
         return True
 
@@ -644,7 +644,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 cursor.parked.append(entry)
                 return False
 
-        entry.sending = self.allowance.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
+        entry.sending = self.prefetch_limit.on_sent(entry.unacknowledged.bit_count(), time.monotonic())
         return True
 
     # Acknowledgements
@@ -664,7 +664,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
         offsets_by_range = group_ranges(chosen) if self.is_key_shared else {}
         for entry, bits in chosen:
             self.clear(entry, bits)
-        self._update_allowance(chosen)
+        self._update_prefetch_limit(chosen)
 
         affected_ranges = dict.fromkeys((entry.key, entry.fence) for entry, _ in chosen)
         for key_range, fence in affected_ranges:
@@ -675,15 +675,15 @@ class StreamConsumer(SessionConsumer[StreamSession]):
                 self.store(cursor, offsets, passed=end)
                 self.check_release(cursor)
 
-    def _update_allowance(self, chosen: Selection) -> None:
-        """Tell the allowance how far the client has got in its queue, which may let more entries be sent."""
+    def _update_prefetch_limit(self, chosen: Selection) -> None:
+        """Tell the prefetch limit how far the client has got in its queue. More entries may then be sent."""
         # The unacknowledged rest of a batch may still be in the queue, so it does not count as taken.
         sendings = (
             entry.sending.without(entry.outstanding.bit_count()) for entry, _ in chosen if entry.sending
         )
         if last_sending := max(sendings, default=None):
             self.acknowledged_at = time.monotonic()
-            self.allowance.on_acknowledged(last_sending, self.acknowledged_at)
+            self.prefetch_limit.on_acknowledged(last_sending, self.acknowledged_at)
             self.granted()
 
     def store(
@@ -776,7 +776,7 @@ class StreamConsumer(SessionConsumer[StreamSession]):
             entry.reserved |= bits
         # Watch the transaction from now on. `_write_reservation` adds the messages once they are stored.
         self.outcomes.add(transaction, ())
-        self._update_allowance(chosen)
+        self._update_prefetch_limit(chosen)
 
         if self._next_reservation is None or self._next_reservation.transaction != transaction:
             self._next_reservation = _Reservation(transaction)

@@ -9,7 +9,7 @@ from scalable.api.rest.common import FilterText, NamespaceText, PageSize, TimeMs
 from scalable.api.rest.diagnosis.problems import PROBLEMS
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.changes import Change
+from scalable.domain.configuration.descriptions import Change
 from scalable.domain.diagnosis.history import RETENTION_MS, EndedProblem
 from scalable.domain.diagnosis.problems import KINDS, ProblemKind, split_words
 from scalable.domain.stats import TimeRange

@@ -29,7 +29,7 @@ from itertools import count, islice
 from time import monotonic
 
 from scalable.api.sessions.queue.acks import store_acks
-from scalable.api.sessions.queue.reader import Attachment, QueueReader, ReaderOwner, Turn, claim
+from scalable.api.sessions.queue.reader import QueueReader, ReaderOwner, SegmentAttachment, Turn, claim
 from scalable.api.sessions.queue.recent import RecentBatches
 from scalable.domain.errors import ScalableError, SegmentNotFound
 from scalable.domain.names import TopicName
@@ -160,7 +160,7 @@ class QueueDispatcher:
             self._generation = None
         self._watch.notify(CHECK_SEEKS)
 
-    def attach(self, reader: QueueReader, attachment: Attachment) -> None:
+    def attach(self, reader: QueueReader, attachment: SegmentAttachment) -> None:
         """Let a reader claim from a segment, and watch the segment for new messages."""
         segment_id = attachment.segment_id
         reader.attachments[segment_id] = attachment
@@ -173,7 +173,7 @@ class QueueDispatcher:
             # The segment may have messages already, so make it ready.
             self._watch.notify(key)
 
-    def detach(self, reader: QueueReader, segment_id: int) -> Attachment:
+    def detach(self, reader: QueueReader, segment_id: int) -> SegmentAttachment:
         """Remove and return a reader's attachment. A segment without readers is no longer watched."""
         self.attached[segment_id].remove(reader)
         if not self.attached[segment_id]:
@@ -188,7 +188,7 @@ class QueueDispatcher:
 
         return reader.attachments.pop(segment_id)
 
-    def leave(self, reader: QueueReader) -> list[Attachment]:
+    def leave(self, reader: QueueReader) -> list[SegmentAttachment]:
         """Remove a reader and return its attachments. The dispatcher stops after the last reader."""
         del self.readers[reader]
         self._claim_sizes.pop(reader, None)

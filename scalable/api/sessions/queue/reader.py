@@ -79,7 +79,7 @@ LOST_RETRY_SECONDS = 30.0
 
 
 @dataclass(slots=True, eq=False)
-class Attachment:
+class SegmentAttachment:
     """A segment that a consumer reads. `session` uniquely identifies the attachment's claims."""
 
     segment_id: int
@@ -110,7 +110,7 @@ class ReaderOwner(Protocol):
 class _Claim(NamedTuple):
     """A consumer's part of one stored batch, ready to send."""
 
-    attachment: Attachment
+    attachment: SegmentAttachment
     delivery: QueueDelivery
     messages: int
     claimant: int
@@ -124,7 +124,7 @@ class _Claim(NamedTuple):
 class _ClaimedPart(NamedTuple):
     """A consumer's part of one stored batch, as the database has returned it. The payload is still whole."""
 
-    attachment: Attachment
+    attachment: SegmentAttachment
     incarnation: int
     """Of the segment's cursor. The consumer's acknowledgement must name it."""
     batch: ClaimedBatch
@@ -141,13 +141,13 @@ class Turn(NamedTuple):
     """A consumer's part in a claim. `attachments` are by segment id, and have permits."""
 
     reader: "QueueReader"
-    attachments: Mapping[int, Attachment]
+    attachments: Mapping[int, SegmentAttachment]
     max_messages: int
 
     def to_claimant(self, segment_ids: Sequence[int]) -> Claimant:
         """Describe the turn to the database. It has no permits for the segments that it has not attached."""
         attachments = [
-            self.attachments.get(segment_id) or Attachment(segment_id, session="", lease_seconds=0)
+            self.attachments.get(segment_id) or SegmentAttachment(segment_id, session="", lease_seconds=0)
             for segment_id in segment_ids
         ]
         return Claimant(
@@ -360,7 +360,7 @@ class QueueReader:
         self.consumer = consumer
         self._on_ready = on_ready
 
-        self.attachments: dict[int, Attachment] = {}
+        self.attachments: dict[int, SegmentAttachment] = {}
         self.drained: set[int] = set()
         """The segments that the consumer must attach again if a seek reopens them."""
 
@@ -409,7 +409,7 @@ class QueueReader:
         if self._sending:
             await asyncio.wait(self._sending, timeout=timeout_seconds)
 
-    async def return_claims(self, attachment: Attachment, *, count_delivery: bool = True) -> None:
+    async def return_claims(self, attachment: SegmentAttachment, *, count_delivery: bool = True) -> None:
         """Return all claims of a removed attachment, so that other consumers get the messages."""
         # A running claim may still add claims, and start tasks that return some. Wait for both.
         async with self.claiming:
@@ -421,7 +421,7 @@ class QueueReader:
         if attachment.may_have_claims:
             await self._release(attachment, None, count_delivery=count_delivery)
 
-    def is_attached(self, attachment: Attachment) -> bool:
+    def is_attached(self, attachment: SegmentAttachment) -> bool:
         return self.attachments.get(attachment.segment_id) is attachment
 
     def return_unprepared(self, unprepared: Sequence[tuple[_ClaimedPart, ScalableError | None]]) -> None:
@@ -479,7 +479,7 @@ class QueueReader:
         if not sink.has_capacity:
             self._pause_for(sink.wait_until_ready(), self._sending)
 
-    def _charge(self, attachment: Attachment, messages: int) -> None:
+    def _charge(self, attachment: SegmentAttachment, messages: int) -> None:
         attachment.permits -= messages
         if self.shared_permits is not None:
             self.shared_permits -= messages
@@ -500,7 +500,7 @@ class QueueReader:
         self, claims: Sequence[_Claim | _ClaimedPart], *, delay_seconds: float = 0
     ) -> None:
         """Give back claimed messages that the consumer never got, without counting that as a delivery."""
-        ranges_by_attachment: dict[Attachment, list[tuple[int, int]]] = {}
+        ranges_by_attachment: dict[SegmentAttachment, list[tuple[int, int]]] = {}
         for claim in claims:
             ranges = ranges_by_attachment.setdefault(claim.attachment, [])
             ranges.extend((claimed.first, claimed.end) for claimed in claim.ranges)
@@ -513,7 +513,7 @@ class QueueReader:
 
     async def _release(
         self,
-        attachment: Attachment,
+        attachment: SegmentAttachment,
         ranges: Ranges | None,
         *,
         count_delivery: bool,

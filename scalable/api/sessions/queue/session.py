@@ -34,7 +34,7 @@ from scalable.api.sessions.base import QueueSink, SubscriptionSession
 from scalable.api.sessions.lifetime import known_error, run_limited
 from scalable.api.sessions.positions import parse_start
 from scalable.api.sessions.queue.dispatcher import QueueDispatcher, queue_dispatchers
-from scalable.api.sessions.queue.reader import Attachment, QueueReader
+from scalable.api.sessions.queue.reader import QueueReader, SegmentAttachment
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     FrameInvalid,
@@ -105,12 +105,12 @@ class QueueSession(SubscriptionSession):
         self._session_id = uuid.uuid4().hex
         self._attach_count = 0
         """With `_session_id`, this gives each attachment an id of its own."""
-        self._leaving: set[Attachment] = set()
+        self._leaving: set[SegmentAttachment] = set()
         """The attachments that were removed, but whose claims are not returned yet."""
         self._limit_messages: int | None = None
         """How many messages the consumer wants in total since the session opened, if it has said so."""
 
-        self._ack_batches: dict[tuple[int, Attachment | None], AckBatch] = {}
+        self._ack_batches: dict[tuple[int, SegmentAttachment | None], AckBatch] = {}
         """The unwritten frames, by segment id and the attachment that the segment had when they arrived."""
         self._waiting_ranges = 0
         self._has_unwritten = asyncio.Event()
@@ -307,7 +307,7 @@ class QueueSession(SubscriptionSession):
 
         self._attach_count += 1
         timeout_ms = frame.ack_timeout_ms or default_ack_timeout_ms()
-        attachment = Attachment(
+        attachment = SegmentAttachment(
             frame.segment_id,
             session=f"{self._session_id}-{self._attach_count}",
             lease_seconds=timeout_ms / 1_000,
@@ -320,7 +320,7 @@ class QueueSession(SubscriptionSession):
             attachment.permits = MAX_BIGINT
         self._dispatcher.attach(self._reader, attachment)
 
-    def _grant(self, attachment: Attachment, permits: int) -> None:
+    def _grant(self, attachment: SegmentAttachment, permits: int) -> None:
         if attachment.permits + permits > settings.SCALABLE_CONSUME_MAX_PERMITS:
             raise PermitsExceeded(limit=settings.SCALABLE_CONSUME_MAX_PERMITS)
         attachment.permits += permits
@@ -343,7 +343,7 @@ class QueueSession(SubscriptionSession):
         self.spawn(self._close_attachment(attachment, confirm=confirm))
         return True
 
-    async def _close_attachment(self, attachment: Attachment, *, confirm: bool) -> None:
+    async def _close_attachment(self, attachment: SegmentAttachment, *, confirm: bool) -> None:
         """Write the collected acknowledgements, and then return a removed attachment's other claims."""
         # The flush has a task of its own, so that the end of the session cannot cancel it and lose its
         # frames.
@@ -394,7 +394,7 @@ class QueueSession(SubscriptionSession):
                 changes = await self._update_claims(changes)
 
     def _list_claim_changes(
-        self, ack_batches: Mapping[tuple[int, Attachment | None], AckBatch]
+        self, ack_batches: Mapping[tuple[int, SegmentAttachment | None], AckBatch]
     ) -> list[_ClaimChange]:
         """Return the writes for the collected negative acknowledgements and renewals.
 

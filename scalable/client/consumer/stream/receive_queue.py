@@ -63,7 +63,7 @@ from scalable.client.consumer.stream.owned_range import (
     locate,
 )
 from scalable.client.consumer.stream.turns import Moment
-from scalable.client.consumer.stream.waits import Wait
+from scalable.client.consumer.stream.waits import StallTimer
 from scalable.domain.keyspace import KEYSPACE_SIZE, bucket_hash
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Ranges, merge_ranges, subtract_ranges
@@ -165,9 +165,9 @@ class StreamReceiveQueue:
         """The releases that the assignment does not reflect yet."""
         self.rewound: list[OwnedRange] = []
         """The ranges whose redelivery is yet to be requested."""
-        self.waits: dict[OwnedRange, Wait] = {}
+        self.waits: dict[OwnedRange, StallTimer] = {}
         """The ranges whose unfinished messages can delay a handover or the children of a segment."""
-        self._held_wait = Wait()
+        self._held_wait = StallTimer()
         """How long another consumer has waited for a key that this consumer holds."""
 
         self.observer = RangeObserver()
@@ -453,7 +453,7 @@ class StreamReceiveQueue:
         if not may_delay_others:
             self.waits.pop(owned, None)
         elif owned.acknowledges and owned not in self.waits:
-            self.waits[owned] = Wait()
+            self.waits[owned] = StallTimer()
             self.on_wait()
 
         if owned.acknowledges and owned.may_be_released:

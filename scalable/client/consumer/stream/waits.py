@@ -6,7 +6,7 @@ MIN_OVERDUE_SECONDS = 60.0
 """The application is never found overdue sooner than this, however short its poll interval is."""
 
 
-class Wait:
+class StallTimer:
     """A timer that runs while something waits for the application. Times are monotonic seconds."""
 
     def __init__(self) -> None:

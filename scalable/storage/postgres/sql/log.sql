@@ -2,7 +2,7 @@
 --
 -- Conventions for the files in this directory:
 --
--- `manage.py migrate` installs the files (see scalable/metadata/schema.py). The migrations create the tables.
+-- `manage.py migrate` installs the files (see scalable/metadata/db_schema.py). The migrations create the tables.
 -- docs/reference/storage-schema.sql explains every table, and docs/reference/storage-schema.md the terms.
 --
 -- p_incarnation is a topic's id. Ranges of offsets, such as [low, high), exclude their end.

@@ -9,12 +9,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from scalable.cli import yaml_files
+from scalable.domain.configuration.documents.schema import SCHEMA
 from scalable.domain.configuration.settings import STORAGE_BACKEND, Setting, SettingLevel, list_settings
 from scalable.domain.configuration.values import Choice, Names, Quantity
-from scalable.domain.documents.schema import SCHEMA
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.metadata import documents
+from scalable.metadata.configuration import documents
 from scalable.models import ReplicationSource, Subscription, Topic
 from scalable.services.subscriptions.lifecycle import create_subscription
 from tests.support.rest.client import NAMESPACE as TOPICS

@@ -11,7 +11,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.metadata import topics
 from scalable.metadata.topics import TopicRecord
-from scalable.services import quotas
+from scalable.services import message_ttl
 from scalable.services.messages import trace as trace_service
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
@@ -182,7 +182,7 @@ def test_delayed_job_outlives_the_ttl_of_a_stream(rest: Rest, topic: TopicRecord
     publish(rest, "now")
     rest.call("POST", f"{TOPIC}/quota", {"messageTtlSeconds": 60})
     execute("UPDATE segment_batch SET appended_at = appended_at - interval '1 hour'", [])
-    quotas.expire_messages(topic.incarnation)
+    message_ttl.expire_messages(topic.incarnation)
     assert (states(rest, "queue"), states(rest, "stream")) == (["delayed"], ["expired"])
 
 

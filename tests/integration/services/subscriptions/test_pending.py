@@ -18,7 +18,7 @@ from scalable.domain.subscriptions.pending import (
 from scalable.metadata import pending as metadata
 from scalable.metadata import subscriptions
 from scalable.models import PendingKey, Topic
-from scalable.services import quotas, retention
+from scalable.services import message_ttl, retention
 from scalable.services.controller import blocked_keys, sessions
 from scalable.services.subscriptions import key_ranges, pending, seek
 from scalable.services.subscriptions.reconcile import reconcile_subscription
@@ -128,7 +128,7 @@ def test_retry_delay_ends_when_the_failed_message_expires(group: Consumers) -> N
     block_keys(group, ["x", "w"])
     Topic.objects.update(quota={"message_ttl_seconds": 60})
     assert group.sync(request_id=2, max_messages=10, max_retries=10).claims == []
-    quotas.expire_messages(group.topic.incarnation)
+    message_ttl.expire_messages(group.topic.incarnation)
     (claim,) = group.sync(request_id=3, max_messages=10, max_retries=10).claims
     assert (claim.locations, claim.attempt) == ([(0, 5)], None)
 

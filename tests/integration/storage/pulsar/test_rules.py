@@ -20,7 +20,8 @@ from scalable.metadata.replication.peers import get_installation, replace_identi
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services.cluster import check_health
 from scalable.services.controller.sessions import heartbeat_node
-from scalable.services.quotas import expire_messages, reclaim_disk_space
+from scalable.services.message_ttl import expire_messages
+from scalable.services.quotas import reclaim_disk_space
 from scalable.services.storage import find_pulsar_problem, sweep_storage
 from scalable.services.subscriptions.backlog import read_backlog
 from scalable.services.subscriptions.lifecycle import create_subscription

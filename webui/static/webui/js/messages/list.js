@@ -1,6 +1,22 @@
 /** The list on the Messages tab: its filters, columns and pages, and the selection of dead letters. */
 
-import { banner, bindFilters, button, byId, config, emptyState, equivalents, format, h, icon, localTable, params, poll, render, segmented } from "../kit/index.js";
+import {
+  banner,
+  bindFilters,
+  button,
+  byId,
+  config,
+  emptyState,
+  equivalents,
+  format,
+  h,
+  icon,
+  localTable,
+  params,
+  poll,
+  render,
+  segmented,
+} from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { openColumnPicker } from "./column_picker.js";
 import {

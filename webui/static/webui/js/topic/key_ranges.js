@@ -1,6 +1,17 @@
 /** Who reads which keys of a subscription. The `consumer` parameter selects one consumer. */
 
-import { button, byId, config, emptyState, format, h, localTable, params, pill, render } from "../kit/index.js";
+import {
+  button,
+  byId,
+  config,
+  emptyState,
+  format,
+  h,
+  localTable,
+  params,
+  pill,
+  render,
+} from "../kit/index.js";
 import { countBacklog } from "../stats/figures.js";
 import { topic } from "./store.js";
 

@@ -7,15 +7,13 @@ import { topic } from "./store.js";
 
 /** @param {Api.Attachment} attachment */
 export async function openMode({ cluster, topicMode }) {
-  const [{ mode: clusterMode }, { settings, incarnation }] = await Promise.all([
+  const loaded = await Promise.all([
     api.get(api.path("scalable-attachments", cluster)),
     api.get(topic.path("settings")),
-  ]).catch((error) => {
-    toast(error.message, "danger");
-    return [{}, {}];
-  });
-  if (!settings || document.querySelector("dialog[open]")) return;
+  ]).catch((error) => toast(error.message, "danger"));
+  if (!loaded || document.querySelector("dialog[open]")) return;
 
+  const [{ mode: clusterMode }, { settings, incarnation }] = loaded;
   const retention = settings.find(({ name }) => name === "retention");
   const isManage = ({ mode }) => (mode === "inherit" ? clusterMode : mode) === "manage";
   const offersRetention = (values) => isManage(values) && retention?.value === 0 && supports("policies");

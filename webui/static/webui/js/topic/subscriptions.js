@@ -1,6 +1,19 @@
 /** A topic's subscriptions tab. The `subscription` parameter selects one. */
 
-import { api, button, byId, config, emptyState, h, localTable, onAction, params, poll, render, supports } from "../kit/index.js";
+import {
+  api,
+  button,
+  byId,
+  config,
+  emptyState,
+  h,
+  localTable,
+  onAction,
+  params,
+  poll,
+  render,
+  supports,
+} from "../kit/index.js";
 import { subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";

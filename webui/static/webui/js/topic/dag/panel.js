@@ -1,6 +1,20 @@
 /** The card that describes the selected segment. */
 
-import { api, can, config, facts, format, h, menu, pill, poll, render, timeChart, timeRange, timeRangeQuery } from "../../kit/index.js";
+import {
+  api,
+  can,
+  config,
+  facts,
+  format,
+  h,
+  menu,
+  pill,
+  poll,
+  render,
+  timeChart,
+  timeRange,
+  timeRangeQuery,
+} from "../../kit/index.js";
 import { hotKeyList } from "../../messages/hot_keys.js";
 import { countBacklog } from "../../stats/figures.js";
 import { topic } from "../store.js";

@@ -1,6 +1,18 @@
 /** The table of a topic's segments. It always shows the present. */
 
-import { bindFilters, byId, config, emptyState, format, h, localTable, menu, meter, params, pill } from "../../kit/index.js";
+import {
+  bindFilters,
+  byId,
+  config,
+  emptyState,
+  format,
+  h,
+  localTable,
+  menu,
+  meter,
+  params,
+  pill,
+} from "../../kit/index.js";
 import { topic } from "../store.js";
 import { bucketCount, canChangeLayout, layoutButtons } from "./actions.js";
 import { isActive } from "./lineage.js";

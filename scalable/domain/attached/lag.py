@@ -13,7 +13,7 @@ backlog of 10:00:00 remains. The second time is 150 s less 90 s, so the lag is "
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from scalable.domain.attached_backlogs import BROKER_DELAY_MS, INSPECTION_INTERVAL_MS, TrackedBacklog
+from scalable.domain.attached.backlogs import BROKER_DELAY_MS, INSPECTION_INTERVAL_MS, TrackedBacklog
 from scalable.domain.subscriptions.lag import Cause
 
 

@@ -5,6 +5,15 @@ from itertools import chain, islice
 from typing import NamedTuple
 
 from scalable.domain.access import Permission
+from scalable.domain.configuration.documents.model import (
+    Document,
+    Entry,
+    NamespaceState,
+    TopicState,
+    Values,
+    strip_state,
+)
+from scalable.domain.configuration.documents.paths import Path, format_path
 from scalable.domain.configuration.settings import (
     POLICY,
     PROPERTIES,
@@ -13,8 +22,6 @@ from scalable.domain.configuration.settings import (
     SettingLevel,
     list_settings,
 )
-from scalable.domain.documents.model import Document, Entry, NamespaceState, TopicState, Values, strip_state
-from scalable.domain.documents.paths import Path, format_path
 
 MAX_OMITTED_FIELDS = 10_000
 

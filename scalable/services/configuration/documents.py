@@ -7,13 +7,13 @@ from typing import Any
 from django.conf import settings
 
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.documents.export import export_document
-from scalable.domain.documents.parse import parse_document
-from scalable.domain.documents.paths import find_path, format_path
-from scalable.domain.documents.plan import Plan, PlanOptions, make_plan
+from scalable.domain.configuration.documents.export import export_document
+from scalable.domain.configuration.documents.parse import parse_document
+from scalable.domain.configuration.documents.paths import find_path, format_path
+from scalable.domain.configuration.documents.plan import Plan, PlanOptions, make_plan
 from scalable.domain.errors import Forbidden, ScalableError, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.metadata import documents
+from scalable.metadata.configuration import documents
 from scalable.services.access import authorization
 
 

@@ -6,7 +6,7 @@ See docs/design/attached-clusters.md.
 import re
 from collections.abc import Iterable, Iterator
 
-from scalable.domain.attached import (
+from scalable.domain.attached.topics import (
     OWN_SUBSCRIPTION_PREFIX,
     RemoteStats,
     RemoteSubscription,

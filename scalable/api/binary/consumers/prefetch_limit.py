@@ -34,7 +34,7 @@ class Sending(NamedTuple):
         return Sending(self.at_seconds, self.sent - messages, self.queued - messages)
 
 
-class Allowance:
+class PrefetchLimit:
     """Limits the messages that were sent after the last acknowledged one.
 
     The earlier ones have left the client's queue, so a stuck message does not count.

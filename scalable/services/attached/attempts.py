@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Self, TypeVar
 
-from scalable.domain.attached import Attachment, RemoteStats
+from scalable.domain.attached.topics import Attachment, RemoteStats
 from scalable.domain.errors import (
     PulsarOutcomeUnknown,
     PulsarRefused,

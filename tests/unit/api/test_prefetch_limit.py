@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from scalable.api.binary.consumers.allowance import FIRST_MESSAGES, Allowance, Sending
+from scalable.api.binary.consumers.prefetch_limit import FIRST_MESSAGES, PrefetchLimit, Sending
 
 QUEUE_MESSAGES = 1_000
 TICKS_PER_SECOND = 10
@@ -15,7 +15,7 @@ class Application:
     def __init__(self) -> None:
         self.queue: deque[Sending] = deque()
         self._running: deque[tuple[float, Sending]] = deque()
-        self._allowance = Allowance()
+        self._prefetch_limit = PrefetchLimit()
         self._tick = self._received = 0
 
     def run(self, seconds: int, *, rate: int, delay_seconds: float = 0, batch_messages: int = 1) -> float:
@@ -25,14 +25,14 @@ class Application:
             self._tick += 1
             now = self._tick / TICKS_PER_SECOND
             while self._running and self._running[0][0] <= now:
-                self._allowance.on_acknowledged(self._running.popleft()[1], now)
-            while len(self.queue) < QUEUE_MESSAGES and not self._allowance.wait_seconds(now):
-                self.queue.append(self._allowance.on_sent(1, now))
+                self._prefetch_limit.on_acknowledged(self._running.popleft()[1], now)
+            while len(self.queue) < QUEUE_MESSAGES and not self._prefetch_limit.wait_seconds(now):
+                self.queue.append(self._prefetch_limit.on_sent(1, now))
             for _ in range(min(len(self.queue), rate // TICKS_PER_SECOND)):
                 sending = self.queue.popleft()
                 self._received += 1
                 if self._received % (QUEUE_MESSAGES // 2) == 0:
-                    self._allowance.on_permits_returned()
+                    self._prefetch_limit.on_permits_returned()
                 if self._received % batch_messages == 0:
                     self._running.append((now + delay_seconds, sending))
         return (self._received - before) / (rate * seconds)

@@ -8,9 +8,9 @@ import msgspec
 from scalable.domain.access import GRANTABLE
 from scalable.domain.autoscale import policy
 from scalable.domain.autoscale.schedules import Schedule
+from scalable.domain.configuration.documents.model import MAX_TOPICS, VERSION, strip_state
 from scalable.domain.configuration.settings import POLICY, PROPERTIES, Setting, SettingLevel, list_settings
 from scalable.domain.configuration.values import Choice, Names, Quantity
-from scalable.domain.documents.model import MAX_TOPICS, VERSION, strip_state
 from scalable.domain.properties import Properties
 from scalable.domain.subscriptions.assignment import SubscriptionType
 

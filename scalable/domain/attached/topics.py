@@ -10,8 +10,9 @@ from typing import Any, Literal, NamedTuple, Self
 import msgspec
 from msgspec.structs import force_setattr
 
-from scalable.domain.attached_backlogs import TrackedBacklogs, next_inspection_ms, track_backlog
-from scalable.domain.attached_obstacles import Obstacle, RetentionObstacle, VersionObstacle, refuse
+from scalable.domain.attached.backlogs import TrackedBacklogs, next_inspection_ms, track_backlog
+from scalable.domain.attached.obstacles import Obstacle, RetentionObstacle, VersionObstacle, refuse
+from scalable.domain.attached.untrusted import Amount, Rate, clean_fields, clean_keys
 from scalable.domain.autoscale.policy import DEFAULTS, AutoScalePolicy, EffectivePolicy, resolve
 from scalable.domain.errors import ChangeUnsupported, InvalidParameter, TopicNotManaged
 from scalable.domain.migration import Position
@@ -21,7 +22,6 @@ from scalable.domain.segments import NOT_SEALED_EPOCH
 from scalable.domain.stats import Rates, Traffic
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
-from scalable.domain.untrusted import Amount, Rate, clean_fields, clean_keys
 
 # Names
 #

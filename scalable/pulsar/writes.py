@@ -7,7 +7,7 @@ Every function raises PulsarRefused, or PulsarUnavailable if its outcome is unkn
 import time
 from collections.abc import Mapping
 
-from scalable.domain.attached import PulsarId
+from scalable.domain.attached.topics import PulsarId
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.pulsar.admin import PulsarAdmin

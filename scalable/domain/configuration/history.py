@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from scalable.domain.changes import RESOURCE_ACTIONS, SETTING_ACTIONS, describe_event
 from scalable.domain.configuration.changes import Change, parse_scope
+from scalable.domain.configuration.descriptions import RESOURCE_ACTIONS, SETTING_ACTIONS, describe_event
 from scalable.domain.configuration.settings import CHANGEABLE, GRANT, Setting
 from scalable.domain.configuration.values import Fields
 from scalable.domain.names import TOPIC_SCHEME, SettingScope

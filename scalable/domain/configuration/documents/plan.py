@@ -10,6 +10,17 @@ from msgspec import UNSET
 from scalable.domain.access import EVERY_ROLE, Permission, has_wildcard
 from scalable.domain.autoscale import policy
 from scalable.domain.configuration.changes import MAX_CHANGES, Change
+from scalable.domain.configuration.documents import omissions
+from scalable.domain.configuration.documents.model import (
+    Document,
+    Entry,
+    NamespaceState,
+    RoleGrants,
+    SubscriptionEntry,
+    TopicState,
+    strip_state,
+)
+from scalable.domain.configuration.documents.paths import Path, errors_at, invalid_at
 from scalable.domain.configuration.settings import (
     EXCLUSIVE,
     GRANT,
@@ -24,17 +35,6 @@ from scalable.domain.configuration.settings import (
     SettingLevel,
     list_settings,
 )
-from scalable.domain.documents import omissions
-from scalable.domain.documents.model import (
-    Document,
-    Entry,
-    NamespaceState,
-    RoleGrants,
-    SubscriptionEntry,
-    TopicState,
-    strip_state,
-)
-from scalable.domain.documents.paths import Path, errors_at, invalid_at
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType

@@ -8,8 +8,7 @@ from typing import Any
 from django.db.models import Count, Q, QuerySet, Sum, TextField
 from django.db.models.functions import Cast, Length
 
-from scalable.domain.configuration.settings import POLICY, PROPERTIES, Setting, list_settings
-from scalable.domain.documents.model import (
+from scalable.domain.configuration.documents.model import (
     MAX_PROPERTY_CHARACTERS,
     MAX_SUBSCRIPTIONS,
     MAX_TOPICS,
@@ -19,6 +18,7 @@ from scalable.domain.documents.model import (
     TopicState,
     Values,
 )
+from scalable.domain.configuration.settings import POLICY, PROPERTIES, Setting, list_settings
 from scalable.domain.errors import DocumentTooLarge, NamespaceNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions import dead_letters

@@ -10,14 +10,13 @@ from scalable.api.rest.common import NAMESPACE
 from scalable.api.rest.configuration import CHANGE_ERRORS, CONFIGURATION, serialize_report
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.documents.model import MAX_VALUES
-from scalable.domain.documents.omissions import OmittedGrant
-from scalable.domain.documents.plan import WARNINGS
-from scalable.domain.documents.schema import SCHEMA
+from scalable.domain.configuration.documents.model import MAX_VALUES
+from scalable.domain.configuration.documents.omissions import OmittedGrant
+from scalable.domain.configuration.documents.plan import WARNINGS
+from scalable.domain.configuration.documents.schema import SCHEMA
 from scalable.domain.errors import DocumentTooLarge, InvalidDocument, NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName
-from scalable.services import documents
-from scalable.services.configuration import changes
+from scalable.services.configuration import changes, documents
 from scalable.wire import rest
 
 api = Router("Configuration")

@@ -5,16 +5,8 @@ from difflib import get_close_matches
 from typing import Any
 
 from scalable.domain.access import validate_role
-from scalable.domain.configuration.settings import (
-    GRANT,
-    POLICY,
-    PROPERTIES,
-    Setting,
-    SettingLevel,
-    list_settings,
-)
-from scalable.domain.documents import schema
-from scalable.domain.documents.model import (
+from scalable.domain.configuration.documents import schema
+from scalable.domain.configuration.documents.model import (
     MAX_TOPICS,
     VERSION,
     Document,
@@ -24,7 +16,15 @@ from scalable.domain.documents.model import (
     Values,
     is_internal,
 )
-from scalable.domain.documents.paths import MAX_SHOWN_CHARACTERS, Path, errors_at, invalid_at
+from scalable.domain.configuration.documents.paths import MAX_SHOWN_CHARACTERS, Path, errors_at, invalid_at
+from scalable.domain.configuration.settings import (
+    GRANT,
+    POLICY,
+    PROPERTIES,
+    Setting,
+    SettingLevel,
+    list_settings,
+)
 from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
 

@@ -7,7 +7,13 @@ topic with Pulsar's own request leaves subscriptions like this, and so did split
 
 from collections.abc import Mapping
 
-from scalable.domain.attached import HOLD, MissingCursors, RemoteStats, RemoteSubscription, user_subscriptions
+from scalable.domain.attached.topics import (
+    HOLD,
+    MissingCursors,
+    RemoteStats,
+    RemoteSubscription,
+    user_subscriptions,
+)
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Layout
 

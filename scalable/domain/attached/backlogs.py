@@ -17,7 +17,7 @@ from typing import NamedTuple
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from scalable.domain.attached_segment_stats import RemoteCursor, RemoteSegmentStats
+from scalable.domain.attached.segment_stats import RemoteCursor, RemoteSegmentStats
 
 FIRST_INSPECTION_MS = 15_000
 INSPECTION_INTERVAL_MS = 25_000

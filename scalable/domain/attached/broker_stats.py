@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta, Struct
 from msgspec.structs import force_setattr, replace
 
-from scalable.domain.attached import (
+from scalable.domain.attached.topics import (
     Counters,
     Observation,
     RemoteBacklog,
@@ -23,8 +23,8 @@ from scalable.domain.attached import (
     RemoteSubscription,
     is_own_reader,
 )
+from scalable.domain.attached.untrusted import MAX_AMOUNT, MAX_RATE, Amount, Rate, clean_keys
 from scalable.domain.stats import Rates, Traffic
-from scalable.domain.untrusted import MAX_AMOUNT, MAX_RATE, Amount, Rate, clean_keys
 
 REFRESH_MS = 60_000
 """How often a broker with default settings renews its report."""

@@ -6,8 +6,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import force_setattr
 
+from scalable.domain.attached.untrusted import Amount, Rate, clean_fields, clean_keys
 from scalable.domain.names import strip_segment_suffix
-from scalable.domain.untrusted import Amount, Rate, clean_fields, clean_keys
 
 MAX_BUSY_CONSUMERS = 50
 

@@ -6,15 +6,7 @@ Empty sections are written too. A plan would leave an omitted section alone, and
 from collections.abc import Collection
 from typing import Any
 
-from scalable.domain.configuration.settings import (
-    EXCLUSIVE,
-    POLICY,
-    PROPERTIES,
-    RETENTION,
-    SettingLevel,
-    list_settings,
-)
-from scalable.domain.documents.model import (
+from scalable.domain.configuration.documents.model import (
     VERSION,
     NamespaceState,
     RoleGrants,
@@ -22,6 +14,14 @@ from scalable.domain.documents.model import (
     TopicState,
     Values,
     strip_state,
+)
+from scalable.domain.configuration.settings import (
+    EXCLUSIVE,
+    POLICY,
+    PROPERTIES,
+    RETENTION,
+    SettingLevel,
+    list_settings,
 )
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType

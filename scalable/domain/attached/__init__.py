@@ -1,0 +1,1 @@
+"""The rules for attached Pulsar clusters. See docs/design/attached-clusters.md."""

@@ -1,0 +1,1 @@
+"""Queries for the settings of namespaces, topics and subscriptions, and for configuration documents."""
