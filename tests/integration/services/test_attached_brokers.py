@@ -20,7 +20,7 @@ from scalable.metadata.clock import milliseconds
 from scalable.models import AttachedCluster, AttachedTopic, SegmentLoad, Topic, TopicDelta, TopicGap
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.scalable_topics import read_topic
-from scalable.services.attached import poller
+from scalable.services.attached import listing, poller
 from scalable.services.attached.clusters import attach_cluster
 from scalable.services.attached.mirror import add_mirror
 from tests.support.attached import poll
@@ -279,7 +279,7 @@ def test_slow_cluster_does_not_delay_another(
 def test_another_token_has_the_lower_limit(
     rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(poller, "MAX_DIRECT_TOPICS", 2)
+    monkeypatch.setattr(listing, "MAX_DIRECT_TOPICS", 2)
     brokers, pulsar.brokers = pulsar.brokers, None
     pulsar.add("third")
     pulsar.run(10)
