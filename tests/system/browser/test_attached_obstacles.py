@@ -117,7 +117,8 @@ async def test_problem_creates_the_missing_cursors(
     await refresh(topic)
 
     await console.open(f"/topics/pulsar.prod.{topic.path}")
-    await expect(page.locator("#content")).to_contain_text("Unknown: a subscription lacks a cursor")
+    await expect(page.locator("#content")).to_contain_text("A cursor is missing")
+    await page.get_by_text("has no cursor in segment 1").first.click()
     await console.screenshot("pulsar-missing-cursors")
     await page.get_by_role("button", name="Create cursors…").click()
     await page.locator("dialog").get_by_role("button", name="Create").click()

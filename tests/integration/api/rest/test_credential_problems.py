@@ -174,6 +174,16 @@ def test_issuer_warns_unless_it_expired_before_the_certificate_began(
     assert ("CN=issuer" in str(rest.json(PROBLEMS))) == is_reported
 
 
+def test_half_written_certificate_is_called_incomplete(rest: Rest, runs: Runs, served: Issued) -> None:
+    report()
+    served.cert.write_text(served.cert.read_text()[:300])
+    report()
+
+    runs.find(at_seconds=0)
+    runs.find(at_seconds=30)
+    assert "a file is incomplete" in str(rest.json(PROBLEMS))
+
+
 @pytest.mark.parametrize("fault", ["half-written", "mismatched", "missing", "expired", "not yet valid"])
 def test_unusable_renewal_is_reported_if_it_lasts(
     rest: Rest, runs: Runs, authority: Authority, served: Issued, fault: str
@@ -196,7 +206,6 @@ def test_unusable_renewal_is_reported_if_it_lasts(
     assert list_problems(rest) == []
     runs.find(at_seconds=30)
     assert list_problems(rest) == [("certificate_unusable", "warning")]
-    assert ("a file is incomplete" in str(rest.json(PROBLEMS))) == (fault == "half-written")
 
     authority.issue("node", later=timedelta(days=0.5))
     report()

@@ -11,6 +11,8 @@ from scalable.domain.autoscale.evaluate import Decision, Snapshot, decide
 from scalable.domain.names import NamespaceName
 from scalable.metadata import autoscale
 from scalable.metadata import operations as operation_rows
+from scalable.metadata.operations import OperationRecord
+from scalable.metadata.topics import TopicRecord
 from scalable.models import Evaluation, LoadWatermark, SegmentLoad, Topic
 from scalable.services import policies
 from scalable.services.autoscale import evaluate as autoscaler
@@ -96,28 +98,47 @@ def test_topic_is_due_when_cooldown_ends() -> None:
     assert operations(topic)[0][:2] == ("autoscaler", "consumer-count")
 
 
-@pytest.mark.parametrize("end", ["success", "failure", "abort"])
-def test_finished_operation_triggers_evaluation(end: str) -> None:
+def block_hot_topic() -> tuple[TopicRecord, OperationRecord]:
+    """Return a hot topic whose split waits for a manual operation, and that operation."""
     topic = topic_with_policy(segments=2)
     report(topic, {0: HOT})
     manual = operation_requests.request_split(name=topic.name, segment_id=1, actor=ACTOR)
     evaluate_due_topics()
     assert rules(topic)[0] == "OPERATION_IN_FLIGHT"
     assert evaluate_due_topics() == []
-    if end == "success":
-        drive(manual)
-    elif end == "abort":
-        operation_requests.abort_operation(name=topic.name, operation_id=manual.operation_id, actor=ACTOR)
-    else:
-        leased = operation_rows.take_lease(manual.operation_id, runner="test", seconds=60)
-        assert leased is not None
-        operation_rows.fail(leased.lease, {"code": "internal"})
-    if end != "success":
-        assert evaluate_due_topics() == [], "an unchanged topic must wait for its interval"
-        assert due_in_seconds(topic) <= 60
-        mark_due(topic)
+    return topic, manual
+
+
+def assert_is_split_when_evaluated(topic: TopicRecord) -> None:
     assert evaluate_due_topics() == [topic.incarnation]
     assert operations(topic)[0] == ("autoscaler", "msgRateIn", (0,))
+
+
+def assert_is_split_after_its_interval(topic: TopicRecord) -> None:
+    assert evaluate_due_topics() == []
+    assert due_in_seconds(topic) <= 60
+    mark_due(topic)
+    assert_is_split_when_evaluated(topic)
+
+
+def test_successful_operation_triggers_an_evaluation() -> None:
+    topic, manual = block_hot_topic()
+    drive(manual)
+    assert_is_split_when_evaluated(topic)
+
+
+def test_topic_is_evaluated_one_interval_after_an_aborted_operation() -> None:
+    topic, manual = block_hot_topic()
+    operation_requests.abort_operation(name=topic.name, operation_id=manual.operation_id, actor=ACTOR)
+    assert_is_split_after_its_interval(topic)
+
+
+def test_topic_is_evaluated_one_interval_after_a_failed_operation() -> None:
+    topic, manual = block_hot_topic()
+    leased = operation_rows.take_lease(manual.operation_id, runner="test", seconds=60)
+    assert leased is not None
+    operation_rows.fail(leased.lease, {"code": "internal"})
+    assert_is_split_after_its_interval(topic)
 
 
 def test_registrations_are_coalesced_into_one_evaluation() -> None:
