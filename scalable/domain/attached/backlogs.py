@@ -5,10 +5,10 @@ of each subscription in each segment, from the poll that first finds it until it
 
 1. Every poll notes the number of entries, and whether the subscription has consumers (`track_backlog`).
 2. If the backlog lasts, the poller *inspects* it, by reading the segment's own stats (`add_inspection`).
-   Two inspections show whether anything was acknowledged in between, and how many bytes have left.
+   Two inspections show whether anything was acknowledged in between, and how many bytes were consumed.
 
 For example, an inspection at 10:00:00 finds 600 kB. By 10:02:30, another 300 kB have arrived, and the backlog
-has 700 kB. So 200 kB have left, oldest first, and 400 kB of the backlog of 10:00:00 are still there. That is
+has 700 kB. So 200 kB were consumed, oldest first, and 400 kB of the backlog of 10:00:00 remain. That is
 remembered as `Remainder(10:00:00, 400 kB)`: it shows that some message has waited since 10:00:00.
 """
 
@@ -24,7 +24,7 @@ INSPECTION_INTERVAL_MS = 25_000
 MAX_INSPECTION_INTERVAL_MS = 600_000
 """A backlog that neither changes nor has consumers only gets older, and is inspected less and less often."""
 BROKER_DELAY_MS = 90_000
-"""A broker refreshes its rates and ages every 60 seconds, so they say nothing about a shorter lag."""
+"""A broker refreshes its rates and ages every 60 seconds. With a margin, they prove no shorter lag."""
 MAX_REMAINDERS = 16
 
 
@@ -49,10 +49,11 @@ class Inspection(_Struct, frozen=True):
         age_ms: The broker's age of the oldest entry, if it has one that can be trusted.
         remainders: What is left of the backlogs of earlier inspections and of this one, oldest first.
         last_acked_time: When any consumer last acknowledged a message.
-        busy_consumers: The same time for each consumer that has unacknowledged messages.
+        busy_consumers: The time of the last acknowledgement of each consumer with unacknowledged messages.
         stalled_consumers: Those of them that have acknowledged nothing since the inspection before.
         withheld_messages: Whether the broker seemed to keep messages back, as it does with delayed ones.
-        has_delays: The same, once two inspections agree. One can be misled by a message on its way.
+        has_delays: `withheld_messages`, except that it changes only when two inspections in a row agree.
+            A message in flight can mislead a single one.
         is_idle: Whether the consumers had nothing to do, because all messages were withheld.
     """
 
@@ -212,7 +213,7 @@ def _find_start_of_standstill(backlog: TrackedBacklog, current: Inspection) -> i
         return None
 
     has_shrunk = backlog.shrank_at_ms > previous.at_ms
-    # The broker forgets the time when the consumer that acknowledged disconnects.
+    # `last_acked_time` becomes None when that consumer disconnects, which is not progress.
     has_acknowledged = current.last_acked_time not in {None, previous.last_acked_time}
     if has_shrunk or has_acknowledged:
         return None
@@ -222,17 +223,17 @@ def _find_start_of_standstill(backlog: TrackedBacklog, current: Inspection) -> i
 def _update_remainders(
     previous: Inspection, current: Inspection, byte_rate_in: float
 ) -> tuple[Remainder, ...]:
-    """Subtract what has left the backlog from each remainder, and add one for the present backlog.
+    """Subtract the consumed bytes from each remainder, and add one for the present backlog.
 
-    They count bytes, because Pulsar's backlogs count entries whereas its other rates count messages.
+    Bytes are the only unit that Pulsar's backlogs and rates share.
     """
     arrived_bytes = byte_rate_in * (current.at_ms - previous.at_ms) / 1000
-    left_bytes = max(0, round(previous.backlog_bytes + arrived_bytes - current.backlog_bytes))
+    consumed_bytes = max(0, round(previous.backlog_bytes + arrived_bytes - current.backlog_bytes))
 
     remainders = [
-        Remainder(at_ms, remaining_bytes - left_bytes)
+        Remainder(at_ms, remaining_bytes - consumed_bytes)
         for at_ms, remaining_bytes in previous.remainders
-        if remaining_bytes > left_bytes
+        if remaining_bytes > consumed_bytes
     ]
     if not remainders or remainders[-1].remaining_bytes < current.backlog_bytes:
         remainders.append(Remainder(current.at_ms, current.backlog_bytes))

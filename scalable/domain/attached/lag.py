@@ -4,10 +4,11 @@ The lag is the age of the oldest unacknowledged message. Unless the brokers are 
 a lower bound: the longer of two times for which some message has provably waited.
 
 1. The time for which nothing has been acknowledged.
-2. The age of the oldest backlog of which something remains, less the delay of the broker's rates.
+2. The time since the oldest inspection whose backlog is not yet fully consumed, minus a margin of 90 s,
+   because the broker's rates are out of date.
 
-For example, a slow consumer keeps acknowledging, so the first time is zero. At 10:02:30, a part of the
-backlog of 10:00:00 remains. The second time is 150 s less 90 s, so the lag is "at least 60 s".
+For example, a slow consumer keeps acknowledging, so bound 1 is zero. At 10:02:30, a part of the
+backlog of 10:00:00 remains. Bound 2 is 150 s minus 90 s, so the lag is "at least 60 s".
 """
 
 from collections.abc import Mapping
@@ -39,7 +40,7 @@ def _measure_segment(backlog: TrackedBacklog, now_ms: int) -> AttachedLag:
     if inspection is None or inspection.has_delays:
         return AttachedLag(standstill_ms, is_exact=False)
 
-    # What the inspection saw has become older since then only if nothing has been acknowledged.
+    # The time since the inspection counts only if nothing has been acknowledged in it.
     is_unchanged = no_progress_since_ms is not None and no_progress_since_ms <= inspection.at_ms
     seen_until_ms = max(now_ms, inspection.at_ms) if is_unchanged else inspection.at_ms
 
@@ -48,7 +49,8 @@ def _measure_segment(backlog: TrackedBacklog, now_ms: int) -> AttachedLag:
     if inspection.age_ms is None:
         return AttachedLag(lower_bound_ms, is_exact=False)
 
-    # Without `preciseTimeBasedBacklogQuotaCheck`, the broker's age can be far too low.
+    # Without `preciseTimeBasedBacklogQuotaCheck`, the broker's age can be far too low. A difference of
+    # up to one interval proves nothing, because the two figures are not taken at the same moment.
     brokers_age_ms = inspection.age_ms + seen_until_ms - inspection.at_ms
     if brokers_age_ms < lower_bound_ms - INSPECTION_INTERVAL_MS:
         return AttachedLag(lower_bound_ms, is_exact=False)

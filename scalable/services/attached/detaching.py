@@ -1,6 +1,7 @@
-"""Remove the mirrors of the topics that a cluster's settings no longer include, and then a detached cluster.
+"""Remove the mirrors of the topics that a cluster's settings no longer include, or of a whole cluster.
 
-A managed topic first gets its autoscale override back, so its mirror stays for as long as Pulsar is down.
+To manage a topic, this server replaced the topic's own autoscale policy in Pulsar, its *override*. That must
+be restored first, so a managed topic's mirror stays for as long as Pulsar is down.
 """
 
 from collections.abc import Iterable
@@ -34,6 +35,7 @@ def _detach_topic(admin: PulsarAdmin, lease: PollLease, attachment: Attachment) 
         remote = scalable_topics.read_topic(admin, attachment.remote_name)
         if remote and mirror.is_mirror_of(attachment, remote):
             hand_back(admin, lease, attachment, remote)
+    # The override is restored, or its topic is gone, so the audit log need not report it.
     abandon(lease, replace(attachment, override_saved=False))
 
 
@@ -48,7 +50,7 @@ def finish_detaching(lease: PollLease) -> bool:
     mirror.delete_empty_namespaces(lease, keep=())
 
     with transaction.atomic():
-        lease.delete()
-        # They would otherwise report on whichever cluster gets this name next.
+        lease.delete()  # The lease is part of the cluster's row.
+        # The webhooks would otherwise report on whichever cluster gets this name next.
         delete_webhooks_of_tenants(prefix=tenant_prefix(lease.cluster), actor=ACTOR)
     return True

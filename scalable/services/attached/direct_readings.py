@@ -28,7 +28,7 @@ from scalable.services.attached.poll import THREADS, Poll
 
 @dataclass(slots=True)
 class DirectReadings:
-    """What became of the topics. One that is in neither set was not asked for lack of time.
+    """What became of the topics. A topic in neither `answered` nor `hanging` was not asked, for lack of time.
 
     Attributes:
         readings: The stats to store.
@@ -42,7 +42,7 @@ class DirectReadings:
 
 
 class _Answer(NamedTuple):
-    """Pulsar's responses about one topic. Its layout and its override are of use even without its stats."""
+    """Pulsar's responses about one topic. The metadata is used even if the request for stats failed."""
 
     remote: RemoteTopic
     stats: RemoteStats | ScalableError
@@ -109,6 +109,7 @@ def _apply_answer(
     if isinstance(answer.stats, ScalableError):
         raise answer.stats
     _require_complete(name, answer.stats)
+    # Version 0.7 may have left a subscription in the topic. Deleting it changes the stats.
     stats = release_hold(admin, poll.lease, attachment, answer.stats)
     _require_complete(name, stats)
 
@@ -137,12 +138,13 @@ def _store_metadata(poll: Poll, name: str, remote: RemoteTopic) -> Attachment:
 
 
 def _apply_mode(poll: Poll, admin: PulsarAdmin, attachment: Attachment, remote: RemoteTopic) -> Attachment:
-    """Turn Pulsar's autoscaler off or back on. Return the topic with its retention checked."""
+    """Turn Pulsar's autoscaler off or back on. Return the attachment with its retention obstacle updated."""
     if attachment.mode != "manage":
         hand_back(admin, poll.lease, attachment, remote)
 
     attachment = check_retention(admin, attachment)
-    # Despite an obstacle, Pulsar's autoscaler stays off once it is off: its changes would be as unsafe.
+    # A failing safety check prevents a takeover. After a takeover, Pulsar's autoscaler stays off all the
+    # same, because its splits would lose messages too.
     if attachment.mode == "manage" and (attachment.override_saved or not attachment.obstacle):
         take_over(admin, poll.lease, attachment, remote)
     return attachment

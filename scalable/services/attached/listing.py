@@ -45,7 +45,7 @@ def _list_all_namespaces(admin: PulsarAdmin, threads: Executor, deadline: float)
 def _list_topics(
     poll: Poll, admin: PulsarAdmin, threads: Executor, namespaces: Sequence[str], deadline: float
 ) -> set[str]:
-    """Leave out a namespace that fails. Its mirrors are then read directly, like any unlisted ones."""
+    """Leave out a namespace that fails. Its topics are then read directly, to see whether they still exist."""
     requests = [threads.submit(scalable_topics.list_topics, admin, name) for name in namespaces]
     topics = set()
     errors = []
@@ -64,7 +64,7 @@ def _list_topics(
 def choose_new_topics(
     poll: Poll, admin: PulsarAdmin, listed: Collection[str], *, has_reports: bool
 ) -> list[str]:
-    """Return the listed topics without a mirror for which there is room, and tell the poll of the others."""
+    """Return the new topics that fit within the limit, and record in the poll how many do not."""
     poll.topic_limit = MAX_TOPICS if has_reports else min(MAX_TOPICS, MAX_DIRECT_TOPICS)
     room = max(0, poll.topic_limit - len(poll.mirrors))
 
@@ -85,6 +85,7 @@ def choose_new_topics(
 
 
 def _can_mirror(poll: Poll, admin: PulsarAdmin, name: str) -> bool:
+    """Return whether this server and the brokers can both handle a name. This sends no request."""
     try:
         topic = TopicName.parse(name)
         local_name(poll.lease.cluster, topic)

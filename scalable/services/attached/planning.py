@@ -11,11 +11,12 @@ from scalable.pulsar.broker_stats import BrokerStats
 from scalable.services.attached.observations import Reading
 
 ROTATED_TOPICS = 10
-"""Each poll reads this many topics in turn, for what no broker reports: properties and policies."""
+"""Each poll reads this many of the topics read longest ago, because no report has properties or policies."""
 ROTATED_OBSTRUCTED = 20
-"""And this many that wait for a retention."""
+"""Each poll also checks this many of the topics that cannot be scaled until they have a retention."""
 NEW_TOPIC_AGE_MS = 40_000
-"""A new topic takes its turn as if it had been read this long ago, after those that are about to go stale."""
+"""A new topic is queued as if it was read this long ago. Topics with older figures, which would soon be
+shown as stale, go first."""
 
 
 @dataclass(slots=True)
@@ -23,7 +24,7 @@ class Plan:
     """What a poll does with each topic. All names are those in Pulsar.
 
     Attributes:
-        resting: The incarnations of the idle topics whose report has not changed.
+        resting: The idle topics whose report has not changed, by incarnation (the id of a topic).
         reported: The readings of the topics for which the brokers' reports are enough.
         direct: The topics to read directly, the most urgent first.
         substitutes: The brokers' figures for some of those, in case the poll does not get to them.
@@ -46,7 +47,7 @@ def plan_poll(
     plan = Plan()
     direct = _choose_direct(mirrors, listed)
 
-    # A resting topic costs no more than comparing a digest, so its observation is not even loaded.
+    # For a resting topic, only a digest of its report is compared. Its stored stats are not even loaded.
     digests = {}
     for name, attachment in mirrors.items():
         digest = brokers.digest(name)
@@ -75,7 +76,7 @@ def plan_poll(
     read_at_ms = {name: mirrors[name].read_at_ms or 0 for name in direct}
     read_at_ms |= dict.fromkeys(new_names, at_ms - NEW_TOPIC_AGE_MS)
     plan.direct = list(read_at_ms)
-    random.shuffle(plan.direct)
+    random.shuffle(plan.direct)  # Ties must not favour the same topics in every poll.
     plan.direct.sort(key=lambda name: (name in on_silent_brokers, read_at_ms[name]))
     return plan
 
@@ -104,7 +105,8 @@ def _read_report(
         return None
 
     stats = update_rates(last.stats, report)
-    # The report may be older than the topic's own stats. A backlog must not go back in time.
+    # Just after a direct reading, the report may be the older of the two, so only its rates are taken.
+    # Without a digest, the topic does not count as resting, and a later poll takes the backlogs too.
     if at_ms - (attachment.read_at_ms or 0) < REFRESH_MS and not attachment.stale:
         return Reading(attachment, last, stats, report.counters)
 

@@ -14,7 +14,7 @@ from scalable.services.attached import mirror
 logger = logging.getLogger(__name__)
 
 THREADS = 4
-"""The requests for lists and topics that a poll has under way at once."""
+"""The most requests that a poll sends concurrently."""
 MAX_ERROR_LENGTH = 2_000
 SEE_LOG = "The poll failed. See the worker log for details."
 
@@ -24,7 +24,8 @@ class Poll:
 
     Attributes:
         mirrors: The cluster's mirrors by name, as they were when the poll began or when it created them.
-        errors: What has gone wrong so far. The cluster shows one of these.
+        errors: What has gone wrong so far. The cluster shows the first in alphabetical order, so that
+            its error does not change with the order of the responses.
         topic_limit: How many topics can be mirrored, once the poll has learned that.
         omitted_topics: The number of topics beyond that limit.
     """

@@ -1,5 +1,6 @@
 """Poll attached clusters. No transaction is open during a request to Pulsar.
 
+A *mirror* is this server's record of a Pulsar topic, without its messages. An `Attachment` describes it.
 A *poll* brings the mirrors of one cluster up to date. It has two sources. Each broker's *report* has the
 figures of all its segments in one response. A *direct reading* takes two requests for one topic, and only it
 shows the topic's layout, subscriptions and policy. For example, with 5,000 topics:
@@ -7,9 +8,11 @@ shows the topic's layout, subscriptions and policy. For example, with 5,000 topi
 1. The poll lists the topics, and finds one that is new.
 2. It asks each broker for its version and its report.
 3. It plans: 4,800 topics are idle and unchanged, and 170 have only new figures. It stores these at once.
-4. It reads the other 30 directly: the new one, a few that have split or gained a client, and ten in turn.
-5. If time runs out after 25 of them, the last five use the brokers' figures where they can, and stay due.
-6. It detaches the topics that are no longer selected, and inspects the backlogs that have lasted.
+4. It reads the other 30 directly: the new one, a few that have split or gained a client, and the ten that
+   were read longest ago.
+5. If time runs out after 25 of them, the last five use the brokers' figures where they can. The next poll
+   reads them first.
+6. It detaches the topics that are no longer selected, and inspects the backlogs that have not cleared.
 """
 
 import logging
@@ -45,14 +48,14 @@ from scalable.services.attached.poll import SEE_LOG, THREADS, Poll
 logger = logging.getLogger(__name__)
 
 WORK_SECONDS = 8.0
-"""A poll reads no further topic after this time, but gives the direct readings at least half of it."""
-LEASING_SECONDS = 1.0
+"""Direct readings stop this long after a poll starts, but get at least half of it. Detaching gets as long."""
+DUE_CHECK_INTERVAL_SECONDS = 1.0
 
 # Scheduling
 
 
 def poll_due_clusters() -> None:
-    """Poll the due clusters at once. While a slow one lasts, the others keep their intervals."""
+    """Poll the due clusters concurrently. While a slow one lasts, the others keep their intervals."""
     with ThreadPoolExecutor(MAX_CLUSTERS, "pulsar-poller") as threads:
 
         def start_due_polls() -> list[Future[None]]:
@@ -61,7 +64,7 @@ def poll_due_clusters() -> None:
 
         first_polls = start_due_polls()
         later_polls = []
-        while wait(first_polls, LEASING_SECONDS).not_done:
+        while wait(first_polls, DUE_CHECK_INTERVAL_SECONDS).not_done:
             later_polls += start_due_polls()
 
     for poll in (*first_polls, *later_polls):
@@ -97,7 +100,7 @@ def _detach_cluster(poll: Poll) -> None:
         mirror.delete_empty_namespaces(poll.lease, keep=())
 
     if not finish_detaching(poll.lease):
-        poll.finish(is_reachable=False)
+        poll.finish(is_reachable=not poll.errors)
 
 
 def _update_cluster(poll: Poll) -> None:
@@ -145,7 +148,7 @@ def _list(poll: Poll, admin: PulsarAdmin, threads: Executor, deselected: Collect
     try:
         return list_cluster(poll, admin, threads)
     except (PulsarUnavailable, PulsarRefused):
-        # The poll ends here, but a topic without an override to restore can be detached without Pulsar.
+        # The poll ends here, but only a topic whose autoscaling must be restored needs Pulsar to detach.
         _detach(poll, admin, [name for name in deselected if not poll.mirrors[name].override_saved])
         raise
 
@@ -155,10 +158,11 @@ def _ask_brokers(poll: Poll, admin: PulsarAdmin, threads: Executor, namespaces: 
     urls = locate_brokers(admin)
     versions = threads.submit(read_versions, admin, urls, namespaces)
     brokers = read_broker_stats(admin, urls)
-    with suppress(PulsarUnavailable):  # The last versions stay. A layout change asks for them again.
+    # After an error, the stored versions stay. They are checked again before any layout change.
+    with suppress(PulsarUnavailable):
         record_versions(poll.lease.cluster, versions.result())
 
-    # The rest of this poll goes by the versions that it has just found.
+    # Some requests would harm an outdated broker, so the client needs the versions that were just found.
     obstacle = attached.read_access(poll.lease.cluster).obstacle
     admin.config = replace(admin.config, may_be_outdated=forbids_all_changes(obstacle))
     return brokers

@@ -14,10 +14,10 @@ from scalable.services.operations.phases import Probe
 
 class OperationBackend(Protocol):
     def check_plan(self, topic: TopicRecord, plan: LayoutChange) -> None:
-        """Raise ChangeUnsupported for a shape of change that this kind of topic cannot have."""
+        """Raise ChangeUnsupported if this backend does not support the change."""
 
     def admit(self, topic: TopicRecord, plan: LayoutChange) -> None:
-        """Prepare a topic for a new operation, or raise why it cannot start. This needs the topic lock."""
+        """Prepare a topic for a new operation, or raise why it cannot start. The caller holds its lock."""
 
     def commit(self, operation: OperationRecord, lease: OperationLease, probe: Probe) -> OperationRecord:
         """Change the layout, and store and return the operation in the phase COMMITTED. Raises LeaseLost."""

@@ -18,7 +18,11 @@ class StatsBackend(Protocol):
     def measure(
         self, active_segments: Mapping[int, int], *, now_ms: int, counter: DividedCounter
     ) -> dict[int, Measurement]:
-        """Measure many topics for the lists and the history, given their segment counts by incarnation."""
+        """Measure many topics for the list pages and history charts.
+
+        `active_segments` maps each topic's incarnation to its number of active segments. `counter` bounds
+        the time for counting backlogs in segments that several consumers share.
+        """
 
     def read_topic(self, name: TopicName) -> TopicStats:
         """Return the stats of a topic with all its segments and subscriptions. Raises TopicNotFound."""
@@ -26,7 +30,7 @@ class StatsBackend(Protocol):
     def read_subscription(self, topic: TopicRecord, record: SubscriptionRecord) -> SubscriptionStats: ...
 
     def read_activity(self, incarnation: int) -> Activity:
-        """Return what a topic's summary has besides its measurement."""
+        """Return the number of producers, and any transaction that holds back the consumers."""
 
 
 _LOCAL = LocalStats()

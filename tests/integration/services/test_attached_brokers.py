@@ -264,7 +264,7 @@ def test_slow_cluster_does_not_delay_another(
         return AttachedCluster.objects.get(name="prod").lease_token
 
     monkeypatch.setattr(pulsar, "answer", hang)
-    monkeypatch.setattr(poller, "LEASING_SECONDS", 0.01)
+    monkeypatch.setattr(poller, "DUE_CHECK_INTERVAL_SECONDS", 0.01)
     earlier_polls = count_polls()
     with ThreadPoolExecutor(1) as worker:
         task = worker.submit(poller.poll_due_clusters)

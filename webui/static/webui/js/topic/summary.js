@@ -98,8 +98,7 @@ function messagesOut({ subscriptions, msgRateOut }) {
 
 /** @param {Api.StatsSummary} summary @param {Api.StatsHistory} history */
 function largestBacklog({ subscriptions, blockedBy, backlogKnown }, history) {
-  if (backlogKnown === false)
-    return { value: "–", note: "A cursor is missing", trend: [] };
+  if (backlogKnown === false) return { value: "–", note: "A cursor is missing", trend: [] };
 
   const [largest] = subscriptions.toSorted((a, b) => b.msgBacklog - a.msgBacklog);
   if (blockedBy && blockedBy.msgWaiting >= (largest?.msgBacklog ?? 0)) {
