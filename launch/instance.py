@@ -102,6 +102,7 @@ class Instance:
         self._services: RunningServices | None = None
         self._listeners: dict[str, dict[str, str]] = {}
         self.environment: dict[str, str] = {}
+        self.pulsar_urls: dict[str, str] = {}
         """The variables with which a process can use the running instance's servers."""
         self.new_password: str | None = None
         self.login_token: str | None = None
@@ -216,9 +217,10 @@ class Instance:
         java = self._find_java() if self._with_spark else {}
         saved_ports = self._directory.ports()
         ports = self._web_ports(saved_ports)
+        self.pulsar_urls = self._start_pulsar()
         environment = {
             **self._settings,
-            **self._start_pulsar(),
+            **self.pulsar_urls,
             **self._start_servers(saved_ports),
             **self._secrets(),
             **self._proxy_settings(),

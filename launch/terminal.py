@@ -4,7 +4,7 @@ import argparse
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import TextIO
@@ -80,9 +80,20 @@ def print_banner(
         f"  Login       {SUPERUSER}   password {password}\n"
         f"  REST        {url}/docs   token in {directory / 'admin-token'}\n"
         f"  Pulsar      {services.binary_urls[0]}   for Pulsar's clients, with the same token\n"
+        f"{describe_standalone(instance.pulsar_urls)}"
         f"  Logs        {directory / 'logs'}\n"
         "  Stop        Ctrl-C\n",
         flush=True,
+    )
+
+
+def describe_standalone(urls: Mapping[str, str]) -> str:
+    """Return the banner's lines for the Apache Pulsar that the launcher has started, if any."""
+    if not urls:
+        return ""
+    return (
+        f"  Standalone  {urls['PULSAR_ADMIN_URL']}   Apache Pulsar's admin URL\n"
+        f"              {urls['PULSAR_URL']}   Apache Pulsar's service URL\n"
     )
 
 

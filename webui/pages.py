@@ -89,7 +89,7 @@ TOPIC_TABS = (
     Page("schema", "Schema", needs="readSchemas"),
     Page("autoscaling", "Autoscaling", has_time_range=True),
     Page("activity", "Activity"),
-    Page("connect", "Connect", needs="consume"),
+    Page("connect", "Connect"),
     Page("settings", "Settings"),
 )
 MOVED_PAGES: tuple[Move, ...] = (

@@ -62,7 +62,9 @@ def page_view(page: Page, *, directory: str = "pages") -> View:
 
         context = _shell_context(request, page, path) | _views_context(request, page, shown)
         if refusal := context["refusals"].get(page.needs):
-            return render(request, "webui/topic/refused.html", context | {"refusal": refusal})
+            # Every second part of the hint is a command.
+            context |= {"reason": refusal["reason"], "hint_parts": str(refusal["hint"]).split("`")}
+            return render(request, "webui/topic/refused.html", context)
 
         context["module"] = f"webui/js/{directory}/{shown.slug}.js"
         return render(request, f"webui/{directory}/{shown.slug}.html", context)

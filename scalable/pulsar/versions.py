@@ -16,6 +16,7 @@ from scalable.pulsar.broker import connect_to_any
 from scalable.pulsar.policies import policy_path
 
 MAX_ANSWER_BYTES = 16_384
+FIRST_SCALABLE_MAJOR_VERSION = 5
 
 
 def read_versions(admin: PulsarAdmin, urls: BrokerUrls, namespaces: Sequence[str]) -> list[BrokerVersion]:
@@ -30,6 +31,15 @@ def read_versions(admin: PulsarAdmin, urls: BrokerUrls, namespaces: Sequence[str
 
     version = _ask_version(admin, None) or _ask_in_handshake(admin) or _probe(admin, namespaces)
     return [*brokers, BrokerVersion(None, version)]
+
+
+def find_version_without_scalable_topics(admin: PulsarAdmin) -> str | None:
+    """Return the version of the broker behind the cluster's URL, if it is older than Pulsar 5."""
+    with suppress(PulsarUnavailable):
+        version = _ask_version(admin, None)
+        if version and int(version.partition(".")[0]) < FIRST_SCALABLE_MAJOR_VERSION:
+            return version
+    return None
 
 
 def _ask_version(admin: PulsarAdmin, broker_url: httpx.URL | None) -> str | None:

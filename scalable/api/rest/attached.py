@@ -54,6 +54,7 @@ def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
         "mode": cluster.mode,
         "allows": cluster.allows,
         "state": cluster.state,
+        "reachable": cluster.is_reachable,
         "polledAtMs": cluster.polled_at_ms,
         "error": cluster.error,
         "topics": cluster.topics,

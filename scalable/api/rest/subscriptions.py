@@ -270,7 +270,7 @@ def get_subscription(topic: TopicName, subscription: str, request: Request) -> r
 
 
 def _serialize_details(stats: SubscriptionStats) -> rest.SubscriptionDetails:
-    ranges = subscription_stats.read_progress(stats.subscription, stats.backlog)
+    ranges = subscription_stats.list_key_ranges(stats)
     counts = blocked_keys.read_counts(stats.subscription, stats.backlog.set_aside)
     last_move = seek_service.find_last_move(stats.subscription)
 

@@ -67,9 +67,7 @@ class OwnedByPulsar(PreconditionFailed):
     """The remedy names Pulsar's own command, if there is one."""
 
     code = "owned_by_pulsar"
-    message_template = (
-        "This server cannot {action} in {tenant}, which is reserved for an attached Pulsar cluster."
-    )
+    message_template = "This server cannot {action} in {tenant}, whose topics are stored in Pulsar."
     hint_template = "{remedy}"
     tenant: str
     action: str = "do this"

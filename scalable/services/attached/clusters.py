@@ -28,7 +28,7 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.all_brokers import locate_brokers
 from scalable.pulsar.broker import connect_to_any
 from scalable.pulsar.client import PulsarConfig
-from scalable.pulsar.versions import read_versions
+from scalable.pulsar.versions import find_version_without_scalable_topics, read_versions
 from scalable.services import audit
 from scalable.services.attached.mirror import publish_changes
 from scalable.services.attached.obstacles import cluster_target
@@ -205,6 +205,13 @@ def _parse_namespaces(names: Sequence[str]) -> list[str]:
 
 
 def _parse_url(text: str) -> str:
+    if text.strip().lower().startswith(("pulsar://", "pulsar+ssl://")):
+        problem = (
+            "a pulsar:// address is the service URL. The admin URL is the address of the brokers' web "
+            "service, such as http://pulsar:8080 or https://pulsar:8443"
+        )
+        raise InvalidParameter(parameter="adminUrl", value="***", problem=problem)
+
     try:
         url = httpx.URL(text.strip())
         is_valid = url.scheme in {"http", "https"} and url.host and 0 <= (url.port or 0) <= MAX_PORT
@@ -221,6 +228,12 @@ def _parse_url(text: str) -> str:
 
 def _parse_service_url(text: str) -> str:
     url = text.strip().rstrip("/")
+    if url.lower().startswith(("http://", "https://")):
+        problem = (
+            "an HTTP address is the admin URL. The service URL is the address that Pulsar's clients use, "
+            "such as pulsar://pulsar:6650 or pulsar+ssl://pulsar:6651"
+        )
+        raise InvalidParameter(parameter="serviceUrl", value="***", problem=problem)
     if url and not SERVICE_URL.fullmatch(url):
         problem = "it must be a pulsar or pulsar+ssl URL without credentials, such as pulsar://pulsar:6650"
         raise InvalidParameter(parameter="serviceUrl", value="***", problem=problem)
@@ -248,7 +261,7 @@ def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> list[B
         with PulsarAdmin(config) as admin:
             if not namespaces:
                 scalable_topics.list_tenants(admin)
-            scalable_topics.list_topics(admin, namespaces[0] if namespaces else "public/default")
+            _check_scalable_topics(admin, namespaces[0] if namespaces else "public/default")
             if config.service_url:
                 _check_service_url(config)
             return read_versions(admin, locate_brokers(admin), namespaces)
@@ -256,6 +269,21 @@ def _check_connection(config: PulsarConfig, namespaces: Sequence[str]) -> list[B
         raise InvalidParameter(parameter="caCertificate", value="***", problem=error.problem) from None
     except PulsarUnavailable as error:  # Clients would retry this error, but the usual cause is a wrong URL.
         raise InvalidParameter(parameter="adminUrl", value=config.admin_url, problem=error.problem) from None
+
+
+def _check_scalable_topics(admin: PulsarAdmin, namespace: str) -> None:
+    try:
+        scalable_topics.list_topics(admin, namespace)
+    except PulsarUnavailable:
+        version = find_version_without_scalable_topics(admin)
+        if version is None:
+            raise
+
+        problem = (
+            f"the cluster runs Pulsar {version}, which has no scalable topics. Upgrade it to Pulsar "
+            f"{OLDEST_SAFE_VERSION} or later, or copy its topics to this server with a migration"
+        )
+        raise InvalidParameter(parameter="adminUrl", value=admin.config.admin_url, problem=problem) from None
 
 
 def _check_service_url(config: PulsarConfig) -> None:

@@ -131,12 +131,16 @@ def _to_stats(
     topic: TopicRecord, record: SubscriptionRecord, attachment: Attachment, observation: Observation
 ) -> SubscriptionStats:
     remote = _find_subscription(observation.stats, record)
+    consumers = () if record.type is SubscriptionType.QUEUE else _to_consumers(remote)
     return SubscriptionStats(
         subscription=record,
         backlog=_to_backlog(remote, topic.layout),
         usage=_to_usage(remote),
-        consumers=() if record.type is SubscriptionType.QUEUE else _to_consumers(remote),
+        consumers=consumers,
         clients=attached_clients.list_consumers(remote),
+        reported_owners={
+            segment_id: consumer.name for consumer in consumers for segment_id in consumer.segment_ids
+        },
         leader_url=None,
         counts_entries=True,
         has_offsets=False,

@@ -38,6 +38,8 @@ class SubscriptionStats:
     has_offsets: bool = True
     is_stale: bool = False
     is_backlog_known: bool = True
+    reported_owners: Mapping[int, str] = field(default_factory=dict)
+    """The consumer of each segment id, if Pulsar assigns them instead of this server."""
 
     @property
     def queue_consumers(self) -> Sequence[ConnectedClient]:

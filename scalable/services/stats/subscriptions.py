@@ -42,6 +42,14 @@ def subscription_stats(*, name: TopicName, subscription: str) -> SubscriptionSta
     return stats_backend_for(name.tenant).read_subscription(topic, record)
 
 
+def list_key_ranges(stats: SubscriptionStats) -> list[RangeProgress]:
+    """Like `read_progress`, but with the owners that Pulsar reports for an attached topic."""
+    return [
+        progress._replace(owner=stats.reported_owners.get(progress.key.segment_id, progress.owner))
+        for progress in read_progress(stats.subscription, stats.backlog)
+    ]
+
+
 def read_progress(subscription: SubscriptionRecord, backlog: Backlog) -> list[RangeProgress]:
     """Add the owner and the age to each key range of a backlog."""
     owned = subscription_metadata.ownerships(subscription.subscription_id).owned

@@ -42,6 +42,7 @@ class AttachedCluster(TypedDict):
     mode: Mode
     allows: list[Allowance]
     state: ClusterState
+    reachable: NotRequired[bool]
     polledAtMs: int | None
     error: str | None
     topics: int

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import httpx
 import pytest
 
 from scalable.models import AuditEvent
@@ -163,3 +164,31 @@ def test_topics_that_wait_for_a_retention_are_read_in_turn(
     pulsar.retention_minutes = 60
     pulsar.run(20)
     assert rest.json(CLUSTER)["managedTopics"] == 6
+
+
+def test_pulsar_4_is_refused_with_its_version(
+    rest: Rest, pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def answer(request: httpx.Request) -> httpx.Response:
+        if request.url.path.endswith("/brokers/version"):
+            return httpx.Response(200, text="4.0.12")
+        return httpx.Response(404, text="<html><title>Error 404 Not Found</title></html>")
+
+    monkeypatch.setattr(pulsar, "answer", answer)
+    response = rest.call("PUT", f"{CLUSTER}2", {"adminUrl": "http://old:8080", "namespaces": [NAMESPACE]})
+    assert "Pulsar 4.0.12, which has no scalable topics. Upgrade" in response.json()["reason"]
+
+
+@pytest.mark.parametrize(
+    ("body", "remedy"),
+    [
+        ({"adminUrl": "pulsar+ssl://user:secret@pulsar:6651"}, "is the service URL"),
+        ({"serviceUrl": "http://user:secret@pulsar:8080"}, "is the admin URL"),
+    ],
+)
+def test_url_in_the_wrong_field_names_the_right_one(
+    rest: Rest, pulsar: SimulatedPulsar, body: dict[str, str], remedy: str
+) -> None:
+    reason = rest.call("POST", CLUSTER, body).json()["reason"]
+    assert remedy in reason
+    assert "secret" not in reason

@@ -91,10 +91,6 @@ async def test_operator_allows_and_reads_messages(
     await console.screenshot("pulsar-schema")
 
     await console.open(f"/topics/{MIRROR}/subscriptions")
-    await page.get_by_role("button", name="More").click()
-    await page.get_by_role("button", name="Skip…").click(force=True)
-    await expect(page.locator("#toasts")).to_contain_text("Pulsar has no such command")
-    await console.screenshot("pulsar-skip-refused")
     await page.get_by_role("link", name="Next message").click()
     await expect(rows.first).to_contain_text(re.compile(r'"number": ?10\d'))
     await console.screenshot("pulsar-backlog-start")

@@ -38,7 +38,7 @@ async def refresh(topic: NativeTopic) -> None:
 
 async def choose_manage(console: Console, topic: NativeTopic) -> None:
     await console.open(f"/topics/pulsar.prod.{topic.path}")
-    await console.page.get_by_role("button", name="Change mode").click()
+    await console.page.get_by_role("button", name="Pulsar · ").click()
     await console.page.locator("dialog").get_by_role("combobox").select_option("manage")
 
 

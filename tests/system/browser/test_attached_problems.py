@@ -85,10 +85,12 @@ async def test_only_troubled_consumers_are_problems_until_they_are_fixed(
     await expect(page.locator("#subscriptions")).to_contain_text("at least")
     await expect(page.get_by_text("exposeSubscriptionBacklogAgeInPrometheus")).to_be_visible()
     await expect(page.locator("#consumers")).to_contain_text("Pulsar-Java")
+    await expect(page.locator("#drain-state")).to_contain_text("hung-stream-1")
     await console.screenshot("pulsar-stalled-consumer")
 
     await console.open(f"/topics/{orders}")
     await expect(page.locator("#segment-card")).to_contain_text("Broker")
+    await page.locator(".tabs").get_by_role("link", name="Connect").click()
     await expect(page.locator("#producers")).to_contain_text("127.0.0.1:")
     await console.screenshot("pulsar-clients")
 

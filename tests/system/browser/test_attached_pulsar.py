@@ -118,7 +118,7 @@ async def test_autoscaler_splits_a_native_topic(
         "Would split segment 0", timeout=PIPELINE_TIMEOUT_MS
     )
 
-    await page.get_by_role("button", name="Change mode").click()
+    await page.get_by_role("button", name="Pulsar · Advise").click()
     await dialog.get_by_role("combobox").select_option("manage")
     await dialog.get_by_role("button", name="Save").click()
     await expect(page.locator(".dag-node")).to_contain_text(["#0", "#1", "#2"], timeout=PIPELINE_TIMEOUT_MS)

@@ -15,26 +15,39 @@ export SUBSCRIPTION=YOUR_SUBSCRIPTION`;
 const setUp = (commands) =>
   `# Order is per key, not per topic.\n${commands}\nexport SCALABLE_TOKEN=YOUR_TOKEN\n${CHOOSE_SUBSCRIPTION}`;
 
-/** Return the titles and code of the examples for each of `PULSAR_LANGUAGES`. */
-export const pulsarSnippets = (topic, { isTyped }) => ({
-  java: {
-    "Set up": setUp("# Add the dependency org.apache.pulsar:pulsar-client-v5:5.0.2."),
-    "Produce and consume": `\
+const JAVA_DEPENDENCY = "# Add the dependency org.apache.pulsar:pulsar-client-v5:5.0.2.";
+
+/**
+ * Whoever creates a topic chooses its name, so a name appears only in such a literal, and never in a comment.
+ * The literal is ASCII, so that it looks like what it is, and compiles in any encoding.
+ */
+const javaString = (text) =>
+  quote(text).replace(/[^ -~]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+function javaExample({ topic, serviceUrl, tokenVariable, isTyped, startsAtEarliest = false }) {
+  const positionImport = "import org.apache.pulsar.client.api.v5.config.SubscriptionInitialPosition;\n";
+  const position = "\n                 .subscriptionInitialPosition(SubscriptionInitialPosition.EARLIEST)";
+  return `\
 import org.apache.pulsar.client.api.v5.PulsarClient;
 import org.apache.pulsar.client.api.v5.auth.AuthenticationFactory;
 import org.apache.pulsar.client.api.v5.config.ConnectionPolicy;
+${startsAtEarliest ? positionImport : ""}\
 import org.apache.pulsar.client.api.v5.schema.Schema;
 
 public class Hello {
     public static void main(String[] args) throws Exception {
-        var topic = ${quote(`topic://${topic}`)};
+        var topic = ${javaString(topic)};
         var schema = ${isTyped ? "YOUR_SCHEMA" : "Schema.string()"};
         var subscription = System.getenv("SUBSCRIPTION");
-        var token = AuthenticationFactory.token(System.getenv("SCALABLE_TOKEN"));
+        var token = System.getenv("${tokenVariable}");
+
         // With more I/O threads, client 5.0.2 can acknowledge a message before it is received.
         var policy = ConnectionPolicy.builder().ioThreads(1).build();
-        try (var client = PulsarClient.builder().serviceUrl(${quote(binaryUrl)}).authentication(token).connectionPolicy(policy).build();
-             var consumer = client.newStreamConsumer(schema).topic(topic).subscriptionName(subscription).subscribe();
+        var builder = PulsarClient.builder().connectionPolicy(policy);
+        if (token != null) builder.authentication(AuthenticationFactory.token(token));
+
+        try (var client = builder.serviceUrl(${serviceUrl ? javaString(serviceUrl) : "YOUR_SERVICE_URL"}).build();
+             var consumer = client.newStreamConsumer(schema).topic(topic).subscriptionName(subscription)${startsAtEarliest ? position : ""}.subscribe();
              var producer = client.newProducer(schema).topic(topic).create()) {
             producer.newMessage().key("customer-1").value(${isTyped ? "YOUR_VALUE" : quote("Hello from Java")}).send();
             var message = consumer.receive();
@@ -42,7 +55,36 @@ public class Hello {
             consumer.acknowledgeCumulative(message.id());
         }
     }
-}`,
+}`;
+}
+
+/** Return the titles and code of the example for a topic of an attached cluster, by its name in Pulsar. */
+export const attachedSnippets = (remoteName, { serviceUrl, isTyped }) => ({
+  "Set up": `\
+${JAVA_DEPENDENCY}
+# Leave out the token if the cluster has no authentication.
+export PULSAR_TOKEN=YOUR_TOKEN
+${CHOOSE_SUBSCRIPTION}`,
+  "Produce and consume in Java": javaExample({
+    topic: remoteName,
+    serviceUrl,
+    tokenVariable: "PULSAR_TOKEN",
+    isTyped,
+    // At the default position, Pulsar can skip a new subscription's first messages after a split.
+    startsAtEarliest: true,
+  }),
+});
+
+/** Return the titles and code of the examples for each of `PULSAR_LANGUAGES`. */
+export const pulsarSnippets = (topic, { isTyped }) => ({
+  java: {
+    "Set up": setUp(JAVA_DEPENDENCY),
+    "Produce and consume": javaExample({
+      topic: `topic://${topic}`,
+      serviceUrl: binaryUrl,
+      tokenVariable: "SCALABLE_TOKEN",
+      isTyped,
+    }),
   },
   go: {
     "Set up": setUp("go mod init hello\ngo get github.com/apache/pulsar-client-go/pulsar"),

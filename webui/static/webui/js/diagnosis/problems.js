@@ -42,7 +42,8 @@ export function statusPill({ status, problem }) {
   if (status === "healthy") return null;
   const label = CAUSE_LABELS[problem?.details.cause] ?? KIND_LABELS[status] ?? problem?.title;
   const element = problem ? pill(label, severityTone(problem.severity)) : pill("Unknown");
-  element.title = problem?.summary ?? "It has not been diagnosed recently, or its data from Pulsar is stale.";
+  element.title =
+    problem?.summary ?? "It has not been diagnosed recently, or Pulsar has not answered for it.";
   return element;
 }
 

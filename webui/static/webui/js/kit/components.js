@@ -5,7 +5,7 @@
 import { byId, h, uniqueId, verbatim } from "./dom.js";
 import * as format from "./format.js";
 import { highlight } from "./highlight.js";
-import { config, deniedReason, refusedReason } from "./session.js";
+import { config, deniedReason, isImpossible, needsAllowance, refusedReason } from "./session.js";
 import { rootUrl } from "./url.js";
 
 const TOAST_DURATION_MS = 6000;
@@ -72,6 +72,7 @@ export function propertyPills(properties, limit = 3) {
 /**
  * A button, or a link if it has an `href`. Other options are attributes.
  * If the change is denied or `disabledReason` is set, the button stays focusable and shows the reason.
+ * There is no button for what the topic can never do.
  * @param {any} label
  * @param {ButtonOptions & Record<string, any>} [options]
  */
@@ -79,6 +80,8 @@ export function button(
   label,
   { icon: iconName, variant = "", permission, scope, needs, disabledReason, ...attributes } = {},
 ) {
+  if (isImpossible(needs)) return null;
+
   const reason = refusedReason(needs) || (permission && deniedReason(permission, scope)) || disabledReason;
   if (reason) {
     Object.assign(attributes, {
@@ -90,11 +93,14 @@ export function button(
     });
   }
   const [tag, type] = attributes.href ? ["a", null] : ["button", "button"];
-  return h(tag, { type, class: `button ${variant}`, ...attributes }, iconName && icon(iconName), label);
+  const note = needsAllowance(needs) && h("small", {}, "needs allowance");
+  return h(tag, { type, class: `button ${variant}`, ...attributes }, iconName && icon(iconName), label, note);
 }
 
-/** A button that opens a list of other buttons. */
+/** A button that opens a list of other buttons, unless that is empty. */
 export function menu(label, buttons) {
+  if (!buttons.some(Boolean)) return null;
+
   function open(event) {
     const trigger = event.currentTarget;
     const list = trigger.nextElementSibling;

@@ -33,10 +33,21 @@ export const isAttached = (name) => name.startsWith("pulsar.");
 /** Return whether the page's topic, or the topics of its namespace, have a capability such as "seek". */
 export const supports = (capability) => !(capability in config.refusals);
 
-/** Return why they lack a capability and what to do instead, or null if they have it. */
+/** Return whether they lack a capability whatever their cluster allows. */
+export const isImpossible = (capability) => config.refusals[capability]?.code === "owned_by_pulsar";
+
+/** Return whether they lack a capability only until their cluster allows it. */
+export const needsAllowance = (capability) => config.refusals[capability]?.code === "not_allowed_by_cluster";
+
+/** Return why they lack a capability and what to do about it, as plain text, or null if they have it. */
 export function refusedReason(capability) {
   const refusal = config.refusals[capability];
-  return refusal ? `${refusal.reason} ${refusal.hint}` : null;
+  if (!refusal) return null;
+
+  const remedy = needsAllowance(capability)
+    ? "A superuser can allow it under Pulsar clusters."
+    : refusal.hint.replaceAll("`", "");
+  return `${refusal.reason} ${remedy}`;
 }
 
 /**

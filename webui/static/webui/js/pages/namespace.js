@@ -34,17 +34,18 @@ render(
   }),
   button("View topics", { icon: "layers", href: topicsUrl(namespace) }),
 );
-render(
-  byId("delete"),
-  button("Delete namespace", {
-    icon: "trash-2",
-    variant: "danger",
-    permission: "admin",
-    scope: tenant,
-    needs: "manageNamespaces",
-    onclick: () => openDeleteNamespace(namespace),
-  }),
-);
+if (supports("manageNamespaces")) {
+  render(
+    byId("delete"),
+    button("Delete namespace", {
+      icon: "trash-2",
+      variant: "danger",
+      permission: "admin",
+      scope: tenant,
+      onclick: () => openDeleteNamespace(namespace),
+    }),
+  );
+}
 if (supports("settings")) {
   showSettings(namespace);
   if (tenant !== "system") showLimits(namespace);

@@ -5,6 +5,7 @@ import { watchDiagnosis } from "../diagnosis/store.js";
 import {
   api,
   banner,
+  button,
   byId,
   can,
   config,
@@ -36,8 +37,21 @@ function showNoAccess() {
   render(byId("no-access"), banner({ title: "You cannot access any topics here.", text }));
 }
 
+const attachOffer = () =>
+  banner({
+    title: "Do you already run Pulsar 5?",
+    text: "Attach the cluster to see its topics here. Nothing changes in Pulsar until you allow it.",
+    actions: button("Attach a Pulsar cluster", {
+      icon: "plug",
+      permission: "superuser",
+      href: pageUrl("pulsar", { action: "attach" }),
+    }),
+  });
+
 function show() {
   if (!stats) return;
+  render(byId("attach-offer"), stats.topicCount === 0 && !namespace && can("superuser") && attachOffer());
+
   const unknown =
     stats.unknownRateTopicCount > 0 && `${format.count(stats.unknownRateTopicCount, "topic")} unknown`;
   const lastKnown = stats.stale && "Partly out of date";

@@ -12,6 +12,7 @@ import {
   h,
   localTable,
   menu,
+  onAction,
   pageUrl,
   pill,
   poll,
@@ -24,7 +25,7 @@ import { MODE_FIELD, MODES } from "../scaling/modes.js";
 const STATES = {
   CONNECTING: ["Connecting", "accent"],
   CONNECTED: ["Connected", "success"],
-  STALE: ["Stale", "warning"],
+  STALE: ["Not polled", "warning"],
   DETACHING: ["Detaching", "accent"],
 };
 const ALLOWANCES = {
@@ -225,18 +226,26 @@ function topicCount({ topics, topicLimit, polledAtMs }) {
 }
 
 /** @param {Api.AttachedCluster} cluster */
-function problem({ name, state, error }) {
+function statePill({ state, reachable }) {
+  return state === "STALE" && !reachable ? pill("Unreachable", "danger") : pill(...STATES[state]);
+}
+
+/** @param {Api.AttachedCluster} cluster */
+function problem({ name, state, reachable, error }) {
+  if (state === "STALE" && reachable) {
+    return banner({
+      tone: "warning",
+      title: `Cluster ${name} is not being polled.`,
+      text: "The poll-attached-clusters task has not run. It needs a running worker and beat.",
+    });
+  }
   const title = {
-    STALE: `Cluster ${name} is stale.`,
+    STALE: `Cluster ${name} is unreachable, so the figures of its topics are unknown.`,
     DETACHING: `Cluster ${name} stays attached until its autoscaler is restored.`,
   }[state];
   return (
-    (error || state === "STALE") &&
-    banner({
-      tone: "warning",
-      title: title ?? `Some topics of ${name} could not be polled.`,
-      text: error ?? "The poll-attached-clusters task has not run. It needs a running worker and beat.",
-    })
+    error &&
+    banner({ tone: "warning", title: title ?? `Some topics of ${name} could not be polled.`, text: error })
   );
 }
 
@@ -277,8 +286,8 @@ const table = localTable(byId("clusters"), {
   /** @type {import("../kit/table.js").Column<Api.AttachedCluster & {mirrored: string[]}>[]} */
   columns: [
     { label: "Cluster", sort: "name", cell: ({ name }) => h("b", {}, name) },
-    { label: "Admin URL", cell: ({ adminUrl }) => h("code", {}, adminUrl) },
-    { label: "State", cell: ({ state }) => pill(...STATES[state]) },
+    { label: "Admin URL", priority: 1, cell: ({ adminUrl }) => h("code", {}, adminUrl) },
+    { label: "State", cell: statePill },
     { label: "Version", cell: versions },
     { label: "Mode", cell: ({ mode }) => MODES[mode] },
     { label: "Allows", cell: ({ allows }) => allows.join(", ") || "Nothing" },
@@ -318,6 +327,7 @@ render(
   byId("actions"),
   button("Attach cluster", { icon: "plus", variant: "primary", permission, onclick: openAttach }),
 );
+onAction("attach", openAttach);
 poll({
   element: byId("clusters"),
   load,

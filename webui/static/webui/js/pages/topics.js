@@ -35,7 +35,7 @@ const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 function statusCell(topic) {
   const { problem, state, lastDecision } = topic;
   if (problem) return statusPill(topic);
-  if (lastDecision?.rule === "CLUSTER_STALE") return pill("Stale", "warning");
+  if (lastDecision?.rule === "CLUSTER_STALE") return pill("No current data", "warning");
   if (state !== "STEADY") return pill("Scaling", "accent");
   return statusPill(topic) ?? pill("Healthy", "success");
 }

@@ -32,6 +32,6 @@ export function backlogLabel({ msgBacklog, backlogInEntries, backlogKnown }, for
     return h("span", { title: "A subscription lacks a cursor, so Pulsar does not count its backlog" }, known);
   }
   if (!backlogInEntries || !msgBacklog) return formatValue(msgBacklog);
-  const unit = h("span", { class: "muted small" }, msgBacklog === 1 ? " entry" : " entries");
+  const unit = h("span", { class: "muted small unit" }, msgBacklog === 1 ? " entry" : " entries");
   return h("span", { class: "nowrap", title: ENTRIES_HINT }, formatValue(msgBacklog), unit);
 }

@@ -26,8 +26,17 @@ export const describeInternal = (name) =>
 export const typeLabel = ({ type, exclusive }) => (exclusive ? "Exclusive stream" : TYPES[type]);
 
 /** @param {Partial<Pick<Api.SubscriptionSummary, "lagMs"|"lagExact">>} summary */
-export const formatLag = ({ lagMs, lagExact }) =>
-  (lagExact === false && lagMs !== null ? "at least " : "") + format.duration(lagMs);
+export function formatLag(summary) {
+  const { lagMs, lagExact } = summary;
+  if (lagExact !== false || lagMs === null) return format.duration(lagMs);
+  return isLagMeasured(summary) ? `at least ${format.duration(lagMs)}` : "None seen";
+}
+
+/**
+ * A lower bound of less than a second says nothing.
+ * @param {Partial<Pick<Api.SubscriptionSummary, "lagMs"|"lagExact">>} summary
+ */
+export const isLagMeasured = ({ lagMs, lagExact }) => lagMs !== null && (lagExact !== false || lagMs >= 1000);
 
 /** @param {Partial<Pick<Api.SubscriptionSummary, "lagMs"|"lagExact"|"lagging">>} summary */
 export const lagLabel = (summary) =>

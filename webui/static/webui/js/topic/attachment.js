@@ -1,53 +1,58 @@
-/** The banner that shows an attached topic's cluster, mode and freshness. */
+/** An attached topic's badge, and the banner that says when its data is old or nothing can scale it. */
 
-import { api, banner, button, byId, can, format, poll, render } from "../kit/index.js";
+import { api, banner, button, byId, can, format, h, icon, poll, render } from "../kit/index.js";
+import { MODES } from "../scaling/modes.js";
 import { openMode } from "./mode.js";
 import { topic } from "./store.js";
 
-const EFFECTS = {
-  observe: "This server leaves the topic's scaling to Pulsar.",
-  advise: "This server shows what its policy would do, and leaves the scaling to Pulsar.",
-  manage: "This server splits and merges the topic. Pulsar's autoscaler is off for it.",
-};
-
-/** @param {Api.Attachment} attachment */
-function describe({ cluster, remoteName, mode, managed, stale, polledAtMs, error, ...state }) {
-  const title = `${remoteName} in Pulsar cluster ${cluster}`;
-  if (!polledAtMs && !error) return { title, text: "Its figures are unknown until a poll has read them." };
+/** Return null if all is well. @param {Api.Attachment} attachment */
+function findNotice(attachment) {
+  const { cluster, stale, polledAtMs, error, obstacle } = attachment;
+  if (!polledAtMs && !error) return { text: "The topic's figures are unknown until a poll has read them." };
 
   if (stale) {
-    const age = polledAtMs ? `was last read ${format.relative(polledAtMs)}` : "has not been read yet";
+    const age = polledAtMs
+      ? `It was last read ${format.relative(polledAtMs)}, and its segments and consumers are shown as they were then.`
+      : "It has not been read yet.";
     return {
       tone: "warning",
-      title: `The data from Pulsar cluster ${cluster} is stale.`,
-      text: `The topic ${age}. Its segments and consumers are shown as they were then. This server does not scale it until a poll succeeds. ${error ?? ""}`,
+      title: `This server has no current data of the topic from Pulsar cluster ${cluster}.`,
+      text: `${age} This server does not scale it until a poll succeeds. ${error ?? ""}`,
     };
   }
-  if (state.obstacle) {
-    const { reason, remedy } = state.obstacle;
-    const consequence = state.pulsarAutoscalerOff
+  if (obstacle) {
+    const consequence = attachment.pulsarAutoscalerOff
       ? "Pulsar's autoscaler is off, so nothing scales the topic now."
       : "Pulsar's autoscaler is unchanged.";
     return {
       tone: "warning",
-      title: `This server does not scale the topic, because ${reason}.`,
-      text: `${consequence} ${remedy}`,
+      title: `This server does not scale the topic, because ${obstacle.reason}.`,
+      text: `${consequence} ${obstacle.remedy}`,
+      actions:
+        can("superuser") &&
+        button("Change mode…", { permission: "superuser", onclick: () => openMode(attachment) }),
     };
   }
-  const effect =
-    mode === "manage" && !managed ? "The next poll turns Pulsar's autoscaler off." : EFFECTS[mode];
-  return { title, text: `${effect} Backlogs count entries, which can be batches of messages.` };
+  return null;
 }
+
+/** @param {Api.Attachment} attachment */
+const modeBadge = (attachment) =>
+  h(
+    "button",
+    { type: "button", class: "pill accent", "aria-haspopup": "dialog", onclick: () => openMode(attachment) },
+    `Pulsar · ${MODES[attachment.mode]}`,
+    icon("chevron-down"),
+  );
 
 /** Poll, because the watch sends nothing when the data goes stale for lack of a worker. */
 export function mountAttachment() {
   const { stop } = poll({
     load: () => api.get(topic.path("attachment")),
     show(attachment) {
-      const actions =
-        can("superuser") &&
-        button("Change mode…", { permission: "superuser", onclick: () => openMode(attachment) });
-      render(byId("attachment"), banner({ ...describe(attachment), actions }));
+      const notice = findNotice(attachment);
+      render(byId("topic-status"), modeBadge(attachment));
+      render(byId("attachment"), notice && banner(notice));
     },
   });
   topic.gone.then(stop);

@@ -16,7 +16,6 @@ import {
   propertyPills,
   render,
 } from "../kit/index.js";
-import { MODES } from "../scaling/modes.js";
 import { mountAttachment } from "./attachment.js";
 import { subscriptionPermission, topic } from "./store.js";
 
@@ -63,9 +62,6 @@ function showActions() {
 /** @param {import("./watch.js").TopicState} data */
 function statusPill({ active, detail }) {
   const policy = detail.policy?.policy;
-  const { attachment } = detail;
-  if (attachment)
-    return attachment.stale ? pill("Stale", "warning") : pill(`Pulsar · ${MODES[attachment.mode]}`, "accent");
   if (detail.operations.some((operation) => !operation.outcome)) return pill("Scaling", "accent");
   if (!policy?.enabled) return pill("Autoscaling off");
   return active.length >= policy.maxSegments && pill("At segment limit", "warning");
@@ -95,7 +91,6 @@ function showBlocked(reason) {
 }
 
 showActions();
-if (config.attached) mountAttachment();
 params.subscribe(["range", "tz"], showActions);
 decorate(byId("topic-properties"), "properties", propertyPills);
 decorate(
@@ -104,7 +99,8 @@ decorate(
   (page) => `${page.subscriptions.length}${page.nextOffset ? "+" : ""}`,
 );
 
-topic.subscribe((state) => render(byId("topic-status"), statusPill(state)));
+if (config.attached) mountAttachment();
+else topic.subscribe((state) => render(byId("topic-status"), statusPill(state)));
 topic.onBlocked(showBlocked);
 
 topic.gone.then((reason) => {

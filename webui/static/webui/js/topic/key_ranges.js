@@ -44,6 +44,17 @@ export function consumerLink(consumer) {
   return h("a", { href, "aria-current": consumer === params.get("consumer"), onclick }, consumer);
 }
 
+function describeReader({ owner, isShared }) {
+  if (owner) return consumerLink(owner);
+  return isShared ? "All, shared" : "–";
+}
+
+/** Pulsar reports neither figure for a segment. */
+const AGE_COLUMNS = [
+  { label: "Lag", sort: "lagMs", numeric: true, cell: (row) => format.duration(row.lagMs) },
+  { label: "Retains", sort: "retainedBytes", numeric: true, cell: (row) => format.bytes(row.retainedBytes) },
+];
+
 const table = localTable(byId("drain-state"), {
   label: "Key ranges",
   prefix: "ranges-",
@@ -61,16 +72,10 @@ const table = localTable(byId("drain-state"), {
         h("a", { href: topic.url("overview", { segment: segmentId }) }, `#${segmentId}`),
     },
     { label: "Key hashes", cell: describeHashes },
-    { label: "Consumer", sort: "owner", cell: ({ owner }) => (owner ? consumerLink(owner) : "–") },
+    { label: "Consumer", sort: "owner", cell: describeReader },
     { label: "State", cell: ({ state, tone, note }) => [pill(state, tone), note && ` ${note}`] },
     { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
-    { label: "Lag", sort: "lagMs", numeric: true, cell: (row) => format.duration(row.lagMs) },
-    {
-      label: "Retains",
-      sort: "retainedBytes",
-      numeric: true,
-      cell: (row) => format.bytes(row.retainedBytes),
-    },
+    ...(config.attached ? [] : AGE_COLUMNS),
   ],
   empty: () => emptyState({ title: "No key ranges" }),
 });
@@ -129,6 +134,10 @@ export function showKeyRanges(stats, problem, job) {
     params.get("consumer") && button("Show all consumers", { onclick: () => select(null) }),
   );
   table.update(
-    stats.keyRanges.map((range) => ({ ...range, ...describeState(range, stats, problem?.details, job) })),
+    stats.keyRanges.map((range) => ({
+      ...range,
+      isShared: stats.type === "QUEUE" && stats.segments[range.segmentId]?.consumerCount > 0,
+      ...describeState(range, stats, problem?.details, job),
+    })),
   );
 }

@@ -78,10 +78,8 @@ showView();
 params.subscribe(["view"], showView);
 showSelectedMessage(reload);
 params.subscribe(["message"], () => showSelectedMessage(reload));
-if (supports("produce")) {
-  onAction("produce", () => openProduce(showNewest));
-  onAction("upload", () => openUpload(showNewest));
-}
+if (supports("produce")) onAction("produce", () => openProduce(showNewest));
+if (supports("produceBatches")) onAction("upload", () => openUpload(showNewest));
 if (supports("redrive"))
   onAction("redrive", () => (params.get("subscription") ? openRedrive(null, showNewest) : redriveAll()));
 topic.gone.then(stop);

@@ -1,12 +1,56 @@
-/** The dialog that changes an attached topic's mode, and sets the retention that Manage needs. */
+/** The dialog that shows or changes an attached topic's mode, and sets the retention that Manage needs. */
 
 import { UNLIMITED } from "../admin/settings.js";
-import { actionDialog, api, banner, h, refusedReason, supports, toast } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  banner,
+  deniedReason,
+  facts,
+  h,
+  openDialog,
+  refusedReason,
+  supports,
+  toast,
+} from "../kit/index.js";
 import { MODE_FIELD, MODES } from "../scaling/modes.js";
 import { topic } from "./store.js";
 
+const EFFECTS = {
+  observe: "This server leaves the topic's scaling to Pulsar.",
+  advise: "This server shows what its policy would do, and leaves the scaling to Pulsar.",
+  manage: "This server splits and merges the topic. Pulsar's autoscaler is off for it.",
+};
+
 /** @param {Api.Attachment} attachment */
-export async function openMode({ cluster, topicMode }) {
+function describeEffect({ mode, managed, stale, obstacle }) {
+  if (obstacle) return `This server does not scale the topic, because ${obstacle.reason}.`;
+  if (mode === "manage" && (stale || !managed))
+    return "This server scales the topic after the next successful poll.";
+  return EFFECTS[mode];
+}
+
+/** @param {Api.Attachment} attachment */
+export function openMode(attachment) {
+  const { cluster, remoteName, mode } = attachment;
+  const denial = deniedReason("superuser");
+  if (!denial) return openChange(attachment);
+
+  openDialog({
+    title: "Mode",
+    content: h(
+      "div",
+      { class: "stack" },
+      facts({ "Pulsar cluster": cluster, "Name in Pulsar": remoteName, Mode: MODES[mode] }),
+      h("p", {}, describeEffect(attachment)),
+      h("p", { class: "muted" }, `You cannot change the mode. ${denial}`),
+    ),
+  });
+}
+
+/** @param {Api.Attachment} attachment */
+async function openChange(attachment) {
+  const { cluster, remoteName, topicMode } = attachment;
   const loaded = await Promise.all([
     api.get(api.path("scalable-attachments", cluster)),
     api.get(topic.path("settings")),
@@ -27,6 +71,7 @@ export async function openMode({ cluster, topicMode }) {
   actionDialog({
     title: "Change mode",
     submitLabel: "Save",
+    description: `The topic is ${remoteName} in Pulsar cluster ${cluster}. ${describeEffect(attachment)}`,
     fields: [
       {
         ...MODE_FIELD,

@@ -56,8 +56,7 @@ const consumers = localTable(byId("consumers"), {
     {
       label: "Consumer",
       sort: "consumerName",
-      cell: (row) =>
-        row.backlog === undefined || !supports("consume") ? row.consumerName : consumerLink(row.consumerName),
+      cell: (row) => (row.backlog === undefined ? row.consumerName : consumerLink(row.consumerName)),
     },
     ...(!supports("consume") ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
     { label: "Segments", cell: (row) => row.assignment },
@@ -83,8 +82,7 @@ const consumers = localTable(byId("consumers"), {
       icon: "unplug",
       title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
       text: seenAtMs && ["The last one was seen ", timestamp(seenAtMs), "."],
-      actions:
-        supports("consume") && !seenAtMs && button("View code samples", { href: topic.url("connect") }),
+      actions: !seenAtMs && button("View code samples", { href: topic.url("connect") }),
     });
   },
 });

@@ -14,7 +14,7 @@ import {
   render,
   supports,
 } from "../kit/index.js";
-import { subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
+import { listColumns, subscriptionColumns, subscriptionUrl } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
 import { showSubscription } from "./subscription_detail.js";
@@ -38,17 +38,20 @@ function selectionLink(row) {
   );
 }
 
+/** A phone has room for the backlog and the lag only without the status. */
+const columns = { ...subscriptionColumns, status: listColumns.status };
+
 const table = localTable(byId("subscriptions"), {
   label: "Subscriptions",
   sort: "name",
   pageSize: 10,
   key: (row) => row.name,
   columns: [
-    { ...subscriptionColumns.name, cell: selectionLink },
+    { ...columns.name, cell: selectionLink, phoneNote: (row) => (row.pause ? "Paused" : "") },
     ...(config.attached
       ? ["type", "status", "consumers", "rate", "backlog", "lag"]
       : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag", "clears"]
-    ).map((name) => subscriptionColumns[name]),
+    ).map((name) => columns[name]),
   ],
   empty: () =>
     emptyState({

@@ -2,7 +2,7 @@
 
 import { api, byId, format, poll, render, supports, verbatim } from "../kit/index.js";
 import { mountHistoryCharts, showBacklogUnit, statsTiles } from "../stats/history.js";
-import { formatLag } from "../stats/subscriptions.js";
+import { formatLag, isLagMeasured } from "../stats/subscriptions.js";
 import { topicBanners } from "./diagnosis.js";
 import { topic } from "./store.js";
 
@@ -111,7 +111,7 @@ function largestBacklog({ subscriptions, blockedBy, backlogKnown }, history) {
   const growing = largest.lagging && largest.msgBacklog > (trend.at(-3) ?? Infinity) ? ", growing" : "";
   const note = [
     verbatim(largest.name),
-    largest.lagMs !== null && ` · ${formatLag(largest)} behind${growing}`,
+    isLagMeasured(largest) && ` · ${formatLag(largest)} behind${growing}`,
   ];
   return { value: format.compact(largest.msgBacklog), note, trend, tone: largest.lagging ? "danger" : "" };
 }
