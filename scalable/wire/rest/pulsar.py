@@ -31,7 +31,8 @@ class AttachedCluster(TypedDict):
 
     `topicLimit` is lower if the last poll could not read the brokers' stats. An `obstacle` forbids all
     changes, or with the cause `unconfirmed_upgrade` only those of layouts. `brokersUpgraded` is a superuser's
-    confirmation that the brokers which cannot be asked run Pulsar 5.0.2 or later.
+    confirmation that the brokers which cannot be asked run Pulsar 5.0.2 or later. A `STALE` cluster that is
+    `reachable` waits for a worker.
     """
 
     name: str

@@ -125,7 +125,7 @@ async def test_java_example_runs_whatever_the_topics_name_is(
 
 async def test_other_users_see_the_mode_but_no_address(console: Console, topic: PulsarTopic) -> None:
     page = console.page
-    console.call("POST", f"namespaces/pulsar.prod.{topic.namespace}/permissions/dana", ["consume"])
+    console.call("POST", f"namespaces/pulsar.prod.{topic.namespace}/permissions/user:dana", ["consume"])
     await console.log_in("dana")
 
     await console.open(f"/topics/pulsar.prod.{topic.path}/connect")
