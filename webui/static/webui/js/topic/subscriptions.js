@@ -47,7 +47,7 @@ const table = localTable(byId("subscriptions"), {
   pageSize: 10,
   key: (row) => row.name,
   columns: [
-    { ...columns.name, cell: selectionLink, phoneNote: (row) => (row.pause ? "Paused" : "") },
+    { ...subscriptionColumns.name, cell: selectionLink, phoneNote: (row) => (row.pause ? "Paused" : "") },
     ...(config.attached
       ? ["type", "status", "consumers", "rate", "backlog", "lag"]
       : ["type", "status", "consumers", "suggested", "rate", "backlog", "lag", "clears"]
