@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from django.db.models import Q
 
+from scalable.domain.attached.topics import CLUSTER_PATTERN, TENANT_PREFIX
 from scalable.domain.names import TOPIC_SCHEME
 
 _OF_TOPIC = re.compile(r"(?<!\S)(?P<subscription>\S+) of (?P<topic>[^/ ]+/[^/]+/[^/]+)$")
@@ -56,6 +57,9 @@ def _match_parts(parts: list[str], *, prefix: str) -> Q:
         around_first_slash = where(namespace__tenant__iendswith=before, namespace__name__istartswith=after)
         return around_first_slash | where(namespace__name__iendswith=before, name__istartswith=after)
 
-    # The whole tenant must match, so that `shop/prod/` leaves out `workshop/prod`.
+    # The whole tenant must match, so that `shop/prod/` leaves out `workshop/prod`. An attached topic
+    # also has the tenant's name in Pulsar.
     tenant, namespace, name = parts
-    return where(namespace__tenant__iexact=tenant, namespace__name__iexact=namespace, name__istartswith=name)
+    mirrored_tenant = rf"^{re.escape(TENANT_PREFIX)}{CLUSTER_PATTERN}\.{re.escape(tenant)}$"
+    in_tenant = where(namespace__tenant__iexact=tenant) | where(namespace__tenant__iregex=mirrored_tenant)
+    return in_tenant & where(namespace__name__iexact=namespace, name__istartswith=name)

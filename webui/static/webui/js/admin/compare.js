@@ -4,7 +4,7 @@ import { actionDialog, api, format, h, isAttached, parseNamespace } from "../kit
 import { describeValues } from "./change_list.js";
 import { changeDialog } from "./changes.js";
 import { configPath, planConfig, planNotes } from "./documents.js";
-import { suggestNamespaces } from "./scopes.js";
+import { resolveScope, suggestNamespaces } from "./scopes.js";
 
 export function openCompare(namespace) {
   /** @type {WeakMap<Element, Api.SettingChange>} */
@@ -28,6 +28,7 @@ export function openCompare(namespace) {
         required: true,
         placeholder: "tenant/namespace",
         suggestions: [],
+        resolve: resolveScope,
         parse: parseNamespace,
         errorCodes: ["namespace_not_found", "forbidden"],
       },

@@ -16,7 +16,7 @@ import {
 } from "../kit/index.js";
 import { reviewDialog } from "./change_list.js";
 import { findGrantEffects } from "./dependents.js";
-import { INSTALLATION, parseScope, scopeLevel, scopePath, suggestScopes } from "./scopes.js";
+import { INSTALLATION, parseScope, resolveScope, scopeLevel, scopePath, suggestScopes } from "./scopes.js";
 
 export const ROLE_FIELD = {
   name: "role",
@@ -73,6 +73,7 @@ export function openGrant({ role, scope, actions = [] } = {}) {
         required: true,
         value: scope,
         readonly: Boolean(scope),
+        resolve: resolveScope,
         parse: parseScope,
         suggestions: [],
         placeholder: "public/default",

@@ -1,9 +1,10 @@
 /** A scope is "tenant", "tenant/namespace" or "tenant/namespace/topic", or "/" for the installation. */
 
-import { api, debounce, encodeName, h, pageUrl, render, topicUrl } from "../kit/index.js";
+import { api, debounce, encodeName, h, isAttached, pageUrl, render, topicUrl } from "../kit/index.js";
 
 const API_ROOTS = { tenant: "tenants", namespace: "namespaces", topic: "scalable" };
 const MAX_SUGGESTIONS = 20;
+const MAX_CANDIDATES = 200;
 
 export const INSTALLATION = "/";
 
@@ -33,19 +34,32 @@ export function parseScope(text) {
   return scope;
 }
 
+const withoutScheme = (text) => text.trim().replace(/^topic:\/\//, "");
+const nameInPulsar = (scope) => scope.replace(/^pulsar\.[^./]+\./, "");
+
+/**
+ * A field's `resolve` that also accepts a scope's name in an attached Pulsar cluster. A local scope of that
+ * name comes first, because it has no other name. A text that matches nothing is left to the server.
+ */
+export async function resolveScope(text) {
+  const name = withoutScheme(text);
+  if (name === INSTALLATION || isAttached(name)) return name;
+
+  const scopes = await findScopes(name, MAX_CANDIDATES).catch(() => []);
+  const matches = scopes.filter((scope) => nameInPulsar(scope) === name);
+  if (matches.length === 0 || matches.includes(name)) return name;
+  if (matches.length > 1) throw new Error(`Several clusters have this name. Enter ${matches.join(" or ")}.`);
+  return matches[0];
+}
+
 /** Return tenants and namespaces that match the text. Once it has a namespace, also return its topics. */
-async function findScopes(text) {
-  const [tenant, namespace, search] = text.split("/");
-  const query = { limit: MAX_SUGGESTIONS };
-  if (search !== undefined) {
-    const { topics } = await api.get("scalable-topics", {
-      ...query,
-      namespace: `${tenant}/${namespace}`,
-      search,
-    });
+async function findScopes(text, limit = MAX_SUGGESTIONS) {
+  const query = { limit, search: withoutScheme(text) };
+  if (query.search.split("/").length > 2) {
+    const { topics } = await api.get("scalable-topics", query);
     return topics.map((topic) => `${topic.namespace}/${topic.name}`);
   }
-  const { namespaces } = await api.get("namespaces", { ...query, search: text });
+  const { namespaces } = await api.get("namespaces", query);
   return [...new Set(namespaces.flatMap((name) => [name.split("/")[0], name]))];
 }
 

@@ -11,7 +11,7 @@ import {
   openDialog,
   params,
 } from "../kit/index.js";
-import { parseScope, suggestScopes } from "./scopes.js";
+import { parseScope, resolveScope, suggestScopes } from "./scopes.js";
 import { DURATION } from "./units.js";
 
 export const FORMATS = { slack: "Slack", json: "JSON" };
@@ -77,6 +77,7 @@ export function openWebhook(webhook) {
         value: webhook?.scope,
         placeholder: "The whole cluster",
         suggestions: [],
+        resolve: resolveScope,
         parse: (text) => text && parseScope(text),
         help: "A tenant, tenant/namespace or tenant/namespace/topic. Namespaces, topics and subscriptions set the thresholds.",
         errorCodes: ["tenant_not_found", "namespace_not_found"],

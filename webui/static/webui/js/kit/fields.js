@@ -17,6 +17,8 @@
  * @property {string[]} [suggestions] Completions for a text input.
  * @property {(value: any, earlierValues: object) => any} [parse] Converts the value, or throws an Error with
  *   a message for the user.
+ * @property {(text: string) => Promise<string>} [resolve] Looks up what the text stands for, which `parse`
+ *   then gets instead. It can also throw an Error with a message for the user.
  * @property {(values: object) => boolean} [when] Whether the field applies, given the values of the fields
  *   before it.
  * @property {string[]} [errorCodes] Codes of further server errors to show beside the field.
@@ -32,6 +34,7 @@ export function createField({
   group,
   suggestions,
   parse = (value) => value,
+  resolve,
   when = () => true,
   errorCodes = [],
   ...options
@@ -66,9 +69,21 @@ export function createField({
     control.ariaInvalid = Boolean(text);
   }
 
+  /** @type {?{text: string, result: string|Error}} */
+  let resolved = null;
+
+  async function lookUp() {
+    const text = read();
+    if (!resolve || !text) return;
+    const result = await resolve(text).catch((error) => error);
+    if (text === read()) resolved = { text, result };
+  }
+
   function value(earlierValues) {
     if (control.validationMessage) throw new Error(control.validationMessage);
-    return parse(read(), earlierValues);
+    const input = resolved && resolved.text === read() ? resolved.result : read();
+    if (input instanceof Error) throw input;
+    return parse(input, earlierValues);
   }
 
   /**
@@ -81,7 +96,7 @@ export function createField({
     return !element.hidden && (errorCodes.includes(code) || [...names, ...violations].includes(name));
   }
 
-  return { name, group, element, when, value, matches, setError };
+  return { name, group, element, when, value, lookUp, matches, setError };
 }
 
 /** @param {Pick<Field, "type"|"value"|"options"> & Record<string, any>} options */

@@ -116,10 +116,20 @@ export function actionForm(action) {
     preview.classList.add("stale");
     if (typeof confirmText === "function") askToConfirm(null);
     if (!values || !preview.hasChildNodes()) render(preview, values && "Loading preview…");
-    if (values) schedulePreview(values, latestEdit);
+    if (values) schedulePreview(latestEdit);
   }
 
-  async function loadPreview(values, edit) {
+  const lookUpFields = () => Promise.all(fields.map((field) => field.lookUp()));
+
+  async function loadPreview(edit) {
+    await lookUpFields();
+    if (edit !== latestEdit) return;
+    const values = readValues(fields, { showErrors: true });
+    if (!values) {
+      render(preview);
+      return;
+    }
+
     try {
       const content = await action.preview?.(values, update);
       if (edit !== latestEdit) return;
@@ -150,6 +160,13 @@ export function actionForm(action) {
     }
 
     clearErrors();
+    // A form with a preview must send what that has shown.
+    if (!action.preview && action.fields?.some((field) => field.resolve)) {
+      setPending({ request: true });
+      await lookUpFields();
+      setPending({ request: false });
+    }
+
     const values = readValues(fields, { showErrors: true });
     if (readValues(confirmations, { showErrors: true }) && values) await apply(values);
     (form.querySelector("[aria-invalid=true]") ?? submitButton).focus();

@@ -1,6 +1,6 @@
 /** The Create topic dialog. */
 
-import { suggestNamespaces } from "../admin/scopes.js";
+import { resolveScope, suggestNamespaces } from "../admin/scopes.js";
 import {
   actionDialog,
   api,
@@ -47,6 +47,7 @@ export async function openCreateTopic() {
         required: true,
         value: config.namespace ?? local.find(isUsable),
         suggestions: [],
+        resolve: resolveScope,
         parse: parseNamespace,
         errorCodes: ["namespace_not_found", "namespace_deleting", "forbidden"],
       },

@@ -1,5 +1,6 @@
 /** The Topology watch: the frames of one topic's WebSocket watch, as a client receives them. */
 
+import { resolveScope } from "../admin/scopes.js";
 import { snippetBlocks, watchCommand, watchScript } from "../develop/snippets.js";
 import { createField } from "../kit/fields.js";
 import {
@@ -36,6 +37,7 @@ const field = createField({
   value: params.get("topic"),
   placeholder: "tenant/namespace/topic",
   suggestions: [],
+  resolve: resolveScope,
   parse: parseTopic,
   help: "The server sends a snapshot of the layout, and then a delta for each change.",
   oninput: debounce(suggest),
@@ -187,8 +189,9 @@ function watch(name) {
 }
 
 form.append(field.element, button("Watch", { type: "submit", icon: "radio", variant: "primary" }));
-form.addEventListener("submit", (event) => {
+form.addEventListener("submit", async (event) => {
   event.preventDefault();
+  await field.lookUp();
   try {
     watch(field.value());
   } catch (error) {

@@ -1,6 +1,6 @@
 /** List and edit the scaling windows of namespaces and topics. */
 
-import { scopeUrl, suggestScopes } from "../admin/scopes.js";
+import { resolveScope, scopeUrl, suggestScopes } from "../admin/scopes.js";
 import { DURATION } from "../admin/units.js";
 import {
   actionDialog,
@@ -25,7 +25,8 @@ const path = (scope, ...rest) =>
   api.path(isTopic(scope) ? "scalable" : "namespaces", scope, "scalingWindows", ...rest);
 
 function parseScope(text) {
-  if (/^[^/]+(\/[^/]+){1,2}$/.test(text)) return text;
+  const scope = text.replace(/^topic:\/\//, "");
+  if (/^[^/]+(\/[^/]+){1,2}$/.test(scope)) return scope;
   throw new Error("Enter tenant/namespace or tenant/namespace/topic.");
 }
 
@@ -36,6 +37,7 @@ const SCOPE_FIELD = {
   placeholder: "tenant/namespace/topic",
   suggestions: [],
   required: true,
+  resolve: resolveScope,
   parse: parseScope,
   errorCodes: ["topic_not_found", "namespace_not_found"],
 };
