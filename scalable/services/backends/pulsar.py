@@ -15,14 +15,17 @@ from scalable.domain.capabilities import Capability
 from scalable.domain.errors import (
     BacklogAgeUnknown,
     InvalidParameter,
+    PulsarRefused,
     PulsarUnavailable,
     SchemaNotFound,
     SubscriptionNotFound,
     TooManyRequests,
     TopicDeleted,
+    TopicNotFound,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.schemas import Schema, SchemaVersion
+from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import attached
 from scalable.metadata.subscriptions import get_incarnation
@@ -52,6 +55,8 @@ CHECK_SECONDS = 2
 """What remains for checking the topic after a read that has taken all its time."""
 AGE_MARGIN_MS = 2_000
 """Pulsar rounds a backlog's age to seconds, and measures it a moment before its answer arrives."""
+MAX_ORIGINAL_TOPICS = 8
+"""The topics whose schemas one page of dead letters can use. Each takes two requests."""
 
 _reads = ConcurrencyLimit(per_tenant=4, total=6)
 """By cluster. Slow clusters thus leave some of the node's browsing threads to local topics."""
@@ -120,9 +125,18 @@ class PulsarBackend:
     def _read_page(self, admin: PulsarAdmin, topic: RemoteTopic, request: PageRequest) -> MessagePage:
         list_versions = cache(partial(scalable_topics.read_schemas, admin, self._mirror.remote_name))
 
+        originals: dict[TopicName, list[SchemaVersion]] = {}
+
         @cache
         def read_schema(key: SchemaKey) -> Schema | DecodedValue:
-            version, _ = key
+            version, original = key
+            if version is None and original:
+                if original.topic not in originals and len(originals) < MAX_ORIGINAL_TOPICS:
+                    originals[original.topic] = self._read_original_schemas(
+                        admin, original.topic, request.subject
+                    )
+                return _select_by_time(originals.get(original.topic, []), original.stored_at_ms)
+
             try:
                 return NOT_ENCODED if version is None else self._select(list_versions(), version).schema
             except SchemaNotFound as error:
@@ -141,6 +155,32 @@ class PulsarBackend:
                 readers=readers,
                 read_schema=read_schema,
             )
+
+    def _read_original_schemas(
+        self, admin: PulsarAdmin, origin: TopicName, subject: Subject | None
+    ) -> list[SchemaVersion]:
+        """Return the schemas of the topic that a dead letter names, if the subject may see them.
+
+        Any producer can state that name, so it counts only for a mirrored topic of the same namespace.
+        """
+        if subject is None or not dead_letters.may_follow(self._mirror.remote_name, origin):
+            return []
+
+        name = TopicName(self._name.tenant, self._name.namespace, origin.name)
+        scope = Scope(*astuple(name))
+        try:
+            if not authorization.has_permission(subject=subject, permission=Permission.LOOKUP, scope=scope):
+                return []
+
+            mirror = attached.read_mirror(get_incarnation(name))
+            release_before_waiting()
+            versions = scalable_topics.read_schemas(admin, mirror.remote_name)
+            attempts.read_topic(admin, mirror)  # The grants do not cover a new topic of the same name.
+        except (TopicNotFound, TopicDeleted, PulsarRefused):
+            return []
+        finally:
+            release_before_waiting()
+        return versions
 
     # Schemas
 
@@ -234,6 +274,15 @@ class PulsarBackend:
         authorization.require(subject=subject, permission=Permission.ADMIN, scope=self._scope)
         with attempts.connect(self._mirror.cluster) as admin:
             yield PulsarSubscription(admin, self._mirror, subscription)
+
+
+def _select_by_time(versions: Sequence[SchemaVersion], time_ms: int) -> Schema | DecodedValue:
+    """A dead letter does not state its writer's version, so take the newest one that existed then."""
+    if not versions:
+        return NOT_ENCODED
+
+    earlier = [version for version in versions if version.created_at_ms <= time_ms]
+    return registry.check_all(earlier[-1:] or [versions[0]])[0].schema
 
 
 def _check_options(request: SubscriptionRequest) -> None:

@@ -195,6 +195,30 @@ def test_reading_needs_allowance_and_permission_and_leaves_only_an_audit_event(
     assert ada.error("GET", messages) == (412, "not_allowed_by_cluster")
 
 
+def test_dead_letter_has_the_schema_of_an_original_that_the_user_may_see(rest: Rest, native: Native) -> None:
+    record = {"type": "record", "name": "Order", "fields": [{"name": "number", "type": "int"}]}
+    schema = {"type": "AVRO", "schema": json.dumps(record), "properties": {}}
+    native.admin.request("PUT", f"{native.path}-billing-DLQ")
+    native.admin.request("POST", f"schemas/{native.namespace}/orders/schema", json=schema)
+    assert rest.call("POST", CLUSTER, {"allows": ["messages", "produce"]}).status_code == 204
+    poll()
+
+    dead_letters = f"{native.mirror}-billing-DLQ"
+    for origin in (f"{native.namespace}/orders", "other/namespace/orders", f"{native.namespace}/missing"):
+        message = {"value": "T", "properties": {"REAL_TOPIC": f"topic://{origin}"}}  # Avro's form of 42.
+        assert rest.call("POST", f"{dead_letters}/messages", message).status_code < 300
+
+    def list_decoded(client: Rest) -> list[bool]:
+        messages = client.json(f"{dead_letters}/messages?decode=true")["messages"]
+        return ["number" in json.dumps(message) for message in messages]
+
+    assert rest.call("POST", f"{dead_letters}/permissions/ada", ["read"]).status_code == 204
+    assert list_decoded(Rest("ada")) == [False, False, False]
+    assert rest.call("POST", f"{native.mirror}/permissions/ada", ["lookup"]).status_code == 204
+    assert list_decoded(Rest("ada")) == [True, False, False]
+    assert rest.json(f"{dead_letters}/messages?field=number=42")["messages"]
+
+
 def test_returning_reader_of_a_recreated_topic_is_listed(rest: Rest, native: Native) -> None:
     assert native.read() == []
     native.admin.request("DELETE", f"{native.path}?force=true")

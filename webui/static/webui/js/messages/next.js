@@ -4,13 +4,13 @@ import { openSkipMessage } from "../diagnosis/lag.js";
 import {
   banner,
   button,
+  byId,
   emptyState,
   errorState,
   h,
   loadingState,
   openDialog,
   params,
-  toast,
 } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { explainNoNext, readNext } from "./requests.js";
@@ -26,7 +26,13 @@ const subscriptionButton = (subscription) =>
 function showBacklogStart(subscription, { sinceMs, messages }) {
   const segment = messages[0]?.segmentId;
   params.set({ nextOf: null, mode: "oldest", from: sinceMs, segment }, { replace: true });
-  toast(`The list starts a few seconds before the oldest message that ${subscription} has not acknowledged.`);
+
+  const notice = banner({
+    title: `This list starts shortly before the next message of ${subscription}`,
+    text: "That message cannot be marked, because Pulsar reports only its age to the second, and not its id. That age can be a minute old.",
+  });
+  byId("list-view").prepend(notice);
+  params.subscribe(["mode", "from", "segment", "cursor", "nextOf"], () => notice.remove());
 }
 
 /** Select the subscription's oldest next message, or say why there is none. */
