@@ -202,6 +202,36 @@ def _add_amounts(amounts: Iterable[int]) -> int:
 # nothing, but move only once a minute. The history therefore follows the rates, and the counters correct it.
 
 
+def follow_counters(current: Observation, *, previous: Observation) -> Observation:
+    """Set `counted_rates`, which limit the rates that enter the history.
+
+    Pulsar divides a new client's messages by the time since it connected, and reports that rate for a whole
+    minute. A consumer that has taken 2,000 messages in its first two seconds would thus count for 60,000.
+    """
+    if not current.has_all_counters:
+        return current
+
+    if not current.continues_counters(previous):
+        counts = [sum(column) for column in zip(*current.counters.values(), strict=True)]
+        duration_ms = REFRESH_MS
+    elif current.counters != previous.counters:
+        counts = _count_since(current, previous)
+        duration_ms = min(max(1, current.at_ms - previous.counted_at_ms), REFRESH_MS)
+    else:
+        return replace(current, counted_rates=previous.counted_rates, counted_at_ms=previous.counted_at_ms)
+
+    rates = Rates(*(count * 1000 / duration_ms for count in counts))
+    return replace(current, counted_rates=rates, counted_at_ms=current.at_ms)
+
+
+def _count_since(current: Observation, previous: Observation) -> list[int]:
+    by_segment = (
+        [max(0, new - old) for new, old in zip(counters, previous.counters[segment_id], strict=True)]
+        for segment_id, counters in current.counters.items()
+    )
+    return [sum(column) for column in zip(*by_segment, strict=True)]
+
+
 def settle_counters(
     current: Observation, *, previous: Observation, rated: Traffic
 ) -> tuple[Traffic, Counters]:
@@ -214,12 +244,9 @@ def settle_counters(
 
     missed = []
     unrecorded = []
-    for index, rate in enumerate(current.stats.rates):
-        counted = sum(
-            max(0, counters[index] - previous.counters[segment_id][index])
-            for segment_id, counters in current.counters.items()
-        )
-        balance = previous.unrecorded[index] + counted - astuple(rated)[index]
+    counts = _count_since(current, previous)
+    for index, rate in enumerate(current.history_rates.rates):
+        balance = previous.unrecorded[index] + counts[index] - astuple(rated)[index]
         allowance = round(rate * RATE_ALLOWANCE_MS / 1000)
         missed.append(max(0, balance - allowance))
         # A late poll applies a rate for too long. The excess is kept, and offsets later traffic.

@@ -374,6 +374,8 @@ class Observation(_Struct, frozen=True):
     `waits` has the backlogs that are being tracked for their age.
     `placed_since_ms` is the first poll that found the present segments on their present brokers.
     `counters` has the brokers' counts by segment id, and `unrecorded` what the history still owes to them.
+    `counted_rates` are the means that follow from the counters' last change, which a poll saw at
+    `counted_at_ms`.
     The traffic since the previous poll `is_counted` if either the rates or the counters tell it.
     """
 
@@ -388,6 +390,8 @@ class Observation(_Struct, frozen=True):
     is_counted: bool = False
     counters: dict[int, Counters] = {}
     unrecorded: Counters = (0, 0, 0, 0)
+    counted_rates: Rates | None = None
+    counted_at_ms: int = 0
     missing_cursors: dict[str, MissingCursors] = {}
 
     @property
@@ -396,12 +400,21 @@ class Observation(_Struct, frozen=True):
         return self.stats.rates if self.has_rates else None
 
     @property
+    def history_rates(self) -> RemoteRates:
+        """Pulsar's rates, as far as the counters bear them out."""
+        return RemoteRates(*map(min, self.stats.rates, self.counted_rates or self.stats.rates))
+
+    @property
+    def has_all_counters(self) -> bool:
+        return bool(self.counters) and self.counters.keys() >= _placement(self.stats).keys()
+
+    @property
     def has_unconfirmed_cursors(self) -> bool:
         return not all(missing.is_confirmed for missing in self.missing_cursors.values())
 
     def continues_counters(self, previous: "Observation") -> bool:
         """Return whether both polls have the counters of all segments, from the same brokers."""
-        has_all = self.counters.keys() == previous.counters.keys() >= _placement(self.stats).keys()
+        has_all = self.has_all_counters and self.counters.keys() == previous.counters.keys()
         return has_all and self.placed_since_ms == previous.placed_since_ms
 
     def is_idle_for(self, duration_ms: int) -> bool:

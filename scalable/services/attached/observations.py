@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import InterfaceError, OperationalError, transaction
 from msgspec.structs import replace
 
-from scalable.domain.attached.broker_stats import REFRESH_MS, settle_counters, spread
+from scalable.domain.attached.broker_stats import REFRESH_MS, follow_counters, settle_counters, spread
 from scalable.domain.attached.cursors import follow_missing_cursors
 from scalable.domain.attached.topics import (
     Attachment,
@@ -138,6 +138,7 @@ class _Batch:
 
         stats = reading.stats
         current = observe(stats, layout, previous=previous, at_ms=self.at_ms, counters=reading.counters)
+        current = follow_counters(current, previous=previous)
         current = self._add_history(attachment, track_backlogs(current, last.waits), last, previous)
 
         missing_cursors = last.missing_cursors
@@ -175,10 +176,11 @@ class _Batch:
                 self._gaps[incarnation] = Gap(steps.start, steps.stop, has_levels=not attachment.stale)
             return current
 
+        step_traffic = current.history_rates.traffic(STEP_MS)
         for start_ms in steps:
-            self._add_traffic(incarnation, start_ms, current.stats.traffic(STEP_MS))
+            self._add_traffic(incarnation, start_ms, step_traffic)
 
-        rated = Traffic(*(count * len(steps) for count in astuple(current.stats.traffic(STEP_MS))))
+        rated = Traffic(*(count * len(steps) for count in astuple(step_traffic)))
         missed, unrecorded = settle_counters(current, previous=previous, rated=rated)
         if missed != Traffic():
             last_minute = range(steps.stop - REFRESH_MS, steps.stop, STEP_MS)

@@ -21,6 +21,8 @@ from scalable.services.operations.phases import Probe, publish_layout, with_phas
 class AttachedOperations:
     """The `OperationBackend` of attached topics."""
 
+    measures_load_within_segments = False
+
     def check_plan(self, topic: TopicRecord, plan: LayoutChange) -> None:
         check_supported(plan, topic.layout)
 

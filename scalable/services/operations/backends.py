@@ -13,6 +13,9 @@ from scalable.services.operations.phases import Probe
 
 
 class OperationBackend(Protocol):
+    measures_load_within_segments: bool
+    """If not, the rollups only divide a segment's load among its parts, and say nothing about its keys."""
+
     def check_plan(self, topic: TopicRecord, plan: LayoutChange) -> None:
         """Raise ChangeUnsupported if this backend does not support the change."""
 

@@ -24,6 +24,8 @@ RENEWALS_PER_LEASE = 3
 class LocalOperations:
     """The `OperationBackend` of local topics."""
 
+    measures_load_within_segments = True
+
     def check_plan(self, topic: TopicRecord, plan: LayoutChange) -> None:
         """Every plan that the layout allows is possible."""
 

@@ -153,6 +153,9 @@ def _share(child: PlannedSegment, parent: Segment, parts: Mapping[int, Sequence[
 
 def _measured(topic: TopicRecord, parents: Sequence[Segment], now_ms: int) -> dict[int, tuple[float, ...]]:
     """Return each parent's latest nonzero load distribution from the last 15 minutes."""
+    if not operation_backend_for(topic.name).measures_load_within_segments:
+        return {}
+
     first = to_datetime(max(0, now_ms - HISTORY_MINUTES * 60_000))
     parent_ids = {parent.segment_id for parent in parents}
     rollups = load.read_rollups(topic.incarnation, first=first, last=to_datetime(now_ms), limit=MAX_ROLLUPS)

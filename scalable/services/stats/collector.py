@@ -165,6 +165,7 @@ def _read_points(topics: stats.Topics, steps: range, now_ms: int, *, is_one_topi
     coverage = _read_coverage(topics, steps, now_ms)
 
     points: list[Point] = []
+    has_first_levels = False
     for start_ms, levels in zip(steps, stats.read_levels(topics, steps), strict=True):
         has_data = any(levels) or start_ms in traffic
         if not points and not has_data:  # Omit the steps before the first data.
@@ -183,7 +184,9 @@ def _read_points(topics: stats.Topics, steps: range, now_ms: int, *, is_one_topi
         rates = counts.rates(counted_ms) if counts and counted_ms > 0 else None
 
         is_unpolled = 0 < overlap_ms(coverage.unpolled, start_ms, end_ms) == end_ms - start_ms
-        has_levels = is_measured and (has_other_traffic or not is_unpolled)
+        # Traffic can precede the first measurement. Every topic has a segment, so only zeros mean none yet.
+        has_first_levels = has_first_levels or any(levels)
+        has_levels = has_first_levels and is_measured and (has_other_traffic or not is_unpolled)
         points.append(Point(end_ms, rates, levels if has_levels else None, is_partial=uncounted_ms > 0))
     return points
 

@@ -191,6 +191,24 @@ def test_counters_add_the_traffic_that_rates_leave_out(pulsar: SimulatedPulsar) 
     assert count_messages("quiet") == pulsar.topics["quiet"].messages
 
 
+def test_momentary_rate_of_a_new_client_is_not_multiplied(
+    pulsar: SimulatedPulsar, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quiet = pulsar.topics["quiet"]
+    report = quiet.report
+    quiet.messages = 2_400  # All came in the two seconds before the broker's report.
+
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            quiet,
+            "report",
+            lambda name: {key: body | {"msgRateIn": 1_200} for key, body in report(name).items()},
+        )
+        pulsar.run(60)
+    pulsar.run(120)
+    assert count_messages("quiet") == 2_400
+
+
 def test_backlog_does_not_go_back_to_an_older_report(rest: Rest, pulsar: SimulatedPulsar) -> None:
     pulsar.topics["orders"].backlogs["billing"] = 200
     rest.json(f"{MIRRORS}/orders/stats")

@@ -5,14 +5,16 @@ from typing import Any
 
 import pytest
 
-from scalable.domain.stats import MAX_WINDOW_MS
+from scalable.domain.names import TopicName
+from scalable.domain.stats import MAX_WINDOW_MS, Traffic
 from scalable.metadata import attached_gaps
 from scalable.metadata.clock import milliseconds, seconds_from_now
-from scalable.models import AttachedTopic, TopicGap, TopicStats
+from scalable.models import AttachedTopic, LoadRollup, SegmentLoad, TopicGap, TopicStats
 from scalable.node.metrics import ClusterCollector
+from scalable.services.operations.preview import preview_split
 from scalable.services.reports.advice import export_policies
 from scalable.services.reports.usage_history import read_topic_pages
-from scalable.services.stats.collector import collect_stats
+from scalable.services.stats.collector import collect_stats, record_traffic
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.simulated_pulsar import MIRRORS, SimulatedPulsar
 
@@ -103,6 +105,27 @@ def test_new_segment_without_traffic_has_unknown_rates_at_first(rest: Rest, puls
     assert read_runs(rest, f"{MIRRORS}/quiet/stats", "msgRateIn")[:2] == [None, 0]
     assert read_runs(rest, f"{MIRRORS}/quiet/stats", "activeSegments") == [1]
     assert TopicGap.objects.count() == 1
+
+
+def test_chart_does_not_start_at_zero(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    traffic = {AttachedTopic.objects.get().pk: Traffic(5, 500, 0, 0)}
+    record_traffic(traffic=traffic, at_ms=milliseconds(pulsar.now()) - 60_000)
+
+    for path in (f"{ORDERS}/stats", TOTALS):
+        assert read_runs(rest, path, "activeSegments") == [None, 1]
+
+
+def test_split_preview_invents_no_skew(pulsar: SimulatedPulsar) -> None:
+    key = {"topic_id": AttachedTopic.objects.get().pk, "segment_id": 0}
+    parts = [1.0] + [0.0] * 31
+    LoadRollup.objects.create(**key, minute=seconds_from_now(-60), span_minutes=1, mean=parts, peak=parts)
+
+    rates = {"msg_rate_in": 50, "bytes_rate_in": 0, "msg_rate_out": 0, "bytes_rate_out": 0}
+    SegmentLoad.objects.create(**key, as_of_ms=0, modified_at=pulsar.now(), **rates)
+
+    preview = preview_split(name=TopicName("pulsar.prod.acme", "shop", "orders"), segment_id=0)
+    assert preview.basis == "width"
+    assert preview.children[0].rates == preview.children[1].rates
 
 
 def test_entries_are_not_called_messages(rest: Rest, pulsar: SimulatedPulsar) -> None:

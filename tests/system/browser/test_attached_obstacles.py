@@ -124,3 +124,24 @@ async def test_problem_creates_the_missing_cursors(
     await page.locator("dialog").get_by_role("button", name="Create").click()
     await expect(page.locator("dialog")).to_have_count(0)
     assert topic.backlogs()["billing"] == {0: 5, 1: 3, 2: 0}
+
+
+async def test_names_in_pulsar_work_in_filters_and_forms(console: Console, topic: NativeTopic) -> None:
+    page = console.page
+    console.call("POST", CLUSTER, {"allows": ["topics"]})
+    await asyncio.to_thread(topic.leave_backlog)
+    await refresh(topic)
+
+    await console.open("/topics")
+    await page.get_by_label("Filter by name").fill(f"topic://{topic.path}")
+    await expect(page.get_by_role("link", name="orders", exact=True)).to_be_visible()
+    async with page.expect_download() as download:
+        await page.get_by_role("button", name="Export CSV").click()
+    assert '"entries","at least"' in (await (await download.value).path()).read_text()
+
+    namespace = topic.path.rpartition("/")[0]
+    await page.get_by_role("button", name="Create topic").first.click()
+    await page.locator("dialog [name=topic]").fill("refunds")
+    await page.locator("dialog [name=namespace]").fill(namespace)
+    await page.locator("dialog").get_by_role("button", name="Create topic").click()
+    await page.wait_for_url(f"**/topics/pulsar.prod.{namespace}/refunds*")

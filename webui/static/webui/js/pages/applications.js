@@ -2,6 +2,7 @@
 
 import { api, bindFilters, button, byId, config, emptyState, pageUrl, remoteTable } from "../kit/index.js";
 import { applicationColumns } from "../stats/applications.js";
+import { qualifierCsvFields } from "../stats/subscriptions.js";
 import { noMatches, readFilters } from "./filters.js";
 
 const filters = bindFilters(byId("filters"));
@@ -16,6 +17,7 @@ const csvFields = {
   deadLetters: (row) => row.deadLetters,
   pausedCount: (row) => row.pausedCount,
   problemCount: (row) => row.problemCount,
+  ...qualifierCsvFields((row) => row),
 };
 
 async function load(query) {

@@ -22,7 +22,7 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { backlogLabel, knownStats } from "../stats/figures.js";
-import { lagLabel } from "../stats/subscriptions.js";
+import { lagLabel, qualifierCsvFields } from "../stats/subscriptions.js";
 import { topicActions } from "./bulk_actions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
 import { noMatches, readFilters } from "./filters.js";
@@ -113,6 +113,7 @@ const csvFields = {
   storageSize: ({ stats }) => stats?.storageSize,
   createdAt: (topic) => new Date(topic.createdAtMs).toISOString(),
   properties: (topic) => JSON.stringify(topic.properties),
+  ...qualifierCsvFields((topic) => topic.stats),
 };
 
 async function load(query) {

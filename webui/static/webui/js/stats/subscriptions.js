@@ -155,6 +155,19 @@ export const listColumns = {
   status: { ...subscriptionColumns.status, priority: 1 },
 };
 
+/**
+ * Return the CSV columns that say what a row's `msgBacklog` counts, and whether its lag is only a lower bound.
+ * @param {(row: any) => ?{backlogInEntries?: boolean, lagExact?: boolean, lagMs: ?number}} getFigures
+ */
+export const qualifierCsvFields = (getFigures) => ({
+  backlogUnit: (row) => (getFigures(row)?.backlogInEntries ? "entries" : "messages"),
+  lagPrecision(row) {
+    const figures = getFigures(row);
+    if (!Number.isFinite(figures?.lagMs)) return null;
+    return figures.lagExact === false ? "at least" : "exact";
+  },
+});
+
 /** @type {Record<string, (row: Api.ListedSubscription) => any>} */
 export const subscriptionCsvFields = {
   subscription: (row) => row.name,
@@ -169,4 +182,5 @@ export const subscriptionCsvFields = {
   msgBacklog: (row) => row.msgBacklog,
   lagSeconds: (row) => row.lagSeconds,
   deadLetters: (row) => row.deadLetters,
+  ...qualifierCsvFields((row) => row),
 };
