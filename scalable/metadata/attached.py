@@ -19,6 +19,7 @@ from scalable.domain.attached.obstacles import (
     find_version_obstacle,
     forbids_all_changes,
 )
+from scalable.domain.attached.quotas import NamespaceQuota
 from scalable.domain.attached.topics import (
     STALE_AFTER_SECONDS,
     Allowance,
@@ -240,6 +241,20 @@ def write_versions(name: str, versions: Versions) -> None:
     )
 
 
+def read_quotas(cluster: str | None = None) -> dict[str, dict[str, NamespaceQuota]]:
+    """Return the backlog quotas of one cluster or of all, by cluster and Pulsar's namespace."""
+    rows = AttachedCluster.objects.filter(backlog_quotas__isnull=False, detaching=False)
+    if cluster is not None:
+        rows = rows.filter(name=cluster)
+    stored = dict(rows.values_list("name", "backlog_quotas"))
+    return msgspec.convert(stored, dict[str, dict[str, NamespaceQuota]])
+
+
+def write_quotas(lease: PollLease, quotas: Mapping[str, NamespaceQuota]) -> None:
+    """Raises LeaseLost."""
+    lease.update(backlog_quotas=msgspec.to_builtins(quotas))
+
+
 def schedule_poll(name: str, **columns: Any) -> None:
     """Lock a cluster, make its next poll due now, and update `columns`."""
     AttachedCluster.objects.filter(name=name).update(next_poll_at=None, **columns)
@@ -443,6 +458,12 @@ def list_remote_names(namespace: NamespaceName, *, limit: int) -> list[TopicName
     return [TopicName.parse(name) for name in names[:limit]]
 
 
+def list_large_topics(namespace: NamespaceName, *, min_bytes: int) -> list[int]:
+    """Return the topics of a namespace whose last measured size reaches `min_bytes`."""
+    rows = Topic.objects.filter(namespace__tenant=namespace.tenant, namespace__name=namespace.namespace)
+    return list(rows.filter(stats__storage_bytes__gte=min_bytes).values_list("pk", flat=True))
+
+
 def list_empty_namespaces(cluster: str) -> list[NamespaceName]:
     rows = Namespace.objects.filter(tenant__startswith=tenant_prefix(cluster), topics=None)
     return [NamespaceName(row.tenant, row.name) for row in rows]
@@ -544,7 +565,7 @@ def write_subscriptions(incarnation: int, remote: Mapping[str, RemoteSubscriptio
 
 
 def write_subscription(incarnation: int, name: str, state: RemoteSubscription | None) -> None:
-    """Replace or remove one subscription of the last poll. The rest keeps its age.
+    """Replace or remove one subscription of the last poll. A backlog that remains keeps its age.
 
     The brokers' reports do not show the change yet, so the next poll reads the topic on its own.
     """
@@ -554,7 +575,7 @@ def write_subscription(incarnation: int, name: str, state: RemoteSubscription | 
     if state is not None:
         subscriptions[name] = state
         alone = Observation(milliseconds(database_now()), RemoteStats(subscriptions={name: state}))
-        waits |= track_backlogs(alone, {}).waits
+        waits |= track_backlogs(alone, observation.waits).waits
 
     missing_cursors = dict(observation.missing_cursors)
     if name in missing_cursors and (

@@ -17,6 +17,7 @@ class AttachedCluster(models.Model):
     A `detaching` cluster is deleted once its overrides are restored, or after one attempt if `forced`.
     `broker_versions` is a list of `BrokerVersion`. `version_obstacle` follows from it and from
     `upgrade_confirmed_at`, and is stored so that reading a topic does not load the list.
+    `backlog_quotas` has a `NamespaceQuota` for each namespace with topics, by its name in Pulsar.
     """
 
     name = models.CharField(max_length=40, unique=True)
@@ -36,6 +37,7 @@ class AttachedCluster(models.Model):
     topic_limit = models.PositiveIntegerField(db_default=MAX_DIRECT_TOPICS)
     omitted_topics = models.PositiveIntegerField(default=0, db_default=0)
     broker_versions = models.JSONField(null=True)
+    backlog_quotas = models.JSONField(null=True)
     upgrade_confirmed_at = models.DateTimeField(null=True)
     version_obstacle = models.TextField(null=True, db_default="unknown_version")
     lease_token = models.BigIntegerField(default=0)

@@ -47,7 +47,7 @@ def read_policies(
         topic, example = read_topic_policies(admin, scope), scope
 
     with suppress(PulsarRefused):  # Only a superuser may read the configuration.
-        return RankedPolicies(_read_configured_defaults(admin), namespace, topic)
+        return RankedPolicies(read_configured_defaults(admin), namespace, topic)
 
     brokers = Policies()
     if example:
@@ -129,7 +129,7 @@ class _BrokerConfiguration(msgspec.Struct, rename="camel"):
     )
 
 
-def _read_configured_defaults(admin: PulsarAdmin) -> Policies:
+def read_configured_defaults(admin: PulsarAdmin) -> Policies:
     with parsing(BROKER_CONFIGURATION):
         # Pulsar reports each value as text.
         configured = msgspec.convert(admin.get(BROKER_CONFIGURATION), _BrokerConfiguration, strict=False)

@@ -152,6 +152,8 @@ class SimulatedPulsar:
         if path == "broker-stats/topics":
             segments = self._reports.get(request.url.netloc.decode(), {})
             return httpx.Response(200, json={NAMESPACE: {"0x00000000_0xffffffff": {"persistent": segments}}})
+        if path == f"namespaces/{NAMESPACE}":
+            return httpx.Response(200, json={})
         if path == "brokers/version":
             version = self.versions.get(request.url.netloc.decode(), "5.0.2")
             return httpx.Response(200, text=version) if version else httpx.Response(401)

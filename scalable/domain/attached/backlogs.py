@@ -55,6 +55,7 @@ class Inspection(_Struct, frozen=True):
         has_delays: `withheld_messages`, except that it changes only when two inspections in a row agree.
             A message in flight can mislead a single one.
         is_idle: Whether the consumers had nothing to do, because all messages were withheld.
+        has_caught_up: Whether all of the backlog of the inspection before has left.
     """
 
     at_ms: int
@@ -68,6 +69,7 @@ class Inspection(_Struct, frozen=True):
     withheld_messages: bool = False
     has_delays: bool = False
     is_idle: bool = False
+    has_caught_up: bool = False
 
 
 class TrackedBacklog(_Struct, frozen=True):
@@ -78,12 +80,14 @@ class TrackedBacklog(_Struct, frozen=True):
         inspect_at_ms: When the next inspection is due.
         no_progress_since_ms: No message has been acknowledged since then. None if there has been progress.
         shrank_at_ms: The last poll that found fewer entries than the poll before.
+        cleared_at_ms: What was in the backlog before this time has left. Version 0.7 did not record it.
     """
 
     entries: int
     inspect_at_ms: int
     no_progress_since_ms: int | None = field(default=None, name="stillSinceMs")
     shrank_at_ms: int = field(default=0, name="fellAtMs")
+    cleared_at_ms: int | None = None
     inspection: Inspection | None = None
 
 
@@ -97,7 +101,9 @@ def track_backlog(
     previous: TrackedBacklog | None, entries: int, *, has_consumers: bool, at_ms: int
 ) -> TrackedBacklog:
     """Add a poll that found a backlog. The result equals `previous` while nothing happens."""
-    backlog = previous or TrackedBacklog(entries, inspect_at_ms=at_ms + FIRST_INSPECTION_MS)
+    backlog = previous or TrackedBacklog(
+        entries, inspect_at_ms=at_ms + FIRST_INSPECTION_MS, cleared_at_ms=at_ms
+    )
 
     # A backlog that was left alone may have a distant inspection, which any activity brings forward.
     if backlog.inspection and (has_consumers or entries != backlog.entries):
@@ -155,6 +161,7 @@ def _inspect(
     inspection = _read_cursor(cursor, at_ms)
     if backlog.inspection:
         inspection = _compare(backlog.inspection, inspection, byte_rate_in)
+        backlog = replace(backlog, cleared_at_ms=_find_cleared_at_ms(backlog, backlog.inspection, inspection))
 
     if cursor.consumers:
         no_progress_since_ms = _find_start_of_standstill(backlog, inspection)
@@ -196,14 +203,26 @@ def _compare(previous: Inspection, current: Inspection, byte_rate_in: float) -> 
         if name in previous.busy_consumers and previous.busy_consumers[name] == last_acked_time
     ]
     do_both_agree = current.withheld_messages == previous.withheld_messages
+    remainders = _update_remainders(previous, current, byte_rate_in)
 
     return replace(
         current,
         growth_bytes=current.backlog_bytes - previous.backlog_bytes,
-        remainders=_update_remainders(previous, current, byte_rate_in),
+        remainders=remainders,
+        has_caught_up=previous.backlog_bytes > 0 and remainders[0].at_ms == current.at_ms,
         stalled_consumers=tuple(stalled_consumers),
         has_delays=current.withheld_messages if do_both_agree else previous.has_delays,
     )
+
+
+def _find_cleared_at_ms(backlog: TrackedBacklog, previous: Inspection, current: Inspection) -> int | None:
+    """Return the time of the newest remainder that has left, or the earlier result if none has."""
+    times_ms = (
+        remainder.at_ms
+        for remainder in previous.remainders
+        if remainder.remaining_bytes > 0 and remainder.at_ms < current.remainders[0].at_ms
+    )
+    return max(times_ms, default=backlog.cleared_at_ms)
 
 
 def _find_start_of_standstill(backlog: TrackedBacklog, current: Inspection) -> int | None:

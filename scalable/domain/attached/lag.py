@@ -57,6 +57,23 @@ def _measure_segment(backlog: TrackedBacklog, now_ms: int) -> AttachedLag:
     return AttachedLag(brokers_age_ms, is_exact=True)
 
 
+def find_possible_lag_ms(by_segment: Mapping[int, TrackedBacklog], *, now_ms: int) -> int:
+    """Return for how long a message may have waited, without evidence that it has left.
+
+    One acknowledgement starts the lower bound again, so only this figure can show a recovery.
+    """
+    possible_lags_ms = []
+    for backlog in by_segment.values():
+        lag = _measure_segment(backlog, now_ms)
+        inspection = backlog.inspection
+        keeps_up = inspection is not None and (inspection.has_caught_up or inspection.has_delays)
+        if lag.is_exact or keeps_up or backlog.cleared_at_ms is None:
+            possible_lags_ms.append(lag.lag_ms)
+        else:
+            possible_lags_ms.append(now_ms - backlog.cleared_at_ms)
+    return max(possible_lags_ms, default=0)
+
+
 def explain_lag(
     by_segment: Mapping[int, TrackedBacklog], *, has_consumers: bool, absent_owners: Mapping[int, str]
 ) -> tuple[Cause, str | None]:

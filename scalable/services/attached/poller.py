@@ -44,6 +44,7 @@ from scalable.services.attached.observations import Reading, record_readings
 from scalable.services.attached.obstacles import record_versions
 from scalable.services.attached.planning import Plan, plan_poll
 from scalable.services.attached.poll import SEE_LOG, THREADS, Poll
+from scalable.services.attached.quotas import refresh_quotas
 
 logger = logging.getLogger(__name__)
 
@@ -113,6 +114,7 @@ def _update_cluster(poll: Poll) -> None:
             threads.shutdown(wait=False, cancel_futures=True)  # A request may hang.
         is_reachable = True
 
+        refresh_quotas(poll, admin)
         if error := inspect_segments(admin, poll.lease):
             poll.errors.append(error)
 

@@ -1,11 +1,13 @@
 """Find the problems of attached Pulsar clusters and their topics, from what the polls have stored."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from sys import maxsize
 
-from scalable.domain.attached.lag import explain_lag
-from scalable.domain.attached.topics import Attachment, RemoteSubscription, local_name
+from scalable.domain.attached.lag import explain_lag, find_possible_lag_ms
+from scalable.domain.attached.quotas import NamespaceQuota, find_largest_backlog
+from scalable.domain.attached.topics import Attachment, RemoteSubscription, local_name, tenant_prefix
 from scalable.domain.diagnosis.attached import (
     ClusterFault,
     describe_attached_dead_letters,
@@ -18,19 +20,24 @@ from scalable.domain.diagnosis.attached import (
 from scalable.domain.diagnosis.problems import (
     OFF,
     Finding,
+    Problem,
     ProblemKind,
     Resource,
     describe_attached_lag,
+    describe_dropping,
+    describe_quota,
     reaches,
 )
+from scalable.domain.names import NamespaceName
+from scalable.domain.quotas import QuotaKeeper, QuotaUsage
 from scalable.domain.subscriptions.lag import Explanation, Lag
-from scalable.metadata import attached
+from scalable.metadata import attached, stats
 from scalable.metadata.attached import ClusterRecord
 from scalable.metadata.diagnosis import problems as facts
 from scalable.metadata.diagnosis.problems import Watched
-from scalable.metadata.stats import SubscriptionSummary
+from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary
 
-POLLED_KINDS: tuple[ProblemKind, ...] = ("lag", "dead_letters")
+POLLED_KINDS: tuple[ProblemKind, ...] = ("lag", "dead_letters", "quota")
 
 
 def find_cluster_problems(*, can_poll: bool) -> Iterator[Finding]:
@@ -113,6 +120,60 @@ def explain_attached_lags(lagging: Sequence[tuple[Resource, SubscriptionSummary,
         )
 
 
+def keep_unrecovered_lags(problems: Iterable[Problem], *, now_ms: int) -> Iterator[Finding]:
+    """Yield those of the lag problems whose subscriptions have not been seen to catch up.
+
+    The caller has found no lag for them, but for an attached topic that is only a lower bound.
+    """
+    by_subscription = {
+        (problem.incarnation, problem.subject): problem
+        for problem in problems
+        if problem.details.get("cause") != "missing_cursors"
+    }
+    if not by_subscription:
+        return
+
+    observations = attached.read_observations({incarnation or 0 for incarnation, _ in by_subscription})
+    for summary in stats.list_subscriptions(list(observations), SubscriptionFilter(), limit=maxsize):
+        problem = by_subscription.get((summary.incarnation, summary.name))
+        waits = observations[summary.incarnation].waits.get(summary.name)
+        if problem is None or not waits:
+            continue
+
+        if reaches(find_possible_lag_ms(waits, now_ms=now_ms) / 1000, summary.thresholds.lag_seconds):
+            text = f"Subscription {summary.name} was behind, and has not been seen to catch up yet."
+            fix = "Check that its consumers are running. The problem ends once the old backlog has left."
+            yield _keep(replace(problem, summary=text, fix=fix))
+
+
+def find_full_attached_topics() -> Iterator[Finding]:
+    for cluster, quotas in attached.read_quotas().items():
+        for remote_name, quota in quotas.items():
+            tenant, namespace = remote_name.split("/")
+            yield from _find_full_topics(NamespaceName(tenant_prefix(cluster) + tenant, namespace), quota)
+
+
+def _find_full_topics(namespace: NamespaceName, quota: NamespaceQuota) -> Iterator[Finding]:
+    if quota.limit_bytes is None:
+        return
+
+    # No backlog exceeds its topic's size.
+    observations = attached.read_observations(
+        attached.list_large_topics(namespace, min_bytes=quota.limit_bytes)
+    )
+    for incarnation, (resource, _) in facts.read_topics(observations).items():
+        largest = find_largest_backlog(observations[incarnation].stats, with_sealed=quota.drops_messages)
+        if largest is None or largest.size_bytes < quota.limit_bytes:
+            continue
+
+        keeper = QuotaKeeper("subscription", largest.subscription)
+        if quota.drops_messages:
+            yield describe_dropping(resource, keeper)
+        else:
+            usage = QuotaUsage("backlog", largest.size_bytes, quota.limit_bytes)
+            yield describe_quota(resource, usage, "reject", keeper)
+
+
 def find_attached_dead_letters(topic: Watched, backlogs: Mapping[str, int | None]) -> Iterator[Finding]:
     """`backlogs` has the subscriptions of a dead-letter topic that holds messages."""
     threshold = topic.thresholds.dead_letters
@@ -125,16 +186,17 @@ def find_attached_dead_letters(topic: Watched, backlogs: Mapping[str, int | None
 
 def keep_problems_of_stale_topics(findings: list[Finding]) -> list[Finding]:
     """Add the last problems of the topics that cannot be polled. Nothing shows that they have ended."""
-    kept = [
-        Finding(
-            problem.kind,
-            problem.severity,
-            Resource(problem.tenant, problem.namespace, problem.topic, problem.incarnation),
-            problem.summary,
-            problem.fix,
-            problem.details,
-            problem.subject,
-        )
-        for problem in facts.read_of_stale_topics(POLLED_KINDS)
-    ]
-    return [*findings, *kept]
+    return [*findings, *map(_keep, facts.read_of_stale_topics(POLLED_KINDS))]
+
+
+def _keep(problem: Problem) -> Finding:
+    resource = Resource(problem.tenant, problem.namespace, problem.topic, problem.incarnation)
+    return Finding(
+        problem.kind,
+        problem.severity,
+        resource,
+        problem.summary,
+        problem.fix,
+        problem.details,
+        problem.subject,
+    )

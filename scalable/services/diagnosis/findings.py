@@ -38,6 +38,7 @@ from scalable.services.cluster import Component, Health
 from scalable.services.diagnosis.attached import (
     find_attached_dead_letters,
     find_cluster_problems,
+    find_full_attached_topics,
     find_obstacles,
 )
 from scalable.services.diagnosis.pauses import find_pause_problems
@@ -142,6 +143,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from find_subscription_problems(replicated)
     yield from find_pause_problems(now_ms=now_ms)
     yield from _find_full_topics()
+    yield from find_full_attached_topics()
     yield from _find_full_scopes()
     yield from _find_split_limits()
     yield from _find_link_problems()

@@ -1,7 +1,7 @@
 """Find the lagging subscriptions and their causes. See docs/design/diagnosis.md."""
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from time import monotonic
 
 from msgspec import ValidationError, convert
@@ -33,7 +33,11 @@ from scalable.metadata.stats import SubscriptionSummary
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller import blocked_keys
 from scalable.services.decoding import Scan, is_encrypted_batch
-from scalable.services.diagnosis.attached import explain_attached_lags, find_missing_cursors
+from scalable.services.diagnosis.attached import (
+    explain_attached_lags,
+    find_missing_cursors,
+    keep_unrecovered_lags,
+)
 from scalable.services.stats.subscriptions import is_at_range_limit, read_progress
 from scalable.services.subscriptions.backlog import Backlog, read_backlog
 from scalable.services.subscriptions.counting import read_batches
@@ -50,7 +54,7 @@ WORK_SECONDS = 2.0
 SCAN_CPU_SECONDS = 0.1
 
 
-def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Finding]:
+def find_lag_problems(*, now_ms: int, stored: Sequence[Problem]) -> Iterator[Finding]:
     """`stored` are the lag problems of the last run."""
     last_explanations = {
         (problem.incarnation, problem.subject): _read_explanation(problem) for problem in stored
@@ -63,11 +67,16 @@ def find_lag_problems(*, now_ms: int, stored: Iterable[Problem]) -> Iterator[Fin
 
     local = []
     attached = []
-    for resource, summary in facts.read_lagging():
+    lagging_rows = list(facts.read_lagging())
+    for resource, summary in lagging_rows:
         if is_attached(resource.tenant):
             attached.append((resource, summary, _to_lag(summary)))
         else:
             local.append((resource, summary))
+
+    lagging = {(summary.incarnation, summary.name) for _, summary in lagging_rows}
+    ending = [problem for problem in stored if (problem.incarnation, problem.subject) not in lagging]
+    yield from keep_unrecovered_lags(ending, now_ms=now_ms)
     yield from explain_attached_lags(attached)
     yield from find_missing_cursors()
 

@@ -14,7 +14,7 @@ from scalable.domain.attached.backlogs import (
     list_due_segments,
     track_backlog,
 )
-from scalable.domain.attached.lag import AttachedLag, explain_lag, measure_lag
+from scalable.domain.attached.lag import AttachedLag, explain_lag, find_possible_lag_ms, measure_lag
 from scalable.domain.attached.segment_stats import CursorConsumer, RemoteCursor, RemoteSegmentStats
 from scalable.domain.stats import LAGGING_MS
 
@@ -183,3 +183,20 @@ def test_backlog_that_version_0_7_has_stored_keeps_its_evidence() -> None:
     }
     backlogs = msgspec.convert(stored, TrackedBacklogs, str_keys=True)
     assert msgspec.json.decode(msgspec.json.encode(backlogs)) == stored
+
+
+def test_recovery_needs_the_old_backlog_to_leave() -> None:
+    def is_possibly_lagging() -> bool:
+        return find_possible_lag_ms(segment.waits["s"], now_ms=segment.second * 1000) >= LAGGING_MS
+
+    segment = Segment()
+    segment.has_consumer = False
+    segment.run(50, rate_in=10, rate_acked=0)
+
+    segment.has_consumer = True
+    segment.run(30, rate_in=10, rate_acked=11)
+    assert segment.lag.lag_ms < LAGGING_MS <= segment.true_lag_ms
+    assert is_possibly_lagging()
+
+    segment.run(120, rate_in=10, rate_acked=50)
+    assert not is_possibly_lagging()

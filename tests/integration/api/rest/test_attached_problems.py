@@ -7,6 +7,7 @@ import httpx
 import pytest
 
 from scalable.domain.errors import PulsarRefused, PulsarUnavailable
+from scalable.metadata import attached
 from scalable.metadata.clock import database_now, seconds_from_now
 from scalable.models import AttachedTopic, Problem, TopicStats
 from scalable.node.cluster_metrics import health_metrics
@@ -51,6 +52,7 @@ class Cluster:
         self.backlogs: dict[str, dict[str, int]] = {"orders": {"billing": 100, "search": 0}}
         self.consumers: list[dict[str, Any]] = []
         self.age_seconds = -1
+        self.quotas: dict[str, Any] = {}
         self.is_down = False
         self._rest = rest
         self._monkeypatch = monkeypatch
@@ -58,6 +60,8 @@ class Cluster:
     def request(self, method: str, path: str, **_: object) -> httpx.Response:
         if self.is_down:
             raise PulsarUnavailable(problem="the secret network is down")
+        if path == "namespaces/acme/shop":
+            return httpx.Response(200, json={"backlog_quota_map": self.quotas})
         if not path.startswith("scalable/"):
             raise PulsarRefused(request=path, status=401, problem="not a superuser")
         if path == "scalable/acme/shop":
@@ -67,7 +71,7 @@ class Cluster:
         subscriptions = {
             name: {
                 "msgBacklog": entries,
-                "segments": {"0": {"msgBacklog": entries}},
+                "segments": {"0": {"msgBacklog": entries, "backlogSize": 10 * entries}},
                 "consumers": self.consumers,
                 "oldestBacklogMessageAgeSeconds": self.age_seconds,
             }
@@ -138,6 +142,70 @@ def test_unread_backlog_is_a_problem_until_it_is_consumed(
     assert not cluster.diagnose()
     assert announced()[0] == ("started", problem["id"])
     assert [ended["id"] for ended in rest.json(f"{PROBLEMS}/history")["problems"]] == [problem["id"]]
+
+
+def test_rewind_keeps_the_lag(rest: Rest, cluster: Cluster) -> None:
+    cluster.poll(50, 0)
+    (problem,) = cluster.diagnose()
+
+    incarnation = AttachedTopic.objects.get().pk
+    state = attached.read_observation(incarnation).stats.subscriptions["billing"]
+    attached.write_subscription(incarnation, "billing", state)
+    assert cluster.diagnose() == [problem]
+
+
+def test_one_acknowledgement_is_no_recovery(cluster: Cluster, announced: Announced) -> None:
+    cluster.poll(50, 10)
+    (problem,) = cluster.diagnose()
+
+    cluster.consumers = [{"consumerName": "worker", **CLIENT}]
+    cluster.backlogs["orders"]["billing"] = 99
+    cluster.poll(0)
+    (kept,) = cluster.diagnose()
+    assert (kept["id"], "has not been seen to catch up" in kept["summary"]) == (problem["id"], True)
+    assert announced() == [("started", problem["id"])]
+
+    cluster.backlogs["orders"]["billing"] = 0
+    cluster.poll(0)
+    assert not cluster.diagnose()
+
+
+@pytest.mark.parametrize(
+    ("policy", "effect"),
+    [("producer_request_hold", "producers are rejected"), ("consumer_backlog_eviction", "to be dropped")],
+)
+def test_full_backlog_quota_is_critical_until_there_is_room(
+    cluster: Cluster, policy: str, effect: str
+) -> None:
+    def list_quota_problems() -> list[dict[str, Any]]:
+        return [problem for problem in cluster.diagnose() if problem["kind"] == "quota"]
+
+    cluster.quotas = {"destination_storage": {"limitSize": 1_001, "policy": policy}}
+    cluster.poll(40)
+    assert not list_quota_problems()
+
+    cluster.quotas["destination_storage"]["limitSize"] = 1_000
+    cluster.poll(0)
+    (problem,) = list_quota_problems()
+    assert (problem["severity"], problem["details"]["subscription"]) == ("critical", "billing")
+    assert effect in problem["summary"]
+
+    cluster.is_down = True
+    cluster.poll(0)
+    assert list_quota_problems() == [problem]
+
+    cluster.is_down = False
+    cluster.backlogs["orders"]["billing"] = 99
+    cluster.poll(0)
+    assert not list_quota_problems()
+
+
+def test_topics_are_found_by_their_names_in_pulsar(rest: Rest, cluster: Cluster) -> None:
+    cluster.poll(0)
+
+    for search, count in (("acme/shop/orders", 1), ("topic://acme/shop/ord", 1), ("cme/shop/orders", 0)):
+        assert len(rest.json(f"/admin/v2/scalable-topics?search={search}")["topics"]) == count
+    assert rest.json("/admin/v2/scalable-subscriptions?search=billing of acme/shop/orders")["total"] == 1
 
 
 def test_age_from_the_broker_is_judged_by_the_thresholds(rest: Rest, cluster: Cluster) -> None:
