@@ -45,7 +45,7 @@ def _list_all_namespaces(admin: PulsarAdmin, threads: Executor, deadline: float)
 def _list_topics(
     poll: Poll, admin: PulsarAdmin, threads: Executor, namespaces: Sequence[str], deadline: float
 ) -> set[str]:
-    """Leave out a namespace that fails. Its topics are then read directly, to see whether they still exist."""
+    """Leave out a namespace that fails. Its topics are then read directly, to see if they still exist."""
     requests = [threads.submit(scalable_topics.list_topics, admin, name) for name in namespaces]
     topics = set()
     errors = []

@@ -93,7 +93,7 @@ async def test_operator_allows_and_reads_messages(
     await console.open(f"/topics/{MIRROR}/subscriptions")
     await page.get_by_role("link", name="Next message").click()
     await expect(rows.first).to_contain_text(re.compile(r'"number": ?10\d'))
-    await expect(page.locator("#list-view")).to_contain_text("cannot be marked")
+    await expect(page.get_by_text("cannot be marked")).to_be_visible()
     await console.screenshot("pulsar-backlog-start")
 
     await console.open(f"/topics/{MIRROR}/messages?mode=tail&key=customer-0")

@@ -31,7 +31,7 @@ function showBacklogStart(subscription, { sinceMs, messages }) {
     title: `This list starts shortly before the next message of ${subscription}`,
     text: "That message cannot be marked, because Pulsar reports only its age to the second, and not its id. That age can be a minute old.",
   });
-  byId("list-view").prepend(notice);
+  byId("list-view").before(notice);
   params.subscribe(["mode", "from", "segment", "cursor", "nextOf"], () => notice.remove());
 }
 
