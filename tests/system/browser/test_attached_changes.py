@@ -93,7 +93,7 @@ async def test_operator_changes_a_topic_in_the_console(console: Console, shop: S
     await page.get_by_role("link", name="Namespace settings").click()
     await page.get_by_role("button", name="Edit Retention").click()
     await dialog.get_by_label("Value").fill("7 days")
-    await shop.submit("retention", confirmation=shop.local_namespace)
+    await shop.submit("retention")
     await expect(page.locator("#pulsar-policies")).to_contain_text("7 days")
     await console.screenshot("pulsar-policies")
 

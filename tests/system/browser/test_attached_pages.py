@@ -1,11 +1,12 @@
 """An operator's first look at an attached cluster: attaching it, and what a topic's page shows and offers."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import NoReturn
 from urllib.parse import quote
 
+import httpx
 import pytest
 import pytest_asyncio
 from playwright.async_api import expect
@@ -135,3 +136,20 @@ async def test_other_users_see_the_mode_but_no_address(console: Console, topic: 
     await page.get_by_role("button", name="Pulsar · Observe").click()
     await expect(page.locator("dialog")).to_contain_text("leaves the topic's scaling to Pulsar")
     await console.screenshot("pulsar-mode-read-only")
+
+
+async def test_key_ranges_name_the_consumer_that_pulsar_reports(console: Console, topic: PulsarTopic) -> None:
+    def add_consumer(method: str, path: str, call: Callable[[], httpx.Response]) -> httpx.Response:
+        if path != f"scalable/{topic.path}/stats":
+            return call()
+        stats = call().json()
+        stats["subscriptions"]["audit"]["consumers"] = [{"consumerName": "audit-1", "segmentIds": [0]}]
+        return httpx.Response(200, json=stats)
+
+    topic.call("PUT", "/subscriptions/audit?type=STREAM")
+    console.call("GET", f"scalable/pulsar.prod.{topic.path}/stats")  # The next poll then reads it directly.
+    with network(add_consumer):
+        await asyncio.to_thread(poll)
+
+    await console.open(f"/topics/pulsar.prod.{topic.path}/subscriptions?subscription=audit")
+    await expect(console.page.locator("#drain-state")).to_contain_text("audit-1")
