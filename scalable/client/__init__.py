@@ -26,6 +26,7 @@ from scalable.client.watch import AsyncNamespaceWatch, AsyncTopologyWatch, Topic
 from scalable.domain import errors as _errors
 from scalable.domain.errors import *  # noqa: F403
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.oauth2 import OAuth2Client
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
 from scalable.domain.subscriptions.checkpoint import merge as merge_checkpoints
 
@@ -133,6 +134,7 @@ __all__ = [
     "MultiTopicStreamConsumer",
     "NamespaceName",
     "NegativeAckBackoff",
+    "OAuth2Client",
     "OutgoingMessage",
     "PositionVector",
     "Positions",

@@ -12,7 +12,7 @@ MAX_WARNING_MS = 14 * DAY_MS
 MIN_TOKEN_LIFETIME_MS = DAY_MS
 """A program renews a token that lasts less than this, or its job ends. It gets no warning."""
 
-CredentialType = Literal["certificate", "token", "peer_token"]
+CredentialType = Literal["certificate", "token", "peer_token", "pulsar_token"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,9 +35,10 @@ from scalable.domain.attached.topics import (
 )
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.capabilities import ClusterAccess
-from scalable.domain.errors import AttachedClusterNotFound, TopicNotFound
+from scalable.domain.errors import AttachedClusterNotFound, PulsarUnavailable, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata import leases
+from scalable.metadata.attached_credentials import to_credentials
 from scalable.metadata.clock import (
     ClockTimestamp,
     database_now,
@@ -69,6 +70,8 @@ class ClusterRecord:
     admin_url: str
     service_url: str
     has_token: bool
+    has_client_certificate: bool
+    oauth2: dict[str, str] | None
     namespaces: list[str]
     mode: Mode
     allows: list[Allowance]
@@ -113,7 +116,9 @@ def list_clusters() -> list[ClusterRecord]:
             name=row.name,
             admin_url=row.admin_url,
             service_url=row.service_url,
-            has_token=row.token is not None,
+            has_token=row.token is not None and row.oauth2 is None,
+            has_client_certificate=row.client_key is not None,
+            oauth2=row.oauth2,
             namespaces=row.namespaces,
             mode=cast(Mode, row.mode),
             allows=cast(list[Allowance], row.allows),
@@ -161,23 +166,31 @@ def read_access(name: str) -> ClusterAccess:
     return ClusterAccess(*row) if row else ClusterAccess()
 
 
-def read_config(name: str, *, token: str | None = None) -> PulsarConfig:
-    """Return a cluster's address and credentials. `token` replaces the stored one.
+def read_config(name: str, *, token: str | None = None, client_key: str | None = None) -> PulsarConfig:
+    """Return a cluster's address and credentials. `token` and `client_key` replace the stored ones.
 
-    Raises AttachedClusterNotFound or CredentialUnreadable.
+    Raises AttachedClusterNotFound, CredentialUnreadable, or PulsarUnavailable for an expired OAuth2 token.
     """
     row = AttachedCluster.objects.filter(name=name).first()
     if row is None:
         raise AttachedClusterNotFound(cluster=name)
 
     if token is None:
+        renewal = to_credentials(row).renewal
+        if renewal and renewal.validity.has_expired(milliseconds(database_now())):
+            raise PulsarUnavailable(problem="its OAuth2 token has expired, and no poll has renewed it")
         token = row.token.reveal() if row.token else ""
+    if client_key is None:
+        client_key = row.client_key.reveal() if row.client_key else ""
+
     hosts = tuple(settings.PULSAR_BROKER_HOSTS)
     return PulsarConfig(
         admin_url=row.admin_url,
         service_url=row.service_url,
         token=token,
         tls_ca_pem=row.ca_certificate,
+        tls_cert_pem=row.client_certificate,
+        tls_key_pem=client_key,
         broker_hosts=hosts,
         may_be_outdated=forbids_all_changes(cast(VersionObstacle | None, row.version_obstacle)),
     )
@@ -188,12 +201,8 @@ def lock_settings() -> None:
     prepared.execute("SELECT pg_advisory_xact_lock('scalable_attachedcluster'::regclass::bigint)")
 
 
-def insert_cluster(
-    name: str, config: PulsarConfig, *, mode: Mode, namespaces: list[str], allows: list[Allowance]
-) -> None:
-    AttachedCluster.objects.create(
-        name=name, mode=mode, namespaces=namespaces, allows=allows, **config_columns(config)
-    )
+def insert_cluster(name: str, **columns: Any) -> None:
+    AttachedCluster.objects.create(name=name, **columns)
 
 
 def config_columns(config: PulsarConfig) -> dict[str, Any]:
@@ -204,6 +213,8 @@ def config_columns(config: PulsarConfig) -> dict[str, Any]:
         "service_url": config.service_url,
         "token": token,
         "ca_certificate": config.tls_ca_pem,
+        "client_certificate": config.tls_cert_pem,
+        "client_key": Credential.encrypt(config.tls_key_pem) if config.tls_key_pem else None,
     }
 
 

@@ -18,13 +18,22 @@ class AttachedCluster(models.Model):
     `broker_versions` is a list of `BrokerVersion`. `version_obstacle` follows from it and from
     `upgrade_confirmed_at`, and is stored so that reading a topic does not load the list.
     `backlog_quotas` has a `NamespaceQuota` for each namespace with topics, by its name in Pulsar.
+
+    `oauth2` is an `OAuth2Client` without its secret. With one, `token` is the issuer's latest token, and
+    `renewal` is its `Renewal`.
     """
 
     name = models.CharField(max_length=40, unique=True)
     admin_url = models.CharField(max_length=500, unique=True)
     service_url = models.TextField(db_default="")
     token: "models.Field[Credential | None, Credential | None]" = CredentialField(null=True)  # type: ignore[misc, assignment]
+    token_saved_at = models.DateTimeField(null=True)
     ca_certificate = models.TextField(default="")
+    client_certificate = models.TextField(db_default="")
+    client_key: "models.Field[Credential | None, Credential | None]" = CredentialField(null=True)  # type: ignore[misc, assignment]
+    oauth2 = models.JSONField(null=True)
+    client_secret: "models.Field[Credential | None, Credential | None]" = CredentialField(null=True)  # type: ignore[misc, assignment]
+    renewal = models.JSONField(null=True)
     namespaces = ArrayField(models.TextField(), default=list)
     mode = models.CharField(max_length=7)
     allows = ArrayField(models.TextField(), db_default=[])

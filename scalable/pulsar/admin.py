@@ -18,6 +18,7 @@ from django.http.request import validate_host
 from scalable.domain.attached.untrusted import clean_text
 from scalable.domain.errors import PulsarNotConfigured, PulsarRefused, PulsarUnavailable, ScalableError
 from scalable.pulsar.client import PulsarConfig
+from scalable.utils.tls import load_client_certificate
 from scalable.wire.certificates import TlsFiles
 from scalable.wire.transport import MIN_BYTES_PER_SECOND, shared_context
 
@@ -317,8 +318,12 @@ def _tls_context(config: PulsarConfig) -> ssl.SSLContext:
 
 def create_tls_context(config: PulsarConfig) -> ssl.SSLContext:
     try:
-        if config.tls_ca_pem:
-            return ssl.create_default_context(cadata=config.tls_ca_pem)
-        return shared_context(TlsFiles(config.tls_ca, config.tls_cert, config.tls_key))
+        if not (config.tls_ca_pem or config.tls_cert_pem):
+            return shared_context(TlsFiles(config.tls_ca, config.tls_cert, config.tls_key))
+
+        context = ssl.create_default_context(cadata=config.tls_ca_pem or None)
+        if config.tls_cert_pem:
+            load_client_certificate(context, config.tls_cert_pem, config.tls_key_pem)
+        return context
     except (OSError, TypeError) as error:  # TypeError means that the PEM text is not ASCII.
         raise PulsarNotConfigured(problem=f"a TLS certificate or key cannot be loaded ({error})") from None

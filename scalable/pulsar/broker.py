@@ -207,7 +207,7 @@ class Brokers(ExitStack):
 def _choose_auth_method(config: PulsarConfig) -> str:
     if config.token:
         return "token"
-    return "tls" if config.tls_cert else "none"
+    return "tls" if config.tls_cert or config.tls_cert_pem else "none"
 
 
 def _uses_tls(config: PulsarConfig) -> bool:

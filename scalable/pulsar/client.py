@@ -22,6 +22,8 @@ class PulsarConfig:
         tls_ca_pem: Trusted CA certificates as text, instead of any files. `create_client` ignores it.
         tls_cert: The path of a client certificate.
         tls_key: The path of that certificate's key.
+        tls_cert_pem: A client certificate as text, instead of any files. `create_client` ignores it.
+        tls_key_pem: That certificate's key as text.
         broker_hosts: Hosts to which the cluster may redirect, besides the brokers that it lists itself.
         may_be_outdated: Whether an attached cluster has a broker before Pulsar 5.0.2, or no known version.
     """
@@ -33,6 +35,8 @@ class PulsarConfig:
     tls_ca_pem: str = field(default="", repr=False)
     tls_cert: str = ""
     tls_key: str = ""
+    tls_cert_pem: str = field(default="", repr=False)
+    tls_key_pem: str = field(default="", repr=False)
     broker_hosts: tuple[str, ...] = ()
     may_be_outdated: bool = False
 

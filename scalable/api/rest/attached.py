@@ -1,6 +1,6 @@
 """Attach Pulsar clusters, and choose how their scalable topics are scaled."""
 
-from typing import Annotated
+from typing import Annotated, Any
 
 from msgspec import Meta, structs
 
@@ -18,8 +18,10 @@ from scalable.domain.errors import (
     SecretKeyRequired,
     TopicNotAttached,
     TopicNotFound,
+    UpgradeIncomplete,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.oauth2 import OAuth2Client
 from scalable.metadata.attached import ClusterRecord
 from scalable.services.attached import clusters
 from scalable.wire import rest
@@ -28,13 +30,14 @@ api = Router("Attached Pulsar clusters")
 
 ATTACHMENT = "admin/v2/scalable-attachments/<str:cluster>"
 
-CONNECTION_ERRORS = (AttachmentConflict, PulsarRefused, SecretKeyRequired)
+CONNECTION_ERRORS = (AttachmentConflict, PulsarRefused, SecretKeyRequired, UpgradeIncomplete)
 
 AdminUrl = Annotated[str, Meta(max_length=160)]
 ServiceUrl = Annotated[str, Meta(max_length=500)]
 Allowances = Annotated[list[Allowance], Meta(max_length=10)]
 Token = Annotated[str, Meta(max_length=8_192, pattern=r"^[!-~]*(?!\n)$")]
 Certificate = Annotated[str, Meta(max_length=32_768, pattern=r"^[^\x00]*$")]
+OAuth2Text = Annotated[str, Meta(max_length=1_024, pattern=r"^[ -~]*(?!\n)$")]
 Namespaces = Annotated[list[str], Meta(max_length=100)]
 
 
@@ -50,6 +53,8 @@ def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
         "adminUrl": cluster.admin_url,
         "serviceUrl": cluster.service_url,
         "hasToken": cluster.has_token,
+        "hasClientCertificate": cluster.has_client_certificate,
+        "oauth2": _serialize_oauth2(cluster.oauth2) if cluster.oauth2 else None,
         "namespaces": cluster.namespaces,
         "mode": cluster.mode,
         "allows": cluster.allows,
@@ -67,6 +72,15 @@ def serialize_cluster(cluster: ClusterRecord) -> rest.AttachedCluster:
     }
 
 
+def _serialize_oauth2(client: dict[str, str]) -> rest.OAuth2Settings:
+    return {
+        "issuerUrl": client["issuer_url"],
+        "clientId": client["client_id"],
+        "audience": client["audience"],
+        "scope": client["scope"],
+    }
+
+
 def _serialize_obstacle(obstacle: Obstacle | None, cluster: str) -> rest.PulsarObstacle | None:
     if obstacle is None:
         return None
@@ -80,16 +94,30 @@ def get_attached_cluster(cluster: str) -> rest.AttachedCluster:
     return serialize_cluster(clusters.get_cluster(name=cluster))
 
 
-class AttachClusterBody(Body):
-    """`caCertificate` is PEM text. `namespaces` has `tenant/namespace` names, or is empty to select all.
+class OAuth2Body(Body):
+    """OAuth2 client credentials, with which the server gets tokens and renews them."""
 
+    issuer_url: OAuth2Text
+    client_id: OAuth2Text
+    client_secret: OAuth2Text
+    audience: OAuth2Text = ""
+    scope: OAuth2Text = ""
+
+
+class AttachClusterBody(Body):
+    """The certificates and `clientKey` are PEM text. Pass at most one of `token` and `oauth2`.
+
+    `namespaces` has `tenant/namespace` names, or is empty to select all.
     `allows` says what users with the usual permissions may do. `messages` needs `serviceUrl`.
     """
 
     admin_url: AdminUrl
     service_url: ServiceUrl = ""
     token: Token = ""
+    oauth2: OAuth2Body | None = None
     ca_certificate: Certificate = ""
+    client_certificate: Certificate = ""
+    client_key: Certificate = ""
     namespaces: Namespaces = []
     mode: Mode = "observe"
     allows: Allowances = []
@@ -98,11 +126,14 @@ class AttachClusterBody(Body):
 @api.put(ATTACHMENT, Permission.SUPERUSER, errors=CONNECTION_ERRORS, audit="pulsar.attach")
 def attach_cluster(cluster: str, body: AttachClusterBody) -> None:
     """Attach a Pulsar 5 cluster by its admin URL."""
-    clusters.attach_cluster(name=cluster, **structs.asdict(body))
+    clusters.attach_cluster(name=cluster, **_to_arguments(body))
 
 
 class UpdateAttachedClusterBody(Body):
     """An omitted or null field is unchanged. An empty string removes a token, certificate or service URL.
+
+    `token` and `oauth2` replace each other, so an empty token removes either. A new URL needs the stored
+    secrets again. `clientCertificate` and `clientKey` change together.
 
     `brokersUpgraded` confirms that the brokers which cannot be asked run Pulsar 5.0.2 or later. A new admin
     URL withdraws that, and so does an answer from an older broker.
@@ -111,7 +142,10 @@ class UpdateAttachedClusterBody(Body):
     admin_url: AdminUrl | None = None
     service_url: ServiceUrl | None = None
     token: Token | None = None
+    oauth2: OAuth2Body | None = None
     ca_certificate: Certificate | None = None
+    client_certificate: Certificate | None = None
+    client_key: Certificate | None = None
     namespaces: Namespaces | None = None
     mode: Mode | None = None
     allows: Allowances | None = None
@@ -126,7 +160,12 @@ class UpdateAttachedClusterBody(Body):
 )
 def update_attached_cluster(cluster: str, body: UpdateAttachedClusterBody) -> None:
     """Change an attached cluster's mode, allowances, namespaces or credentials."""
-    clusters.update_cluster(name=cluster, **structs.asdict(body))
+    clusters.update_cluster(name=cluster, **_to_arguments(body))
+
+
+def _to_arguments(body: AttachClusterBody | UpdateAttachedClusterBody) -> dict[str, Any]:
+    oauth2 = OAuth2Client(**structs.asdict(body.oauth2)) if body.oauth2 else None
+    return structs.asdict(body) | {"oauth2": oauth2}
 
 
 class DetachClusterQuery(Query):

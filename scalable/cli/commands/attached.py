@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Literal, TextIO, get_args
+from collections.abc import Callable
+from typing import Any, Literal, TextIO, TypeVar, get_args
 
 import click
 
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import TEXT_FILE, topic_argument, yes_option
-from scalable.client import Admin
+from scalable.client import Admin, OAuth2Client
 from scalable.domain.attached.topics import Allowance, Mode, tenant_prefix
 from scalable.domain.names import TopicName
 from scalable.wire.rest import AttachedCluster
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 COLUMNS = (
     "name",
@@ -50,21 +53,63 @@ def _describe_versions(cluster: AttachedCluster) -> str:
     return ", ".join(sorted(versions)) or "unknown"
 
 
+def _file_option(flag: str, name: str, help_text: str) -> Callable[[F], F]:
+    return click.option(flag, name, type=TEXT_FILE, callback=_read_file, help=help_text)
+
+
+def credential_options(command: F) -> F:
+    """Add the options that `_to_credentials` reads."""
+    options: list[Callable[[F], F]] = [
+        _file_option(
+            "--pulsar-token-file", "pulsar_token", "Read Pulsar's token from this file (- for stdin)."
+        ),
+        _file_option("--pulsar-ca-file", "pulsar_ca", "Trust the CA certificates in this PEM file."),
+        _file_option("--pulsar-cert-file", "pulsar_cert", "Present the client certificate in this PEM file."),
+        _file_option("--pulsar-key-file", "pulsar_key", "Read that certificate's key from this PEM file."),
+        click.option("--oauth2-issuer", help="Get Pulsar's tokens from the OAuth2 issuer at this URL."),
+        click.option("--oauth2-client-id", help="The client's id at the issuer."),
+        _file_option("--oauth2-secret-file", "oauth2_secret", "Read the client's secret from this file."),
+        click.option("--oauth2-audience", help="The audience to request."),
+        click.option("--oauth2-scope", help="The scopes to request, separated by spaces."),
+    ]
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _to_credentials(options: dict[str, str | None]) -> dict[str, Any]:
+    """Return the SDK's arguments for the options that were passed."""
+    arguments = {
+        "token": options["pulsar_token"],
+        "oauth2": _to_oauth2(options),
+        "ca_certificate": options["pulsar_ca"],
+        "client_certificate": options["pulsar_cert"],
+        "client_key": options["pulsar_key"],
+    }
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
+def _to_oauth2(options: dict[str, str | None]) -> OAuth2Client | None:
+    if all(value is None for name, value in options.items() if name.startswith("oauth2_")):
+        return None
+
+    issuer, client_id, secret = (
+        options["oauth2_issuer"],
+        options["oauth2_client_id"],
+        options["oauth2_secret"],
+    )
+    if not (issuer and client_id and secret):
+        raise click.UsageError("OAuth2 needs --oauth2-issuer, --oauth2-client-id and --oauth2-secret-file.")
+    return OAuth2Client(
+        issuer_url=issuer,
+        client_id=client_id,
+        client_secret=secret,
+        audience=options["oauth2_audience"] or "",
+        scope=options["oauth2_scope"] or "",
+    )
+
+
 name_argument = click.argument("name")
-token_option = click.option(
-    "--pulsar-token-file",
-    "pulsar_token",
-    type=TEXT_FILE,
-    callback=_read_file,
-    help="Read Pulsar's token from this file (- for stdin).",
-)
-ca_option = click.option(
-    "--pulsar-ca-file",
-    "pulsar_ca",
-    type=TEXT_FILE,
-    callback=_read_file,
-    help="Trust the CA certificates in this PEM file.",
-)
 service_url_option = click.option("--service-url", help="The brokers' address, such as pulsar://pulsar:6650.")
 allow_option = click.option(
     "--allow",
@@ -90,12 +135,12 @@ def pulsar() -> None:
 @allow_option
 @service_url_option
 @namespace_option
-@token_option
-@ca_option
+@credential_options
 @with_admin
 def attach(
     invocation: Invocation,
     admin: Admin,
+    /,
     *,
     name: str,
     admin_url: str,
@@ -103,19 +148,17 @@ def attach(
     allows: tuple[Allowance, ...],
     service_url: str | None,
     namespaces: tuple[str, ...],
-    pulsar_token: str | None,
-    pulsar_ca: str | None,
+    **options: str | None,
 ) -> None:
     """Attach a cluster by its admin URL."""
     admin.attach_cluster(
         name,
         admin_url,
         service_url=service_url or "",
-        token=pulsar_token or "",
-        ca_certificate=pulsar_ca or "",
         namespaces=namespaces,
         mode=mode,
         allows=allows,
+        **_to_credentials(options),
     )
     invocation.output.done(
         f"Attached {name}. Its tenants appear as {tenant_prefix(name)}TENANT", cluster=name
@@ -137,12 +180,12 @@ def attach(
     default=None,
     help="Confirm that the brokers which cannot be asked run Pulsar 5.0.2 or later, or withdraw that.",
 )
-@token_option
-@ca_option
+@credential_options
 @with_admin
 def update(
     invocation: Invocation,
     admin: Admin,
+    /,
     *,
     name: str,
     admin_url: str | None,
@@ -153,8 +196,7 @@ def update(
     namespaces: tuple[str, ...],
     all_namespaces: bool,
     brokers_upgraded: bool | None,
-    pulsar_token: str | None,
-    pulsar_ca: str | None,
+    **options: str | None,
 ) -> None:
     """Change a cluster's mode, allowances, namespaces or credentials."""
     if namespaces and all_namespaces:
@@ -164,7 +206,7 @@ def update(
 
     new_allows = allows if allows or allow_nothing else None
     new_namespaces = namespaces if namespaces or all_namespaces else None
-    connection = {admin_url, service_url, pulsar_token, pulsar_ca}
+    connection = {admin_url, service_url, *options.values()}
     if {*connection, mode, new_allows, new_namespaces, brokers_upgraded} == {None}:
         raise click.UsageError("Pass at least one option to change.")
 
@@ -172,12 +214,11 @@ def update(
         name,
         admin_url=admin_url,
         service_url=service_url,
-        token=pulsar_token,
-        ca_certificate=pulsar_ca,
         namespaces=new_namespaces,
         mode=mode,
         allows=new_allows,
         brokers_upgraded=brokers_upgraded,
+        **_to_credentials(options),
     )
     invocation.output.done(f"Updated {name}", cluster=name)
     _warn_of_obstacle(invocation, admin.get_attached_cluster(name))

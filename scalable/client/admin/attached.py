@@ -8,6 +8,7 @@ from scalable.client.admin.http import RestClient, join_path, page_items, topic_
 from scalable.client.credentials import mask
 from scalable.domain.attached.topics import Allowance, Mode
 from scalable.domain.names import TopicName
+from scalable.domain.oauth2 import OAuth2Client
 from scalable.wire import rest
 
 ATTACHMENT_ROOT = "/admin/v2/scalable-attachments"
@@ -23,7 +24,10 @@ class AttachmentAdmin(RestClient):
         *,
         service_url: str = "",
         token: str = "",
+        oauth2: OAuth2Client | None = None,
         ca_certificate: str = "",
+        client_certificate: str = "",
+        client_key: str = "",
         namespaces: Sequence[str] = (),
         mode: Mode = "observe",
         allows: Sequence[Allowance] = (),
@@ -35,7 +39,10 @@ class AttachmentAdmin(RestClient):
             admin_url: The cluster's HTTP address, such as `http://pulsar:8080`.
             service_url: The address of its binary protocol, such as `pulsar://pulsar:6650`.
             token: A Pulsar token. The server never returns it.
+            oauth2: Client credentials with which the server gets its tokens, instead of `token`.
             ca_certificate: The trusted CA certificates, as PEM text.
+            client_certificate: The certificate that the server presents to Pulsar, as PEM text.
+            client_key: That certificate's unencrypted key, as PEM text. The server never returns it.
             namespaces: Pulsar's `tenant/namespace` names to include. The default is all of them.
             mode: `observe`, `advise` or `manage`, for the topics without a mode of their own.
             allows: What users may do, given the usual permissions. `messages` needs `service_url`.
@@ -43,13 +50,18 @@ class AttachmentAdmin(RestClient):
         Raises:
             AttachmentConflict: The name or URL is already attached.
             InvalidParameter: A value is malformed, or the server finds no Pulsar 5 at the URL.
-            PulsarRefused: Pulsar rejected the token.
+            PulsarRefused: Pulsar rejected the credentials.
+            UpgradeIncomplete: A server process is too old for `oauth2` or a client certificate.
         """
-        token = mask(token)
+        token, client_key = mask(token), mask(client_key)
         body: dict[str, object] = {"adminUrl": admin_url, "token": token, "caCertificate": ca_certificate}
-        access = {"serviceUrl": service_url, "allows": allows}
-        # Servers of 0.6 refuse these fields.
-        body |= {field: value for field, value in access.items() if value}
+        newer = {
+            "serviceUrl": service_url,
+            "allows": allows,
+            **_credential_fields(oauth2, client_certificate, client_key),
+        }
+        # Older servers refuse these fields.
+        body |= {field: value for field, value in newer.items() if value}
         self._call("PUT", _cluster_path(name), json={**body, "namespaces": namespaces, "mode": mode})
 
     def update_attached_cluster(
@@ -59,7 +71,10 @@ class AttachmentAdmin(RestClient):
         admin_url: str | None = None,
         service_url: str | None = None,
         token: str | None = None,
+        oauth2: OAuth2Client | None = None,
         ca_certificate: str | None = None,
+        client_certificate: str | None = None,
+        client_key: str | None = None,
         namespaces: Sequence[str] | None = None,
         mode: Mode | None = None,
         allows: Sequence[Allowance] | None = None,
@@ -69,10 +84,13 @@ class AttachmentAdmin(RestClient):
 
         Args:
             name: The cluster's name.
-            admin_url: A new address of the same cluster. If it uses a token, pass that again.
-            service_url: A new address of its binary protocol, also with the token, or an empty string.
-            token: A new token, or an empty string for none.
+            admin_url: A new address of the same cluster. Pass its token, `oauth2` or client key again.
+            service_url: A new address of its binary protocol, also with the secrets, or an empty string.
+            token: A new token, or an empty string for none. Either ends the use of OAuth2.
+            oauth2: New client credentials, which replace a token.
             ca_certificate: New CA certificates, or an empty string for the system's.
+            client_certificate: A new client certificate, or an empty string for none.
+            client_key: Its key, or an empty string for none.
             namespaces: The namespaces to include, or an empty list for all. Other topics are detached.
             mode: The mode of the topics without one of their own.
             allows: All that users may do from now on, or an empty list for nothing.
@@ -81,9 +99,14 @@ class AttachmentAdmin(RestClient):
         Raises:
             AttachedClusterNotFound: The cluster is not attached.
         """
-        token = mask(token)
+        token, client_key = mask(token), mask(client_key)
         body: dict[str, object] = {"adminUrl": admin_url, "token": token, "caCertificate": ca_certificate}
-        newer = {"serviceUrl": service_url, "allows": allows, "brokersUpgraded": brokers_upgraded}
+        newer = {
+            "serviceUrl": service_url,
+            "allows": allows,
+            "brokersUpgraded": brokers_upgraded,
+            **_credential_fields(oauth2, client_certificate, client_key),
+        }
         body |= {field: value for field, value in newer.items() if value is not None}
         self._call("POST", _cluster_path(name), json={**body, "namespaces": namespaces, "mode": mode})
 
@@ -132,6 +155,21 @@ class AttachmentAdmin(RestClient):
             TopicNotAttached: The topic is a local one.
         """
         self._call("PUT", topic_path(topic, "attachment"), json={"mode": mode})
+
+
+def _credential_fields(
+    oauth2: OAuth2Client | None, client_certificate: str | None, client_key: str | None
+) -> dict[str, object]:
+    fields: dict[str, object] = {"clientCertificate": client_certificate, "clientKey": client_key}
+    if oauth2:
+        fields["oauth2"] = {
+            "issuerUrl": oauth2.issuer_url,
+            "clientId": oauth2.client_id,
+            "clientSecret": mask(oauth2.client_secret),
+            "audience": oauth2.audience,
+            "scope": oauth2.scope,
+        }
+    return fields
 
 
 def _cluster_path(name: str) -> str:

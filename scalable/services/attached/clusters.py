@@ -19,6 +19,7 @@ from scalable.domain.errors import (
     TopicNotAttached,
 )
 from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.oauth2 import OAuth2Client
 from scalable.metadata import attached, topics
 from scalable.metadata.attached import ClusterRecord, Versions
 from scalable.metadata.clock import database_now
@@ -30,6 +31,7 @@ from scalable.pulsar.broker import connect_to_any
 from scalable.pulsar.client import PulsarConfig
 from scalable.pulsar.versions import find_version_without_scalable_topics, read_versions
 from scalable.services import audit
+from scalable.services.attached import credentials
 from scalable.services.attached.mirror import publish_changes
 from scalable.services.attached.obstacles import cluster_target
 
@@ -54,14 +56,18 @@ def attach_cluster(
     admin_url: str,
     service_url: str = "",
     token: str = "",
+    oauth2: OAuth2Client | None = None,
     ca_certificate: str = "",
+    client_certificate: str = "",
+    client_key: str = "",
     namespaces: Sequence[str] = (),
     mode: Mode = "observe",
     allows: Sequence[Allowance] = (),
 ) -> None:
     """Check that a cluster responds, and start polling it.
 
-    Raises InvalidParameter, InvalidName, AttachmentConflict, SecretKeyRequired or PulsarRefused.
+    Raises InvalidParameter, InvalidName, AttachmentConflict, SecretKeyRequired, PulsarRefused or
+    UpgradeIncomplete.
     """
     validate_cluster(name)
     selected = _parse_namespaces(namespaces)
@@ -70,9 +76,12 @@ def attach_cluster(
         service_url=_parse_service_url(service_url),
         token=token,
         tls_ca_pem=ca_certificate,
+        tls_cert_pem=client_certificate,
+        tls_key_pem=client_key,
         broker_hosts=tuple(settings.PULSAR_BROKER_HOSTS),
     )
     _check_allowances(allows, config.service_url)
+    config, columns = credentials.prepare(config, oauth2)
     brokers = _check_connection(config, selected)
 
     with transaction.atomic():
@@ -84,7 +93,8 @@ def attach_cluster(
             raise AttachmentConflict(cluster=name, problem=f"the limit is {MAX_CLUSTERS} clusters")
         _check_url_unused(name, config.admin_url)
 
-        attached.insert_cluster(name, config, mode=mode, namespaces=selected, allows=sorted(set(allows)))
+        columns |= {"mode": mode, "namespaces": selected, "allows": sorted(set(allows))}
+        attached.insert_cluster(name, token_saved_at=database_now(), **columns)
         attached.write_versions(name, Versions(brokers, upgrade_confirmed_at=None))
         audit.record("pulsar.attach", cluster_target(name), after=_describe(attached.read_cluster(name)))
 
@@ -95,7 +105,10 @@ def update_cluster(
     admin_url: str | None = None,
     service_url: str | None = None,
     token: str | None = None,
+    oauth2: OAuth2Client | None = None,
     ca_certificate: str | None = None,
+    client_certificate: str | None = None,
+    client_key: str | None = None,
     namespaces: Sequence[str] | None = None,
     mode: Mode | None = None,
     allows: Sequence[Allowance] | None = None,
@@ -104,6 +117,7 @@ def update_cluster(
     """Change the settings that are not None. Only new connection settings need a reachable cluster.
 
     `brokers_upgraded` confirms the version of the brokers that cannot be asked. A new URL withdraws that.
+    `token` and `oauth2` replace each other, so an empty token removes either.
 
     Raises AttachedClusterNotFound, CredentialUnreadable or any error of `attach_cluster`.
     """
@@ -117,19 +131,21 @@ def update_cluster(
     url = before.admin_url if admin_url is None else _parse_url(admin_url)
     service_url = before.service_url if service_url is None else _parse_service_url(service_url)
     has_new_url = url != before.admin_url or service_url not in {before.service_url, ""}
-    if has_new_url and before.has_token and token is None:
-        # Otherwise a superuser could read the stored token by having it sent to a server of their own.
-        raise InvalidParameter(parameter="token", value=None, problem="it is required when a URL changes")
+    change = credentials.Change(token, oauth2, ca_certificate, client_certificate, client_key)
+    if has_new_url:
+        change = change.without_stored_secrets(before)
 
     if service_url != before.service_url:
         columns["service_url"] = service_url
     brokers = None
-    if has_new_url or token is not None or ca_certificate is not None:
-        config = replace(attached.read_config(name, token=token), admin_url=url, service_url=service_url)
-        if ca_certificate is not None:
-            config = replace(config, tls_ca_pem=ca_certificate)
+    if change != credentials.Change():
+        config, client = change.apply(name)
+        config = replace(config, admin_url=url, service_url=service_url)
+        config, connection_columns = credentials.prepare(config, client)
         brokers = _check_connection(config, columns.get("namespaces", before.namespaces))
-        columns |= attached.config_columns(config)
+        columns |= connection_columns
+    if token is not None:
+        columns["token_saved_at"] = database_now()
 
     with transaction.atomic():
         attached.lock_settings()
@@ -141,7 +157,10 @@ def update_cluster(
         updated = attached.read_cluster(name)
         _check_allowances(updated.allows, updated.service_url)
 
-        after = _describe(updated) | {"tokenChanged": token is not None}
+        after = _describe(updated) | {
+            "tokenChanged": token is not None or oauth2 is not None,
+            "clientCertificateChanged": client_key is not None,
+        }
         audit.record("pulsar.update", cluster_target(name), before=_describe(before), after=after)
 
 
@@ -302,6 +321,9 @@ def _describe(cluster: ClusterRecord) -> dict[str, Any]:
     return {
         "adminUrl": cluster.admin_url,
         "serviceUrl": cluster.service_url,
+        "hasClientCertificate": cluster.has_client_certificate,
+        "oauth2": cluster.oauth2
+        and {"issuerUrl": cluster.oauth2["issuer_url"], "clientId": cluster.oauth2["client_id"]},
         "mode": cluster.mode,
         "allows": cluster.allows,
         "namespaces": cluster.namespaces,

@@ -45,6 +45,7 @@ from scalable.services.attached.obstacles import record_versions
 from scalable.services.attached.planning import Plan, plan_poll
 from scalable.services.attached.poll import SEE_LOG, THREADS, Poll
 from scalable.services.attached.quotas import refresh_quotas
+from scalable.services.attached.renewal import renew_if_due, renewing_early_if_refused
 
 logger = logging.getLogger(__name__)
 
@@ -92,6 +93,7 @@ def poll_cluster(lease: PollLease) -> None:
 
 
 def _connect(poll: Poll) -> PulsarAdmin:
+    renew_if_due(poll.lease.cluster, now_ms=poll.at_ms)
     return PulsarAdmin(attached.read_config(poll.lease.cluster))
 
 
@@ -109,7 +111,8 @@ def _update_cluster(poll: Poll) -> None:
     with poll.marking_stale_on_error(list(poll.mirrors)), _connect(poll) as admin:
         threads = ThreadPoolExecutor(THREADS, "pulsar-topic")
         try:
-            _update_mirrors(poll, admin, threads)
+            with renewing_early_if_refused(poll.lease.cluster):
+                _update_mirrors(poll, admin, threads)
         finally:
             threads.shutdown(wait=False, cancel_futures=True)  # A request may hang.
         is_reachable = True

@@ -9,6 +9,7 @@ from scalable.domain.replication import LinkState
 from scalable.metadata.replication import links, peers
 from scalable.metadata.replication.peers import PeerRecord
 from scalable.services import certificates
+from scalable.services.diagnosis.attached_credentials import find_cluster_credential_problems
 from scalable.services.diagnosis.tokens import find_token_problems
 from scalable.services.replication.remote import read_token_validity
 
@@ -22,6 +23,7 @@ def find_credential_problems(*, now_ms: int) -> Iterator[Finding]:
         yield from _check_peer_token(peer, now_ms)
         yield from _check_peer_certificate(peer, now_ms)
 
+    yield from find_cluster_credential_problems(now_ms=now_ms)
     yield from find_token_problems(now_ms=now_ms)
 
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import ssl
 import time
 from dataclasses import dataclass, field
-from tempfile import NamedTemporaryFile
 from typing import TypeVar
 from urllib.parse import urlsplit
 
 import httpx
-import jwt
 import msgspec
 
 from scalable.client.admin.http import namespace_path, topic_path
@@ -18,13 +16,15 @@ from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rul
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
 from scalable.domain.credential_expiry import Validity
-from scalable.domain.errors import CredentialUnreadable, PeerInvalid, ReplicationNotFound, TopicNotFound
+from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import topics
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation
 from scalable.metadata.topics import TopicRecord
+from scalable.services import certificates
 from scalable.utils.threads import release_before_waiting
+from scalable.utils.tls import load_client_certificate
 
 # Connections
 
@@ -59,27 +59,12 @@ class PeerConnection:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
         if self.client_certificate or self.client_key:
-            # The ssl module loads a key only from a file. Only this user can read the temporary one.
-            with NamedTemporaryFile("w") as file:
-                file.write(f"{self.client_certificate}\n{self.client_key}\n")
-                file.flush()
-                context.load_cert_chain(file.name, password="")  # Without a password, OpenSSL would prompt.
+            load_client_certificate(context, self.client_certificate, self.client_key)
         return context
 
 
 def read_token_validity(peer: PeerRecord) -> Validity | None:
-    """Return None if the token states no expiry. If its lifetime is unknown, it starts when it was saved."""
-    try:
-        # Only the peer can verify the signature, and it did so before the token was saved.
-        claims = jwt.decode(peer.token.reveal(), options={"verify_signature": False})
-        expires_at_ms = round(float(claims["exp"]) * 1000)
-        if "ttl" in claims:
-            return Validity(expires_at_ms - round(float(claims["ttl"]) * 1000), expires_at_ms)
-
-        starts_at_ms = round(float(claims["iat"]) * 1000) if "iat" in claims else peer.updated_at_ms
-        return Validity(starts_at_ms, expires_at_ms)
-    except (CredentialUnreadable, jwt.InvalidTokenError, KeyError, OverflowError, TypeError, ValueError):
-        return None
+    return certificates.read_token_validity(peer.token.reveal, saved_at_ms=peer.updated_at_ms)
 
 
 # Requests

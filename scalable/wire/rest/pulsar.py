@@ -26,6 +26,15 @@ class PulsarObstacle(TypedDict):
     remedy: str
 
 
+class OAuth2Settings(TypedDict):
+    """The OAuth2 client that gets a cluster's tokens, without its secret."""
+
+    issuerUrl: str
+    clientId: str
+    audience: str
+    scope: str
+
+
 class AttachedCluster(TypedDict):
     """An attached cluster. `managedTopics` counts the topics taken over from Pulsar's autoscaler.
 
@@ -39,6 +48,8 @@ class AttachedCluster(TypedDict):
     adminUrl: str
     serviceUrl: str
     hasToken: bool
+    hasClientCertificate: NotRequired[bool]
+    oauth2: NotRequired[OAuth2Settings | None]
     namespaces: list[str]
     mode: Mode
     allows: list[Allowance]

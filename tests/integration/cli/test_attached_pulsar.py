@@ -7,8 +7,10 @@ import pytest
 
 from launch.embedded.pulsar import VERSION
 from tests.support.attached import poll
+from tests.support.certificates import Authority
 from tests.support.cli import Command
 from tests.support.pulsar import PulsarCluster
+from tests.support.scripted_issuer import SECRET, run_issuer
 
 
 @pytest.mark.slow
@@ -51,3 +53,30 @@ def test_versions_are_listed_and_the_upgrade_can_be_confirmed(
     for option, is_confirmed in [("--brokers-upgraded", True), ("--no-brokers-upgraded", False)]:
         command("pulsar", "update", "prod", option)
         assert command("-o", "json", "pulsar", "get", "prod").body["brokersUpgraded"] is is_confirmed
+
+
+@pytest.mark.slow
+def test_oauth2_secret_and_certificate_are_read_from_files(
+    command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str, tmp_path: Path
+) -> None:
+    command = partial(command, "-o", "json")
+    secret = tmp_path / "secret"
+    secret.write_text(f"{SECRET}\n")
+
+    with run_issuer() as issuer:
+        command(
+            *("pulsar", "attach", "prod", pulsar_cluster.admin_url, "--namespace", pulsar_namespace),
+            *("--oauth2-issuer", issuer.url, "--oauth2-client-id", "topics"),
+            *("--oauth2-secret-file", str(secret), "--oauth2-scope", "pulsar admin"),
+        )
+    assert command("pulsar", "get", "prod").body["oauth2"]["clientId"] == "topics"
+    assert [(form["client_secret"], form["scope"]) for form in issuer.forms] == [(SECRET, "pulsar admin")]
+
+    # The server checks the certificate, then the key, and only then asks the issuer, which has stopped.
+    issued = Authority(tmp_path, "ca").issue("topics")
+    refusal = command(
+        *("pulsar", "update", "prod", "--admin-url", "https://127.0.0.1:1"),
+        *("--pulsar-cert-file", str(issued.cert), "--pulsar-key-file", str(issued.key)),
+        *("--oauth2-issuer", issuer.url, "--oauth2-client-id", "topics", "--oauth2-secret-file", str(secret)),
+    )
+    assert "the issuer cannot be reached" in refusal.error["reason"]

@@ -8,7 +8,6 @@ from scalable.domain.errors import LeaseLost
 from scalable.metadata import attached
 from scalable.metadata.attached import PollLease
 from scalable.models import AttachedCluster
-from scalable.pulsar.client import PulsarConfig
 
 pytestmark = pytest.mark.core
 
@@ -26,9 +25,7 @@ USES: dict[str, Callable[[PollLease], object]] = {
 @pytest.mark.parametrize("use", USES)
 def test_lost_lease_raises_and_changes_nothing(use: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attached, "LEASE_SECONDS", 0)
-    attached.insert_cluster(
-        "east", PulsarConfig(admin_url="http://127.0.0.1"), mode="observe", namespaces=[], allows=[]
-    )
+    attached.insert_cluster("east", admin_url="http://127.0.0.1", mode="observe")
     (lost,) = attached.lease_due_cluster(interval_seconds=0)
     (latest,) = attached.lease_due_cluster(interval_seconds=0)
     before = AttachedCluster.objects.values().get()

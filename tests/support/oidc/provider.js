@@ -9,13 +9,14 @@ import { text } from "node:stream/consumers";
 
 const { default: Provider } = createRequire(`${cwd()}/`)("oidc-provider");
 const read = () => JSON.parse(readFileSync(argv[2], "utf8"));
-const { issuer, clients } = read();
+const { issuer, clients, tokenSeconds } = read();
 const { privateKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });
 
 const provider = new Provider(issuer, {
   clients,
   jwks: { keys: [{ ...privateKey.export({ format: "jwk" }), kid: randomUUID() }] },
   claims: { openid: ["sub"], email: ["email"], profile: ["preferred_username", "groups"] },
+  ttl: { ClientCredentials: tokenSeconds },
   pkce: { required: () => true },
   features: {
     // The built-in login page loads fonts from the internet.
@@ -23,6 +24,8 @@ const provider = new Provider(issuer, {
     clientCredentials: { enabled: true },
     resourceIndicators: {
       enabled: true,
+      // Pulsar's clients name the resource in `audience`.
+      defaultResource: ({ oidc }, _, granted) => oidc.body?.audience ?? granted,
       getResourceServerInfo: (_, audience) => ({ audience, scope: "", accessTokenFormat: "jwt" }),
     },
   },

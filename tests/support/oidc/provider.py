@@ -19,23 +19,24 @@ LOGINS_PER_ADDRESS = 8
 Account = Mapping[str, object]
 
 
-class IdentityProvider:
-    """A provider and a node that trusts it. Each account is both a person and a service with these claims."""
+class Issuer:
+    """A provider. Each account is both a person and a service with these claims."""
 
     def __init__(
         self,
         processes: ProcessFactory,
-        environment: Mapping[str, str],
         directory: Path,
         accounts: Mapping[str, Account],
+        *,
+        token_seconds: int = 600,
     ) -> None:
         self._processes, self._file, self._node_port = processes, directory / "provider.json", free_port()
         # For a browser, this is another site than the node's 127.0.0.1.
         self.issuer = f"http://localhost:{free_port()}"
         self._accounts = dict(accounts)
+        self._token_seconds = token_seconds
         self._save()
         self.start()
-        self.node = self._start_node(environment)
 
     def start(self) -> None:
         """Start the provider with a new signing key."""
@@ -72,9 +73,22 @@ class IdentityProvider:
         }
         service = {"grant_types": ["client_credentials"], "redirect_uris": [], "response_types": []}
         clients = [common | console, *({"client_id": name, **common, **service} for name in self._accounts)]
-        self._file.write_text(
-            json.dumps({"issuer": self.issuer, "clients": clients, "accounts": self._accounts})
-        )
+        settings = {"issuer": self.issuer, "tokenSeconds": self._token_seconds}
+        self._file.write_text(json.dumps({**settings, "clients": clients, "accounts": self._accounts}))
+
+
+class IdentityProvider(Issuer):
+    """A provider and a node that trusts it."""
+
+    def __init__(
+        self,
+        processes: ProcessFactory,
+        environment: Mapping[str, str],
+        directory: Path,
+        accounts: Mapping[str, Account],
+    ) -> None:
+        super().__init__(processes, directory, accounts)
+        self.node = self._start_node(environment)
 
     def _start_node(self, environment: Mapping[str, str]) -> LiveNode:
         trust = {

@@ -1,6 +1,13 @@
 /** The attached Pulsar clusters. */
 
 import {
+  credentialBody,
+  credentialFields,
+  credentialOptions,
+  hideSecrets,
+  withoutCredentials,
+} from "../admin/pulsar_credentials.js";
+import {
   actionDialog,
   api,
   banner,
@@ -43,10 +50,7 @@ const tenantPrefix = (name) => `pulsar.${name}.`;
 
 /** @param {Api.AttachedCluster} [cluster] */
 function settingsFields(cluster) {
-  const optional = {
-    parse: (text) => text.trim() || undefined,
-    help: cluster ? "Leave empty to keep the current one." : "Optional.",
-  };
+  const hasSecret = cluster?.hasToken || cluster?.oauth2 || cluster?.hasClientCertificate;
   return [
     {
       name: "adminUrl",
@@ -69,7 +73,7 @@ function settingsFields(cluster) {
       label: "Service URL",
       placeholder: "pulsar://pulsar:6650",
       value: cluster?.serviceUrl,
-      help: `Needed to read and send messages.${cluster?.hasToken ? " To change it, enter the token again." : ""}`,
+      help: `Needed to read and send messages.${hasSecret ? " To change a URL, enter the secrets again." : ""}`,
       parse: (text) => text.trim(),
     },
     {
@@ -81,37 +85,22 @@ function settingsFields(cluster) {
       parse: (text) => text.split(/[\s,]+/).filter(Boolean),
       errorCodes: ["invalid_name"],
     },
-    {
-      name: "token",
-      label: "Token",
-      type: "password",
-      autocomplete: "new-password",
-      errorCodes: ["pulsar_refused"],
-      ...optional,
-    },
-    {
-      name: "caCertificate",
-      label: "CA certificate",
-      type: "textarea",
-      placeholder: "-----BEGIN CERTIFICATE-----",
-      ...optional,
-    },
+    ...credentialFields(cluster),
   ];
 }
 
-const cliOptions = ({ mode, allows, serviceUrl, namespaces, token, caCertificate }) => [
+const cliOptions = ({ mode, allows, serviceUrl, namespaces, ...credentials }) => [
   "--mode",
   mode,
   ...allows.flatMap((name) => ["--allow", name]),
   ...(serviceUrl ? ["--service-url", serviceUrl] : []),
   ...namespaces.flatMap((name) => ["--namespace", name]),
-  ...(token ? ["--pulsar-token-file", "token.txt"] : []),
-  ...(caCertificate ? ["--pulsar-ca-file", "ca.pem"] : []),
+  ...credentialOptions(credentials),
 ];
 
-/** Send the real token, but keep it out of the displayed curl command. */
-const withHiddenToken = (request) => ({
-  request: (values) => request({ ...values, token: values.token && "PULSAR_TOKEN" }),
+/** Send the real secrets, but keep them out of the displayed curl command. */
+const withHiddenSecrets = (request) => ({
+  request: (values) => request(hideSecrets(values)),
   send: (values) => api.send(request(values)),
 });
 
@@ -128,7 +117,11 @@ function openAttach() {
       },
       ...settingsFields(),
     ],
-    ...withHiddenToken(({ cluster, ...body }) => ({ method: "PUT", path: clusterPath(cluster), body })),
+    ...withHiddenSecrets(({ cluster, ...values }) => ({
+      method: "PUT",
+      path: clusterPath(cluster),
+      body: { ...withoutCredentials(values), ...credentialBody(values) },
+    })),
     cli: (values) => ["pulsar", "attach", values.cluster, values.adminUrl, ...cliOptions(values)],
     successMessage: "Attached the cluster.",
   });
@@ -140,10 +133,10 @@ function openEdit(cluster) {
     title: `Edit ${cluster.name}`,
     submitLabel: "Save",
     fields: settingsFields(cluster),
-    ...withHiddenToken((values) => ({
+    ...withHiddenSecrets((values) => ({
       method: "POST",
       path: clusterPath(cluster.name),
-      body: editedFields(cluster, values),
+      body: { ...editedFields(cluster, withoutCredentials(values)), ...credentialBody(values, cluster) },
     })),
     cli: (values) => [
       "pulsar",
