@@ -8,6 +8,7 @@ from scalable.models.access import AccessStamp, Grant, LoginLink, ServiceToken, 
 from scalable.models.attached import AttachedCluster, AttachedTopic
 from scalable.models.audit import AuditEvent, IdempotentRequest
 from scalable.models.autoscale import Decision, Evaluation, RetiredCount
+from scalable.models.classic_topics import ClassicNamespace, ClassicTopic
 from scalable.models.cluster import Clock, Heartbeat, Process, Release, Schedule
 from scalable.models.controller import ClientConnection, ControllerLease, Node, TopicMove
 from scalable.models.dependents import TopicWriter
@@ -78,6 +79,8 @@ __all__ = [
     "CapacityOutlook",
     "CapacityReport",
     "CapacityUsage",
+    "ClassicNamespace",
+    "ClassicTopic",
     "ClientConnection",
     "Clock",
     "ConsumerRegistration",

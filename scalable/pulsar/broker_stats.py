@@ -1,5 +1,6 @@
-"""Read the stats of all segments with one request to each broker. This needs a Pulsar superuser's token."""
+"""Read the stats of all loaded topics with one request to each broker. This needs a superuser's token."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -9,7 +10,9 @@ import httpx
 import msgspec
 
 from scalable.domain.attached.broker_stats import SegmentReport, TopicReport
-from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME
+from scalable.domain.attached.classic_names import CLASSIC_SCHEME, split_partition
+from scalable.domain.attached.classic_topics import Partitions, PartitionStats
+from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName
 from scalable.pulsar.admin import PulsarAdmin, has_too_many_values
 from scalable.pulsar.all_brokers import BrokerUrls, ask_brokers
 from scalable.pulsar.scalable_topics import parsing
@@ -20,12 +23,34 @@ MAX_STATS_BYTES = 128 * 1024 * 1024
 _STATS = msgspec.json.Decoder(dict[str, dict[str, dict[str, dict[str, msgspec.Raw]]]])
 """By namespace, bundle, persistence and name. Most segments are idle, and need not be decoded."""
 _SEGMENT = msgspec.json.Decoder(SegmentReport)
+_PARTITION = msgspec.json.Decoder(PartitionStats)
 
 
 class _Entry(NamedTuple):
     segment_id: int
     broker: str
     body: msgspec.Raw
+
+
+class ClassicReport(NamedTuple):
+    """The undecoded stats of a classic topic's partitions by name. It is empty unless all are reported."""
+
+    bodies: dict[str, msgspec.Raw]
+
+    def digest(self) -> str:
+        return blake2b(b"".join(self.bodies.values()), digest_size=8).hexdigest()
+
+    def decode(self) -> Partitions:
+        """Return no partitions if one is malformed."""
+        if has_too_many_values(b"".join(self.bodies.values())):
+            return {}
+
+        try:
+            return {
+                split_partition(name)[1] or 0: _PARTITION.decode(body) for name, body in self.bodies.items()
+            }
+        except (ValueError, RecursionError):
+            return {}
 
 
 class BrokerStats:
@@ -40,10 +65,16 @@ class BrokerStats:
         self.answered: set[str] = set()
         self.silent: set[str] = set()
         self._entries: dict[str, list[_Entry]] = {}
+        self._classic_bodies: dict[str, msgspec.Raw | None] = {}
 
-    def add(self, broker: str, segments: dict[str, msgspec.Raw]) -> None:
+    def add(self, broker: str, bodies: dict[str, msgspec.Raw]) -> None:
         self.answered.add(broker)
-        for name, body in segments.items():
+        for name, body in bodies.items():
+            if not name.startswith(SEGMENT_SCHEME):
+                # Two brokers can claim a partition that has just moved.
+                self._classic_bodies[name] = None if name in self._classic_bodies else body
+                continue
+
             path, _, descriptor = name.removeprefix(SEGMENT_SCHEME).rpartition("/")
             with suppress(ValueError):
                 entry = _Entry(int(descriptor.rpartition("-")[2]), broker, body)
@@ -71,17 +102,23 @@ class BrokerStats:
         except (ValueError, RecursionError):
             return None  # The topic is then read on its own.
 
+    def find_classic(self, namespace: NamespaceName, partitions: Sequence[str]) -> ClassicReport:
+        """`partitions` has local names, such as `orders-partition-0`."""
+        prefix = f"{CLASSIC_SCHEME}{namespace.path}/"
+        bodies = {name: body for name in partitions if (body := self._classic_bodies.get(prefix + name))}
+        return ClassicReport(bodies if len(bodies) == len(partitions) else {})
+
 
 def read_broker_stats(admin: PulsarAdmin, urls: BrokerUrls) -> BrokerStats:
     """If the token may not read the stats, or no broker answers, the result is empty."""
     stats = BrokerStats()
-    for broker, segments in ask_brokers(urls, partial(_read_segments, admin)).items():
-        stats.add(broker, segments)
+    for broker, bodies in ask_brokers(urls, partial(_read_report, admin)).items():
+        stats.add(broker, bodies)
     stats.silent = urls.keys() - stats.answered
     return stats
 
 
-def _read_segments(admin: PulsarAdmin, broker_url: httpx.URL | None) -> dict[str, msgspec.Raw]:
+def _read_report(admin: PulsarAdmin, broker_url: httpx.URL | None) -> dict[str, msgspec.Raw]:
     response = admin.request("GET", STATS_PATH, broker_url=broker_url, max_bytes=MAX_STATS_BYTES)
     with parsing(STATS_PATH):
         # A broker has no report until shortly after its start.
@@ -92,5 +129,4 @@ def _read_segments(admin: PulsarAdmin, broker_url: httpx.URL | None) -> dict[str
         for bundles in namespaces.values()
         for bundle in bundles.values()
         for name, body in bundle.get("persistent", {}).items()
-        if name.startswith(SEGMENT_SCHEME)
     }

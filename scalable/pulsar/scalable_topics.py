@@ -56,7 +56,7 @@ class RemoteTopic:
 def list_tenants(admin: PulsarAdmin) -> list[str]:
     """Leave out any whose name is not valid here."""
     tenants = []
-    for name in _list(admin, "tenants"):
+    for name in list_names(admin, "tenants"):
         with suppress(InvalidName):
             tenants.append(validate_part(name, "tenant"))
     return tenants
@@ -65,7 +65,7 @@ def list_tenants(admin: PulsarAdmin) -> list[str]:
 def list_namespaces(admin: PulsarAdmin, tenant: str) -> list[str]:
     """Return the valid names, of the form `tenant/namespace`."""
     namespaces = []
-    for name in _list(admin, f"namespaces/{encode_name(tenant, 'tenant')}"):
+    for name in list_names(admin, f"namespaces/{encode_name(tenant, 'tenant')}"):
         with suppress(InvalidName):
             if NamespaceName.parse(name).tenant == tenant:
                 namespaces.append(name)
@@ -74,14 +74,14 @@ def list_namespaces(admin: PulsarAdmin, tenant: str) -> list[str]:
 
 def list_topics(admin: PulsarAdmin, namespace: str) -> list[str]:
     """Return full topic names, which `TopicName.parse` may reject. A missing namespace has none."""
-    names = _list(admin, f"scalable/{_encode_namespace(NamespaceName.parse(namespace))}")
+    names = list_names(admin, f"scalable/{_encode_namespace(NamespaceName.parse(namespace))}")
     return [name for name in names if name.startswith(f"{TOPIC_SCHEME}{namespace}/")]
 
 
 def read_topic(admin: PulsarAdmin, name: TopicName) -> RemoteTopic | None:
     """Return a topic's metadata, or None if Pulsar confirms that the topic does not exist."""
     with parsing(topic_path(name)):
-        body = _find(admin, topic_path(name))
+        body = find_resource(admin, topic_path(name))
         if body is None:
             return None
         properties = clean_properties(msgspec.convert(body.get("properties") or {}, dict[str, str]))
@@ -147,7 +147,7 @@ def read_schemas(admin: PulsarAdmin, name: TopicName) -> list[SchemaVersion]:
     """Return the versions that are not deleted, oldest first. Their definitions are not checked."""
     path = schemas_path(name)
     with parsing(path):
-        body = _find(admin, path)
+        body = find_resource(admin, path)
         listed = msgspec.convert(body["getSchemaResponses"] if body else [], list[_RemoteSchema])
 
     versions = []
@@ -203,12 +203,14 @@ def _encode(part: str) -> str:
     return quote(part, safe=":=@,")
 
 
-def _list(admin: PulsarAdmin, path: str) -> list[str]:
+def list_names(admin: PulsarAdmin, path: str) -> list[str]:
+    """Return a resource that is a list of texts. A missing one is empty."""
     with parsing(path):
-        return msgspec.convert(_find(admin, path) or [], list[str])
+        return msgspec.convert(find_resource(admin, path) or [], list[str])
 
 
-def _find(admin: PulsarAdmin, path: str) -> Any:
+def find_resource(admin: PulsarAdmin, path: str) -> Any:
+    """Return a resource, or None if Pulsar says that it does not exist. Call this within `parsing`."""
     response = admin.request("GET", path, allow=(HTTPStatus.NOT_FOUND,))
     body = parse_json(response)
     if response.is_success:

@@ -143,6 +143,8 @@ def _list_schedules() -> list[StoredWait]:
         StoredWait.until("scalable_attachedcluster", "next_poll_at", settings.SCALABLE_ATTACHED_POLL_SECONDS),
         StoredWait.since("scalable_attachedcluster", "polled_at"),
         StoredWait.since("scalable_attachedtopic", "polled_at"),
+        StoredWait.since("scalable_classicnamespace", "tried_at"),
+        StoredWait.since("scalable_classicnamespace", "listed_at"),
         StoredWait.since("scalable_replicationlink", "measured_at"),
         StoredWait.since("scalable_subscriptionreplication", "exchanged_at"),
         StoredWait.since("scalable_subscriptionreplication", "swept_at"),

@@ -96,10 +96,14 @@ class SimulatedPulsar:
 
     The token may read the brokers' stats once a test has set `brokers`. They are renewed once a minute.
     `versions` has the answers of the servers that do not run 5.0.2, by address. None is no answer.
+    `classic_topics` has the stats of plain topics and single partitions, with None for an unloaded one.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.topics: dict[str, SimulatedTopic] = {}
+        self.classic_topics: dict[str, dict[str, Any] | None] = {}
+        self.partitioned_names: list[str] = []
+        self.refused_paths: set[str] = set()
         self.is_down = False
         self.crashed_brokers: set[str] = set()
         self.brokers: list[str] | None = None
@@ -140,6 +144,9 @@ class SimulatedPulsar:
         self._reports = {}
         for name, topic in self.topics.items():
             self._reports.setdefault(topic.broker, {}).update(topic.report(name))
+        for name, stats in self.classic_topics.items():
+            if self.brokers and stats is not None:
+                self._reports.setdefault(self.brokers[0], {})[f"persistent://{NAMESPACE}/{name}"] = stats
 
     def answer(self, request: httpx.Request) -> httpx.Response:
         path = request.url.path.removeprefix("/admin/v2/")
@@ -147,6 +154,8 @@ class SimulatedPulsar:
         if self.is_down:
             raise httpx.ConnectError("connection refused")
 
+        if path in self.refused_paths:
+            return httpx.Response(403)
         if path == "brokers":
             return httpx.Response(401) if self.brokers is None else httpx.Response(200, json=self.brokers)
         if path == "broker-stats/topics":
@@ -171,6 +180,12 @@ class SimulatedPulsar:
     def _find(self, path: str) -> Any:
         if path == f"scalable/{NAMESPACE}":
             return [f"topic://{NAMESPACE}/{name}" for name in self.topics]
+        if path == f"persistent/{NAMESPACE}":
+            return [f"persistent://{NAMESPACE}/{name}" for name in self.classic_topics]
+        if path == f"persistent/{NAMESPACE}/partitioned":
+            return [f"persistent://{NAMESPACE}/{name}" for name in self.partitioned_names]
+        if path.startswith(f"persistent/{NAMESPACE}/") and path.endswith("/stats"):
+            return self.classic_topics.get(path.split("/")[-2])
 
         name, _, resource = path.removeprefix(f"scalable/{NAMESPACE}/").partition("/")
         topic = self.topics.get(name)

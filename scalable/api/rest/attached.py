@@ -23,7 +23,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.domain.oauth2 import OAuth2Client
 from scalable.metadata.attached import ClusterRecord
-from scalable.services.attached import clusters
+from scalable.services.attached import classic_topics, clusters
 from scalable.wire import rest
 
 api = Router("Attached Pulsar clusters")
@@ -185,7 +185,8 @@ def detach_cluster(cluster: str, query: DetachClusterQuery) -> Accepted[None]:
 def get_attachment(topic: TopicName, subject: Subject) -> rest.Attachment:
     """Get an attached topic's mode and freshness."""
     attachment = clusters.get_attachment(name=topic)
-    return serialize_attachment(attachment, with_error=subject.superuser)
+    namesake = classic_topics.has_namesake(name=topic, subject=subject)
+    return {**serialize_attachment(attachment, with_error=subject.superuser), "classicNamesake": namesake}
 
 
 def serialize_attachment(attachment: Attachment, *, with_error: bool) -> rest.Attachment:

@@ -30,6 +30,7 @@ from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.capabilities import Capability
 from scalable.domain.diagnosis.problems import StatusFilter
 from scalable.domain.errors import (
+    ClassicNameTaken,
     EpochMismatch,
     InvalidFilter,
     InvalidInitialSegments,
@@ -220,7 +221,7 @@ class CreateTopicQuery(Query):
 @api.put(
     TOPIC,
     Permission.ADMIN,
-    errors=[*CREATION_ERRORS, *BACKEND_CHANGE_ERRORS],
+    errors=[*CREATION_ERRORS, ClassicNameTaken, *BACKEND_CHANGE_ERRORS],
     audit="topic.create",
     needs=Capability.CREATE_TOPIC,
 )

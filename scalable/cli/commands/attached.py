@@ -7,6 +7,7 @@ from typing import Any, Literal, TextIO, TypeVar, get_args
 
 import click
 
+from scalable.cli.commands.classic_topics import classic
 from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import TEXT_FILE, topic_argument, yes_option
 from scalable.client import Admin, OAuth2Client
@@ -126,6 +127,9 @@ namespace_option = click.option(
 @click.group()
 def pulsar() -> None:
     """Observe and scale the topics of Pulsar 5 clusters."""
+
+
+pulsar.add_command(classic)
 
 
 @pulsar.command()

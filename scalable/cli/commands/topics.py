@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, get_args
 
@@ -30,6 +31,7 @@ from scalable.cli.params import (
 )
 from scalable.client import Admin
 from scalable.client.admin.tenants import Sort, TopicState
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import PROPERTIES
 from scalable.domain.errors import ScalableError
 from scalable.domain.names import NamespaceName, TopicName
@@ -182,6 +184,8 @@ def delete(
 
     On a terminal, this names the topic's writers and subscriptions, and asks for its full name.
     """
+    if is_attached(topic.tenant):
+        _warn_of_classic_namesake(invocation, admin, topic)
     if not yes and sys.stdin.isatty():
         _name_dependents(invocation, admin, topic)
         typed = click.prompt(f"To delete the topic with all its messages, type {topic.path}", err=True)
@@ -191,6 +195,19 @@ def delete(
         click.confirm(f"Delete {topic} with all its messages?", abort=True, err=True)
     admin.delete_topic(topic, force=force, expected_epoch=expected_epoch)
     invocation.output.done(f"Deleted {topic}", topic=str(topic))
+
+
+def _warn_of_classic_namesake(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
+    has_namesake = None
+    with suppress(ScalableError):  # The deletion reports its own errors.
+        has_namesake = admin.get_attachment(topic).get("classicNamesake")
+
+    if has_namesake:
+        invocation.output.warn("A classic topic has the same name. This deletes the schema that they share.")
+    elif has_namesake is None:
+        invocation.output.warn(
+            "If a classic topic has the same name, this deletes the schema that they share."
+        )
 
 
 def _name_dependents(invocation: Invocation, admin: Admin, topic: TopicName) -> None:

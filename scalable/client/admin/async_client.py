@@ -268,6 +268,8 @@ class AsyncAdmin:
     get_attached_cluster = _to_async(Admin.get_attached_cluster)
     get_attachment = _to_async(Admin.get_attachment)
     set_attachment_mode = _to_async(Admin.set_attachment_mode)
+    search_classic_topics = _to_async(Admin.search_classic_topics)
+    get_classic_topic = _to_async(Admin.get_classic_topic)
     list_audit_events = _to_async(Admin.list_audit_events)
     get_diagnosis = _to_async(Admin.get_diagnosis)
     list_ended_problems = _to_async(Admin.list_ended_problems)

@@ -6,16 +6,19 @@ from collections.abc import Sequence
 
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
 from scalable.client.credentials import mask
+from scalable.client.names import resolve_topic
+from scalable.domain.attached.classic_topics import Sort
 from scalable.domain.attached.topics import Allowance, Mode
 from scalable.domain.names import TopicName
 from scalable.domain.oauth2 import OAuth2Client
 from scalable.wire import rest
 
 ATTACHMENT_ROOT = "/admin/v2/scalable-attachments"
+CLASSIC_ROOT = "/admin/v2/scalable-classic-topics"
 
 
 class AttachmentAdmin(RestClient):
-    """Methods of `Admin` for attached Pulsar clusters. All except `get_attachment` require a superuser."""
+    """Methods of `Admin` for attached Pulsar clusters. All except those that read topics need a superuser."""
 
     def attach_cluster(
         self,
@@ -155,6 +158,49 @@ class AttachmentAdmin(RestClient):
             TopicNotAttached: The topic is a local one.
         """
         self._call("PUT", topic_path(topic, "attachment"), json={"mode": mode})
+
+    def search_classic_topics(
+        self,
+        *,
+        namespace: str | None = None,
+        search: str = "",
+        sort: Sort = "name",
+        descending: bool = False,
+        limit: int = 100,
+        offset: int = 0,
+    ) -> rest.ClassicTopicPage:
+        """Return the classic topics in the attached namespaces that the caller can look up.
+
+        Args:
+            namespace: Include only this namespace, as `pulsar.CLUSTER.TENANT/NAMESPACE`.
+            search: Include only topics whose name contains this text.
+            sort: `name`, `partitions`, `published`, `delivered`, `backlog`, `storage` or `reasons`.
+            descending: Reverse the order. Topics with unknown figures stay last.
+            limit: The page size.
+            offset: The number of results to skip.
+        """
+        params = {
+            "namespace": namespace or "",
+            "search": search,
+            "sort": sort,
+            "descending": descending,
+            "limit": limit,
+            "offset": offset,
+        }
+        return self._result(rest.ClassicTopicPage, "GET", CLASSIC_ROOT, params=params)
+
+    def get_classic_topic(self, topic: TopicName | str) -> rest.ClassicTopicDetails:
+        """Read a classic topic's partitions, subscriptions and clients from Pulsar, which loads the topic.
+
+        Args:
+            topic: The name on this server, as `pulsar.CLUSTER.TENANT/NAMESPACE/TOPIC`.
+
+        Raises:
+            ClassicTopicNotFound: No attached cluster lists the topic.
+        """
+        name = resolve_topic(topic)
+        path = f"{CLASSIC_ROOT}/{join_path(name.tenant, name.namespace, name.name)}"
+        return self._result(rest.ClassicTopicDetails, "GET", path)
 
 
 def _credential_fields(

@@ -128,6 +128,26 @@ class BacklogAgeUnknown(PreconditionFailed):
     subscription: str
 
 
+class ClassicTopicNotFound(NotFound):
+    code = "classic_topic_not_found"
+    message_template = "No attached cluster lists the classic topic {topic}."
+    hint_template = (
+        "Name it as pulsar.CLUSTER.TENANT/NAMESPACE/TOPIC, without -partition-N. A new topic appears within "
+        "about a minute, and a migrated one is among the scalable topics."
+    )
+    topic: str
+
+
+class ClassicNameTaken(Conflict):
+    """See [Classic topics](docs/reference/attached-clusters.md#classic-topics)."""
+
+    code = "classic_name_taken"
+    message_template = "Cannot create {topic}, because the name belongs to {owner}."
+    hint_template = "Choose another name. To make a classic topic scalable, migrate it."
+    topic: str
+    owner: str
+
+
 class TopicNotAttached(PreconditionFailed):
     code = "topic_not_attached"
     message_template = "Topic {topic} does not belong to an attached Pulsar cluster."

@@ -14,7 +14,17 @@ from scalable.domain.configuration.settings import DELETION_PROTECTION
 from scalable.domain.errors import TenantNotEmpty, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.topics import Layout
-from scalable.metadata import access, attached, autoscale, load, namespaces, operations, retention, topics
+from scalable.metadata import (
+    access,
+    attached,
+    autoscale,
+    classic_topics,
+    load,
+    namespaces,
+    operations,
+    retention,
+    topics,
+)
 from scalable.metadata.attached import PollLease
 from scalable.metadata.clock import database_now, to_datetime
 from scalable.metadata.configuration import overrides
@@ -66,6 +76,8 @@ def _insert_mirror(cluster: str, cluster_id: int, remote_name: TopicName, remote
     attached.insert_mirror(
         topic.incarnation, cluster_id=cluster_id, remote_name=remote_name, epoch_offset=epoch_offset
     )
+    if epoch_offset:  # It was migrated from a classic topic.
+        classic_topics.delete_topic(name)
 
     events.publish(events.NamespaceChanged(name.tenant, name.namespace))
     return attached.read_mirror(topic.incarnation)

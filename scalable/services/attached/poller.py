@@ -12,7 +12,9 @@ shows the topic's layout, subscriptions and policy. For example, with 5,000 topi
    were read longest ago.
 5. If time runs out after 25 of them, the last five use the brokers' figures where they can. The next poll
    reads them first.
-6. It detaches the topics that are no longer selected, and inspects the backlogs that have not cleared.
+6. It detaches the topics that are no longer selected.
+7. It lists the classic topics of the namespaces that are due.
+8. It inspects the backlogs that have not cleared.
 """
 
 import logging
@@ -35,6 +37,7 @@ from scalable.pulsar.all_brokers import locate_brokers
 from scalable.pulsar.broker_stats import BrokerStats, read_broker_stats
 from scalable.pulsar.versions import read_versions
 from scalable.services.attached import mirror
+from scalable.services.attached.classic_listing import refresh_classic_topics
 from scalable.services.attached.clusters import MAX_CLUSTERS
 from scalable.services.attached.detaching import detach_topics, finish_detaching
 from scalable.services.attached.direct_readings import DirectReadings, read_directly
@@ -147,6 +150,9 @@ def _update_mirrors(poll: Poll, admin: PulsarAdmin, threads: Executor) -> None:
 
     _detach(poll, admin, deselected)
     mirror.delete_empty_namespaces(poll.lease, keep=listing.namespaces)
+
+    with poll.marking_stale_on_error([]):  # No mirror depends on this.
+        refresh_classic_topics(poll, admin, threads, listing.namespaces, brokers)
 
 
 def _list(poll: Poll, admin: PulsarAdmin, threads: Executor, deselected: Collection[str]) -> Listing:

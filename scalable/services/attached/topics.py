@@ -30,6 +30,7 @@ from scalable.pulsar.broker import Brokers
 from scalable.pulsar.scalable_topics import RemoteTopic
 from scalable.services.attached import mirror
 from scalable.services.attached.attempts import Attempt, connect, read_stats, read_topic
+from scalable.services.attached.classic_topics import require_free_name
 from scalable.services.messages.publish import NewMessage
 from scalable.services.topics.lifecycle import check_unprotected
 
@@ -38,7 +39,11 @@ MAX_INITIAL_SEGMENTS = 64
 
 
 def create_topic(name: TopicName, *, initial_segments: int, properties: Mapping[str, str]) -> None:
-    """Raises InvalidName, InvalidInitialSegments, NamespaceNotFound, TopicExists or LimitExceeded."""
+    """Create a scalable topic in Pulsar, and its mirror.
+
+    Raises InvalidName, InvalidInitialSegments, NamespaceNotFound, TopicExists, ClassicNameTaken or
+    LimitExceeded.
+    """
     cluster_name, tenant = split_tenant(name.tenant)
     remote_name = replace(name, tenant=tenant)
     namespace = f"{tenant}/{name.namespace}"
@@ -63,6 +68,7 @@ def create_topic(name: TopicName, *, initial_segments: int, properties: Mapping[
             raise missing_namespace
         if scalable_topics.read_topic(admin, remote_name):
             raise TopicExists(topic=str(name))
+        require_free_name(admin, name, remote_name)
 
         after = {"segments": initial_segments, "properties": dict(properties)}
         attempt = Attempt.begin("topic.create", name, f"created topic {remote_name}", after=after)

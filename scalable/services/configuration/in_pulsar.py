@@ -10,15 +10,20 @@ from scalable.domain.configuration.changes import Address, Change, Configuration
 from scalable.domain.configuration.pulsar_policies import QUOTA_SETTINGS, TOPIC_POLICIES
 from scalable.domain.configuration.settings import BACKLOG_QUOTA, NEW_SUBSCRIPTION, QUOTA_ACTION
 from scalable.domain.effects import Effect, unknown_effect
+from scalable.domain.errors import PulsarRefused, PulsarUnavailable
+from scalable.domain.names import NamespaceName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import attached
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar.policies import find_replay_harm
+from scalable.services.attached import classic_topics
 from scalable.services.attached.attempts import connect, read_stats
 from scalable.services.attached.policies import Survey, set_policies, survey_topics
 from scalable.services.backends.base import SubscriptionRequest
 from scalable.services.backends.factory import backend_for
 from scalable.services.effects.preview import BUDGET_SECONDS
+
+MAX_NAMED_CLASSIC_TOPICS = 20
 
 
 def is_for_pulsar(change: Change) -> bool:
@@ -30,6 +35,7 @@ def find_effects(
 ) -> list[list[Effect]]:
     """Return the effects of each change. Raises the errors of `scalable.services.attached.policies`."""
     survey = cache(partial(survey_topics, deadline=monotonic() + BUDGET_SECONDS))
+    list_classic_effects = cache(_list_classic_effects)
     listed = {change.address: change for change in changes}
 
     found = []
@@ -43,6 +49,8 @@ def find_effects(
             effects += pulsar_policies.list_action_effects(change.new, before.in_pulsar[change.scope])
         if change.level == "namespace" and change.setting in TOPIC_POLICIES:
             effects += _list_overriding(change, survey(change.scope), listed)
+        if change.level == "namespace":
+            effects += list_classic_effects(change.scope)
         found.append(effects)
     return found
 
@@ -66,6 +74,23 @@ def _list_overriding(change: Change, survey: Survey, listed: dict[Address, Chang
         own = own_change.new if own_change else policies.get(setting)
         if own is not None:
             yield Effect("keeps_override", topic, detail=setting.describe(own))
+
+
+def _list_classic_effects(namespace: NamespaceName) -> list[Effect]:
+    """Name the classic topics that a namespace's change reaches too."""
+    try:
+        names = classic_topics.list_names(namespace)
+    except (PulsarRefused, PulsarUnavailable):
+        return [Effect("notice", detail="also applies to any classic topics, which could not be listed")]
+    if not names:
+        return []
+
+    named = ", ".join(names[:MAX_NAMED_CLASSIC_TOPICS])
+    if unnamed := names[MAX_NAMED_CLASSIC_TOPICS:]:
+        named += f" and {len(unnamed):,} more"
+    return [
+        Effect("notice", detail=f"also applies to the classic topics without a value of their own: {named}")
+    ]
 
 
 def _list_replay_effects(change: Change) -> list[Effect]:

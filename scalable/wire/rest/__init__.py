@@ -9,6 +9,7 @@ from scalable.wire.rest.access import *
 from scalable.wire.rest.applications import *
 from scalable.wire.rest.autoscaling import *
 from scalable.wire.rest.capacity import *
+from scalable.wire.rest.classic_topics import *
 from scalable.wire.rest.cluster import *
 from scalable.wire.rest.common import *
 from scalable.wire.rest.configuration import *

@@ -77,6 +77,9 @@ class Attachment(TypedDict):
 
     Only superusers receive `error`, which can name other tenants. In `manage` mode, an `obstacle` keeps
     this server from scaling the topic. If `pulsarAutoscalerOff` is set too, nothing scales it.
+
+    `classicNamesake` says whether a classic topic has the same name, and thus the same schema. It is null
+    unless the caller can look up the whole namespace.
     """
 
     cluster: str
@@ -89,6 +92,7 @@ class Attachment(TypedDict):
     error: str | None
     pulsarAutoscalerOff: NotRequired[bool]
     obstacle: NotRequired[PulsarObstacle | None]
+    classicNamesake: NotRequired[bool | None]
 
 
 class Partitions(TypedDict):

@@ -8,6 +8,7 @@ import pytest
 from launch.embedded.pulsar import VERSION
 from tests.support.attached import poll
 from tests.support.certificates import Authority
+from tests.support.classic_topics import ClassicTopics
 from tests.support.cli import Command
 from tests.support.pulsar import PulsarCluster
 from tests.support.scripted_issuer import SECRET, run_issuer
@@ -80,3 +81,23 @@ def test_oauth2_secret_and_certificate_are_read_from_files(
         *("--oauth2-issuer", issuer.url, "--oauth2-client-id", "topics", "--oauth2-secret-file", str(secret)),
     )
     assert "the issuer cannot be reached" in refusal.error["reason"]
+
+
+@pytest.mark.slow
+def test_classic_topics_are_shown_and_a_namesake_warns_on_deletion(
+    command: Command, pulsar_cluster: PulsarCluster, pulsar_namespace: str
+) -> None:
+    topic = f"pulsar.prod.{pulsar_namespace}/events"
+    with ClassicTopics(pulsar_cluster, pulsar_namespace) as classic:
+        classic.create("events", partitions=2)
+        classic.leave_backlog("events", messages=3)
+        classic.admin.request("PUT", f"scalable/{pulsar_namespace}/events")
+    command("pulsar", "attach", "prod", pulsar_cluster.admin_url, "--namespace", pulsar_namespace)
+    command("pulsar", "update", "prod", "--allow", "topics")
+    poll()
+
+    (row,) = command("-o", "json", "pulsar", "classic", "list", "--sort", "backlog").body
+    assert (row["name"], row["partitionCount"]) == ("events", 2)
+    assert "events" in command("pulsar", "classic", "list").out
+    assert "etl" in command("pulsar", "classic", "get", topic).out
+    assert "A classic topic has the same name" in command("topics", "delete", topic, "--yes").err

@@ -304,6 +304,8 @@ CALLS: dict[str, Call] = {
     "getAttachedCluster": lambda admin: admin.get_attached_cluster("c"),
     "getAttachment": lambda admin: admin.get_attachment("t"),
     "setAttachmentMode": lambda admin: admin.set_attachment_mode("t", None),
+    "searchClassicTopics": lambda admin: admin.search_classic_topics(search="t", sort="backlog"),
+    "getClassicTopic": lambda admin: admin.get_classic_topic("t"),
     "previewUserChange": lambda admin: admin.preview_user_change("u", "demote"),
     "deleteUser": lambda admin: admin.delete_user("u"),
     "listTokens": lambda admin: admin.list_tokens(),

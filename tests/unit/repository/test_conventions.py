@@ -23,6 +23,7 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
         "scalable/api/middleware/page_permissions.py": 1,
         "scalable/cli/commands/produce.py": 1,
         "scalable/cli/commands/subscriptions.py": 1,
+        "scalable/cli/commands/topics.py": 1,
         "scalable/domain/configuration/pulsar_policies.py": 1,
         "scalable/domain/reports/daily.py": 1,
         "scalable/services/autoscale/snapshot.py": 1,

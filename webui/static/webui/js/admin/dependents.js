@@ -90,6 +90,17 @@ export async function isProtected(topic) {
   return settings.some(({ name, value }) => name === "deletionProtection" && value);
 }
 
+/** Return a warning if deleting a topic can delete a classic topic's schema. @param {string} topic */
+export async function findSharedSchemaWarning(topic) {
+  if (!isAttached(topic)) return null;
+
+  const { classicNamesake } = await api.get(api.path("scalable", topic, "attachment"));
+  if (classicNamesake === false) return null;
+  return classicNamesake
+    ? "A classic topic has the same name. This deletes the schema that they share."
+    : "If a classic topic has the same name, this deletes the schema that they share.";
+}
+
 /** A failure to find the dependents must not prevent a deletion. @param {Error} error */
 export const describeUnknown = (error) => `Cannot tell who is affected. ${error.message}`;
 

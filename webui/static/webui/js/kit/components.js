@@ -40,12 +40,12 @@ export const facts = (values) =>
   );
 
 /** A topic's name as a link, above its namespace. The namespace is never cut, because its end often matters. */
-export function resourceName(topic, href) {
+export function resourceName(topic, href, attributes = {}) {
   const [tenant, namespace, name] = topic.replace(/^topic:\/\//, "").split("/");
   return h(
     "div",
     { class: "resource-name", translate: "no" },
-    h("a", { href }, name),
+    h("a", { href, ...attributes }, name),
     h("p", { class: "muted small" }, `${tenant}/${namespace}`),
   );
 }

@@ -8,6 +8,7 @@
  * @property {string} [sort] The sort key. Without it, the column is not sortable.
  * @property {(row: Row) => any} [value] The value that `localTable` sorts by. Defaults to `row[sort]`.
  * @property {boolean} [numeric] Aligns right and sorts in descending order first.
+ * @property {boolean} [highestFirst] Sorts in descending order first, although the cells are text.
  * @property {(row: Row) => string} [fullText] Truncates the cell to the room that the other columns leave,
  *   with this text as its tooltip.
  * @property {number} [priority] 2 hides the column on small laptops and phones, and 1 only on phones.
@@ -165,8 +166,8 @@ function createTable(
     const { sort, descending } = query();
     const isSorted = column.sort && column.sort === sort;
     const direction = descending ? "descending" : "ascending";
-    const onclick = () =>
-      params.set({ [sortParam]: ((isSorted ? !descending : column.numeric) ? "-" : "") + column.sort });
+    const willDescend = isSorted ? !descending : column.numeric || column.highestFirst;
+    const onclick = () => params.set({ [sortParam]: (willDescend ? "-" : "") + column.sort });
     return h(
       "th",
       { scope: "col", class: joinClasses(columnClasses(column)), "aria-sort": isSorted ? direction : null },

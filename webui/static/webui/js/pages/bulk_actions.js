@@ -4,6 +4,7 @@ import { changeAction } from "../admin/changes.js";
 import {
   describeUnknown,
   describeUse,
+  findSharedSchemaWarning,
   isProtected,
   loadDependents,
   nameSome,
@@ -104,7 +105,11 @@ async function warnOfTopicPeers(topics) {
 /** @param {string} topic */
 async function describeDeletion(topic) {
   if (await isProtected(topic)) return "stays, because it is protected from deletion";
-  return summarizeDependents(await loadDependents(topic));
+  const [dependents, schemaWarning] = await Promise.all([
+    loadDependents(topic),
+    findSharedSchemaWarning(topic),
+  ]);
+  return [schemaWarning, summarizeDependents(dependents)].filter(Boolean).join(" · ");
 }
 
 /** The server refuses a whole list if it cannot make one change. @param {Api.TopicSummary} topic */

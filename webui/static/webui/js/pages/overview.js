@@ -1,5 +1,6 @@
 /** The overview of a namespace, or of all topics that the user can see. */
 
+import { mountClassicNotice } from "../classic/notice.js";
 import { mountAttention } from "../diagnosis/attention.js";
 import { watchDiagnosis } from "../diagnosis/store.js";
 import {
@@ -31,6 +32,7 @@ const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 /** @type {Api.ClusterStats} */
 let stats;
 let history;
+let classicCount = 0;
 
 function showNoAccess() {
   const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
@@ -50,7 +52,8 @@ const attachOffer = () =>
 
 function show() {
   if (!stats) return;
-  render(byId("attach-offer"), stats.topicCount === 0 && !namespace && can("superuser") && attachOffer());
+  const isEmpty = stats.topicCount + classicCount === 0;
+  render(byId("attach-offer"), isEmpty && !namespace && can("superuser") && attachOffer());
 
   const unknown =
     stats.unknownRateTopicCount > 0 && `${format.count(stats.unknownRateTopicCount, "topic")} unknown`;
@@ -106,7 +109,7 @@ mountHistoryCharts("scalable-stats/history", { namespace }, (latest) => {
   history = latest;
   show();
 });
-ranking(byId("busiest"), "topics", "published", {
+const busiest = ranking(byId("busiest"), "topics", "published", {
   label: "Busiest topics",
   key: fullName,
   /** @type {import("../kit/table.js").Column<Api.TopicSummary>[]} */
@@ -121,7 +124,20 @@ ranking(byId("busiest"), "topics", "published", {
     { label: "Out", numeric: true, cell: (topic) => format.rate(knownStats(topic.stats)?.msgRateOut) },
   ],
   empty: () =>
-    emptyState({ icon: "layers", title: "No topics yet", text: "Create a topic to start sending messages." }),
+    emptyState({
+      icon: "layers",
+      title: classicCount > 0 ? "No scalable topics yet" : "No topics yet",
+      text: "Create a topic to start sending messages.",
+    }),
+});
+mountClassicNotice(byId("classic-notice"), {
+  subject: "This overview",
+  onCount(count) {
+    if (count === classicCount) return;
+    classicCount = count;
+    show();
+    busiest.refresh(); // Its empty state depends on the count.
+  },
 });
 const slowest = ranking(byId("slowest"), "applications", "lag", {
   label: "Applications by lag",

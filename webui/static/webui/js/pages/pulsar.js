@@ -7,6 +7,7 @@ import {
   hideSecrets,
   withoutCredentials,
 } from "../admin/pulsar_credentials.js";
+import { classicTopicsUrl } from "../classic/notice.js";
 import {
   actionDialog,
   api,
@@ -190,12 +191,19 @@ function openConfirm({ name, brokersUpgraded }) {
 }
 
 async function load() {
-  const { clusters } = await api.get("scalable-attachments");
+  const [{ clusters }, classic] = await Promise.all([
+    api.get("scalable-attachments"),
+    api.get("scalable-classic-topics", { limit: 1 }),
+  ]);
   return Promise.all(
     clusters.map(async (cluster) => {
       const search = tenantPrefix(cluster.name);
       const { namespaces } = await api.get("namespaces", { search });
-      return { ...cluster, mirrored: namespaces.filter((name) => name.startsWith(search)) };
+      return {
+        ...cluster,
+        mirrored: namespaces.filter((name) => name.startsWith(search)),
+        classic: classic.clusters.find((totals) => totals.cluster === cluster.name),
+      };
     }),
   );
 }
@@ -216,6 +224,19 @@ function topicCount({ topics, topicLimit, polledAtMs }) {
   const title = "The limit is higher if the token may read the brokers' stats, as a Pulsar superuser's does";
   const limit = h("span", { class: "muted small", title }, ` of at most ${format.number(topicLimit)}`);
   return h("span", { class: "nowrap" }, format.number(topics), polledAtMs && limit);
+}
+
+/** @param {Api.ClassicTotals} [classic] */
+function classicBanner(classic) {
+  if (!classic || (classic.topics === 0 && classic.notices.length === 0)) return null;
+
+  const { cluster, topics, notices } = classic;
+  const href = classicTopicsUrl({ namespace: null, search: tenantPrefix(cluster) });
+  return banner({
+    title: topics > 0 && `Cluster ${cluster} also has ${format.count(topics, "classic topic")}.`,
+    text: notices.join(" ") || "The table counts only its scalable topics.",
+    actions: topics > 0 && button("View classic topics", { href }),
+  });
 }
 
 /** @param {Api.AttachedCluster} cluster */
@@ -312,7 +333,7 @@ const table = localTable(byId("clusters"), {
     emptyState({
       icon: "plug",
       title: "No attached clusters",
-      text: "Attach a Pulsar 5 cluster to see the graph, load and history of its scalable topics.",
+      text: "Attach a Pulsar 5 cluster to see the graph, load and history of its scalable topics, and to list its classic ones.",
     }),
 });
 
@@ -326,6 +347,11 @@ poll({
   load,
   show(clusters) {
     table.update(clusters);
-    render(byId("problems"), clusters.map(problem), clusters.map(versionBanner));
+    render(
+      byId("problems"),
+      clusters.map(problem),
+      clusters.map(versionBanner),
+      clusters.map(({ classic }) => classicBanner(classic)),
+    );
   },
 });

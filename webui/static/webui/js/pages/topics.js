@@ -1,5 +1,7 @@
-/** The topic list. */
+/** The topic list. With `kind=classic`, it shows the classic topics of attached Pulsar clusters instead. */
 
+import { mountClassicList } from "../classic/list.js";
+import { mountClassicNotice } from "../classic/notice.js";
 import { statusPill } from "../diagnosis/problems.js";
 import {
   api,
@@ -14,11 +16,13 @@ import {
   h,
   onAction,
   pageUrl,
+  params,
   pill,
   propertyPills,
   remoteTable,
   render,
   resourceName,
+  segmented,
   topicUrl,
 } from "../kit/index.js";
 import { backlogLabel, knownStats } from "../stats/figures.js";
@@ -27,7 +31,14 @@ import { topicActions } from "./bulk_actions.js";
 import { createTopicButton, openCreateTopic } from "./create_topic.js";
 import { noMatches, readFilters } from "./filters.js";
 
+const isClassic = params.get("kind") === "classic";
+if (isClassic) {
+  for (const control of byId("filters").querySelectorAll("[name=property], [name=status]")) control.remove();
+}
 const filters = bindFilters(byId("filters"));
+const search = () => readFilters(["search"]).search;
+let classicCount = 0;
+
 /** @param {Api.TopicSummary} topic */
 const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 
@@ -127,8 +138,46 @@ function empty() {
     const text = `Switch to another namespace, or ask an administrator to grant access to ${config.identity.role}.`;
     return emptyState({ icon: "lock", title: "No topics that you can access", text });
   }
+  const title = classicCount > 0 ? "No scalable topics yet" : "No topics yet";
   const text = "Create a topic to start sending messages. It splits and merges as its load changes.";
-  return emptyState({ icon: "layers", title: "No topics yet", text, actions: createTopicButton() });
+  return emptyState({ icon: "layers", title, text, actions: createTopicButton() });
+}
+
+const kindSwitch = () =>
+  segmented({
+    label: "Kind of topic",
+    options: { scalable: "Scalable", classic: "Classic" },
+    value: isClassic ? "classic" : "scalable",
+    onchange: (kind) => location.assign(pageUrl("topics", { kind, search: search() })),
+  });
+
+function showScalableTopics() {
+  const table = remoteTable(byId("topics"), {
+    label: "Topics",
+    columns,
+    key: fullName,
+    sort: "name",
+    dependsOn: filters,
+    bulk: topicActions,
+    csv: { filename: "topics", fields: csvFields },
+    tools: byId("tools"),
+    load,
+    empty: () => noMatches("topics", filters) ?? empty(),
+  });
+
+  function onCount(count) {
+    if (count === classicCount) return;
+    classicCount = count;
+    render(byId("kinds"), count > 0 && kindSwitch());
+    table.refresh(); // Its empty state depends on the count.
+  }
+  mountClassicNotice(byId("classic-notice"), { subject: "This list", search, onCount });
+}
+
+function showClassicTopics() {
+  render(byId("kinds"), kindSwitch());
+  const filter = { search, noMatches: () => noMatches("classic topics", filters) };
+  mountClassicList(byId("topics"), byId("classic-notice"), filter);
 }
 
 render(
@@ -141,16 +190,6 @@ render(
     }),
   createTopicButton(),
 );
-remoteTable(byId("topics"), {
-  label: "Topics",
-  columns,
-  key: fullName,
-  sort: "name",
-  dependsOn: filters,
-  bulk: topicActions,
-  csv: { filename: "topics", fields: csvFields },
-  tools: byId("tools"),
-  load,
-  empty: () => noMatches("topics", filters) ?? empty(),
-});
+if (isClassic) showClassicTopics();
+else showScalableTopics();
 onAction("create", openCreateTopic);

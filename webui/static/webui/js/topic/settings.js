@@ -1,7 +1,13 @@
 /** A topic's settings, usage, properties and grants, and its deletion. */
 
 import { changeDialog } from "../admin/changes.js";
-import { isProtected, listDependents, loadDependents, whenLoaded } from "../admin/dependents.js";
+import {
+  findSharedSchemaWarning,
+  isProtected,
+  listDependents,
+  loadDependents,
+  whenLoaded,
+} from "../admin/dependents.js";
 import { showPermissions } from "../admin/grants.js";
 import { scopeUrl } from "../admin/scopes.js";
 import { showPulsarSettings, showSettings } from "../admin/settings.js";
@@ -96,9 +102,10 @@ function parseObject(text) {
 }
 
 async function describeDeletion() {
-  const [dependents, hasProtection] = await Promise.all([
+  const [dependents, hasProtection, schemaWarning] = await Promise.all([
     loadDependents(topic.name),
     isProtected(topic.name),
+    findSharedSchemaWarning(topic.name),
   ]);
   const { storageSize, producerCount } = dependents.stats;
   const producers = format.count(producerCount, "connected producer");
@@ -109,6 +116,7 @@ async function describeDeletion() {
         title: "This topic is protected from deletion.",
         text: "To delete it, first turn off Deletion protection in its settings.",
       }),
+    schemaWarning && banner({ tone: "warning", title: schemaWarning }),
     h("p", {}, `It stores ${format.bytes(storageSize)}, and has ${producers}.`),
     listDependents(dependents),
   ];

@@ -1,0 +1,61 @@
+/** The words for why a classic topic would gain from a migration, and for the clients in the way. */
+
+import { banner, format, h, pill } from "../kit/index.js";
+
+const REASONS = {
+  hot_partition: "Hot partition",
+  idle_consumers: "Idle consumers",
+  idle_partitions: "Idle partitions",
+};
+
+const muted = (text) => h("span", { class: "muted" }, text);
+const smallLine = (text) => h("p", { class: "muted small" }, text);
+
+/** @param {Api.ClassicClients} group */
+export const describeRole = ({ subscription, count }) =>
+  subscription === null
+    ? format.count(count, "producer")
+    : `${format.count(count, "consumer")} of ${subscription}`;
+
+/** @param {Api.ClassicClients} group */
+const describeClients = (group) =>
+  `${describeRole(group)} on ${group.host || "an unknown host"} (${group.clientVersion || "unknown library"})`;
+
+/** @param {Api.ClassicTopicSummary} topic */
+export const nameReasons = ({ reasons }) => (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");
+
+/** @param {Api.ClassicTopicSummary} topic */
+export function reasonsCell({ reasons }) {
+  if (reasons === null) return muted("Unknown");
+  if (reasons.length === 0) return muted("No reason seen");
+  return reasons.map(({ kind, measurement }) => [pill(REASONS[kind], "accent"), smallLine(measurement)]);
+}
+
+/** @param {Api.ClassicTopicSummary} topic */
+export function blockersCell({ blockingClients, blockingClientCount }) {
+  if (blockingClients === null) return muted("Unknown");
+  if (blockingClients.length === 0) return muted("None connected");
+
+  const [first] = blockingClients;
+  const otherCount = blockingClientCount - first.count;
+  return [
+    first.hasV5Client === false ? pill("No V5 client", "danger") : pill("Classic clients", "warning"),
+    smallLine(describeClients(first) + (otherCount > 0 ? ` and ${format.number(otherCount)} more` : "")),
+  ];
+}
+
+/** @param {Api.ClassicTopicDetails} topic */
+export function adviceBanners({ reasons, clients }) {
+  const blockers = clients.filter((group) => group.blocksMigration);
+  const byRemedy = Map.groupBy(blockers, (group) => group.remedy);
+
+  const gains = (reasons ?? []).map(({ measurement, gain }) => banner({ title: measurement, text: gain }));
+  const obstacles = [...byRemedy].map(([remedy, [first, ...others]]) =>
+    banner({
+      tone: first.hasV5Client === false ? "danger" : "warning",
+      title: `A migration is blocked by ${describeClients(first)}${others.length > 0 ? " and others" : ""}.`,
+      text: remedy,
+    }),
+  );
+  return [gains, obstacles];
+}

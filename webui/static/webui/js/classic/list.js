@@ -1,0 +1,104 @@
+/** The list of Pulsar's classic topics, on the Topics page. */
+
+import {
+  api,
+  banner,
+  config,
+  emptyState,
+  format,
+  params,
+  remoteTable,
+  render,
+  resourceName,
+} from "../kit/index.js";
+import { blockersCell, nameReasons, reasonsCell } from "./advice.js";
+import { describePartitions, mountDetails } from "./details.js";
+import { addUp, CLASSIC_INTERVAL_MS, classicTopicsUrl } from "./notice.js";
+
+/** @param {Api.ClassicTopicSummary} topic */
+const fullName = (topic) => `${topic.namespace}/${topic.name}`;
+
+/** @param {Api.ClassicTopicSummary} topic */
+function nameCell(topic) {
+  const name = fullName(topic);
+  function onclick(event) {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    params.set({ topic: name });
+  }
+  return resourceName(name, classicTopicsUrl({ topic: name }), { onclick });
+}
+
+/** @type {import("../kit/table.js").Column<Api.ClassicTopicSummary>[]} */
+const columns = [
+  { label: "Topic", sort: "name", cell: nameCell, phoneNote: nameReasons },
+  {
+    label: "Partitions",
+    priority: 1,
+    sort: "partitions",
+    numeric: true,
+    cell: ({ partitionCount }) => describePartitions(partitionCount),
+  },
+  { label: "In", sort: "published", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateIn) },
+  {
+    label: "Out",
+    priority: 2,
+    sort: "delivered",
+    numeric: true,
+    cell: ({ stats }) => format.rate(stats?.msgRateOut),
+  },
+  {
+    label: "Backlog",
+    sort: "backlog",
+    numeric: true,
+    cell: ({ stats }) => format.compact(stats?.msgBacklog),
+  },
+  {
+    label: "Storage",
+    priority: 1,
+    sort: "storage",
+    numeric: true,
+    cell: ({ stats }) => format.bytes(stats?.storageSize),
+  },
+  { label: "Reason to migrate", priority: 1, sort: "reasons", highestFirst: true, cell: reasonsCell },
+  { label: "Clients in the way", priority: 1, cell: blockersCell },
+];
+
+/** @param {Api.ClassicTotals[]} clusters */
+function listBanners(clusters) {
+  const unknownCount = addUp(clusters, "unknownTopics");
+  const unknown = `The figures of ${format.count(unknownCount, "topic")} are unknown, as they are while no broker has a topic loaded. Opening a topic reads them.`;
+  return [
+    banner({
+      title: "Classic topics are read-only here, and have no history, problems or messages.",
+      text: `The figures can be two minutes old, and backlogs count entries. ${unknownCount > 0 ? unknown : ""}`,
+    }),
+    clusters.flatMap((cluster) => cluster.notices).map((text) => banner({ tone: "warning", text })),
+  ];
+}
+
+/**
+ * @param {Element} element @param {Element} notices
+ * @param {{search: () => ?string, noMatches: () => ?Node}} filter
+ */
+export function mountClassicList(element, notices, { search, noMatches }) {
+  async function load(query) {
+    const criteria = { namespace: config.namespace, search: search() };
+    const page = await api.get("scalable-classic-topics", { ...criteria, ...query });
+    return { ...page, rows: page.topics };
+  }
+
+  const text = "Those of attached Pulsar clusters appear here, if you may look up their whole namespace.";
+  remoteTable(element, {
+    label: "Classic topics",
+    columns,
+    key: fullName,
+    sort: "-published",
+    dependsOn: ["search"],
+    intervalMs: CLASSIC_INTERVAL_MS,
+    load,
+    onShow: (page) => render(notices, listBanners(page.clusters)),
+    empty: () => noMatches() ?? emptyState({ icon: "layers", title: "No classic topics", text }),
+  });
+  mountDetails();
+}
