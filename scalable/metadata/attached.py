@@ -475,6 +475,15 @@ def list_large_topics(namespace: NamespaceName, *, min_bytes: int) -> list[int]:
     return list(rows.filter(stats__storage_bytes__gte=min_bytes).values_list("pk", flat=True))
 
 
+def list_topics_with_backlog(namespace: NamespaceName) -> list[int]:
+    rows = AttachedTopic.objects.filter(
+        topic__namespace__tenant=namespace.tenant,
+        topic__namespace__name=namespace.namespace,
+        observation__inspectAtMs__gt=0,
+    )
+    return list(rows.values_list("pk", flat=True))
+
+
 def list_empty_namespaces(cluster: str) -> list[NamespaceName]:
     rows = Namespace.objects.filter(tenant__startswith=tenant_prefix(cluster), topics=None)
     return [NamespaceName(row.tenant, row.name) for row in rows]

@@ -27,6 +27,7 @@ from scalable.pulsar.admin import Parameters, PulsarAdmin
 from scalable.pulsar.scalable_topics import parsing, topic_path
 
 QUOTA_BY_SIZE = "destination_storage"
+QUOTA_BY_AGE = "message_age"
 BROKER_CONFIGURATION = "brokers/configuration/runtime"
 
 _RESOURCES: dict[PolicyName, str] = {
@@ -94,8 +95,8 @@ class _RemotePolicies(msgspec.Struct):
 def _read_namespace(admin: PulsarAdmin, namespace: NamespaceName) -> Policies:
     with parsing(_path(namespace)):
         remote = msgspec.convert(admin.get(_path(namespace)), _RemotePolicies)
-    quota = remote.backlog_quota_map.get(QUOTA_BY_SIZE)
-    return Policies(remote.retention_policies, remote.message_ttl_in_seconds, quota)
+    by_size, by_age = (remote.backlog_quota_map.get(kind) for kind in (QUOTA_BY_SIZE, QUOTA_BY_AGE))
+    return Policies(remote.retention_policies, remote.message_ttl_in_seconds, by_size, by_age)
 
 
 def _read_topic_policy(admin: PulsarAdmin, topic: TopicName, policy: PolicyName, params: Parameters) -> Any:
@@ -124,6 +125,7 @@ class _BrokerConfiguration(msgspec.Struct, rename="camel"):
     backlog_quota_default_limit_bytes: int
     backlog_quota_default_retention_policy: RemoteAction
     retention_size_mib: int = msgspec.field(name="defaultRetentionSizeInMB")
+    backlog_limit_seconds: int = msgspec.field(name="backlogQuotaDefaultLimitSecond", default=-1)
     backlog_limit_gib: Annotated[float, msgspec.Meta(le=2**33)] = msgspec.field(
         name="backlogQuotaDefaultLimitGB", default=-1
     )
@@ -138,10 +140,12 @@ def read_configured_defaults(admin: PulsarAdmin) -> Policies:
     if configured.backlog_limit_gib > 0:  # Pulsar prefers this deprecated setting.
         limit_bytes = int(configured.backlog_limit_gib * 2**30)
 
+    action = configured.backlog_quota_default_retention_policy
     return Policies(
         Retention(configured.default_retention_time_in_minutes, configured.retention_size_mib),
         configured.ttl_duration_default_in_seconds,
-        BacklogQuota(limit_bytes, policy=configured.backlog_quota_default_retention_policy),
+        BacklogQuota(limit_bytes, policy=action),
+        BacklogQuota(limit_time=configured.backlog_limit_seconds, policy=action),
     )
 
 

@@ -56,6 +56,7 @@ class Inspection(_Struct, frozen=True):
             A message in flight can mislead a single one.
         is_idle: Whether the consumers had nothing to do, because all messages were withheld.
         has_caught_up: Whether all of the backlog of the inspection before has left.
+        quota_age_ms: The age that Pulsar compares with a quota. Only a segment's oldest backlog has one.
     """
 
     at_ms: int
@@ -70,6 +71,7 @@ class Inspection(_Struct, frozen=True):
     has_delays: bool = False
     is_idle: bool = False
     has_caught_up: bool = False
+    quota_age_ms: int | None = None
 
 
 class TrackedBacklog(_Struct, frozen=True):
@@ -89,6 +91,18 @@ class TrackedBacklog(_Struct, frozen=True):
     shrank_at_ms: int = field(default=0, name="fellAtMs")
     cleared_at_ms: int | None = None
     inspection: Inspection | None = None
+
+    def is_unchanged_since(self, inspection: Inspection) -> bool:
+        return self.no_progress_since_ms is not None and self.no_progress_since_ms <= inspection.at_ms
+
+    def estimate_quota_age_ms(self, *, now_ms: int) -> int | None:
+        """The time since the inspection counts only if nothing has been acknowledged in it."""
+        inspection = self.inspection
+        if inspection is None or inspection.quota_age_ms is None:
+            return None
+
+        elapsed_ms = max(0, now_ms - inspection.at_ms) if self.is_unchanged_since(inspection) else 0
+        return inspection.quota_age_ms + elapsed_ms
 
 
 TrackedBacklogs = dict[str, dict[int, TrackedBacklog]]
@@ -149,18 +163,18 @@ def add_inspection(
         if stats is None:
             by_segment[segment_id] = replace(backlog, inspect_at_ms=at_ms + INSPECTION_INTERVAL_MS)
         elif (cursor := stats.subscriptions.get(subscription)) and cursor.msg_backlog > 0:
-            by_segment[segment_id] = _inspect(backlog, cursor, stats.byte_rate_in, at_ms)
+            by_segment[segment_id] = _inspect(backlog, cursor, stats, at_ms)
         else:
             del by_segment[segment_id]
     return updated
 
 
 def _inspect(
-    backlog: TrackedBacklog, cursor: RemoteCursor, byte_rate_in: float, at_ms: int
+    backlog: TrackedBacklog, cursor: RemoteCursor, stats: RemoteSegmentStats, at_ms: int
 ) -> TrackedBacklog:
     inspection = _read_cursor(cursor, at_ms)
     if backlog.inspection:
-        inspection = _compare(backlog.inspection, inspection, byte_rate_in)
+        inspection = _compare(backlog.inspection, inspection, stats.byte_rate_in)
         backlog = replace(backlog, cleared_at_ms=_find_cleared_at_ms(backlog, backlog.inspection, inspection))
 
     if cursor.consumers:
@@ -171,12 +185,26 @@ def _inspect(
         unread_ms = at_ms - no_progress_since_ms
         interval_ms = min(max(INSPECTION_INTERVAL_MS, unread_ms), MAX_INSPECTION_INTERVAL_MS)
 
-    return replace(
-        backlog,
-        inspection=inspection,
-        no_progress_since_ms=no_progress_since_ms,
-        inspect_at_ms=at_ms + interval_ms,
-    )
+    backlog = replace(backlog, no_progress_since_ms=no_progress_since_ms, inspect_at_ms=at_ms + interval_ms)
+    quota_age_ms = _read_quota_age_ms(backlog, cursor, stats, at_ms)
+    return replace(backlog, inspection=replace(inspection, quota_age_ms=quota_age_ms))
+
+
+def _read_quota_age_ms(
+    backlog: TrackedBacklog, cursor: RemoteCursor, stats: RemoteSegmentStats, at_ms: int
+) -> int | None:
+    """`backlog` still has the inspection before this one."""
+    # A size counts all bytes from the oldest entry on, so the largest backlog is also the oldest.
+    if any(other.backlog_size > cursor.backlog_size for other in stats.subscriptions.values()):
+        return None
+    if stats.oldest_backlog_message_age_seconds >= 0:
+        return stats.oldest_backlog_message_age_seconds * 1000
+
+    # A broker that has just loaded the segment reports no age until its next check.
+    previous = backlog.inspection
+    if previous and backlog.is_unchanged_since(previous):
+        return backlog.estimate_quota_age_ms(now_ms=at_ms)
+    return None
 
 
 def _read_cursor(cursor: RemoteCursor, at_ms: int) -> Inspection:

@@ -41,7 +41,7 @@ def _measure_segment(backlog: TrackedBacklog, now_ms: int) -> AttachedLag:
         return AttachedLag(standstill_ms, is_exact=False)
 
     # The time since the inspection counts only if nothing has been acknowledged in it.
-    is_unchanged = no_progress_since_ms is not None and no_progress_since_ms <= inspection.at_ms
+    is_unchanged = backlog.is_unchanged_since(inspection)
     seen_until_ms = max(now_ms, inspection.at_ms) if is_unchanged else inspection.at_ms
 
     oldest_remainder_ms = seen_until_ms - inspection.remainders[0].at_ms - BROKER_DELAY_MS

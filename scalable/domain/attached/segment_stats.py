@@ -69,8 +69,11 @@ class RemoteCursor(_Struct, frozen=True):
 
 
 class RemoteSegmentStats(_Struct, frozen=True):
+    """The age is the one that Pulsar compares with a quota. By default, it is -1 within the open ledger."""
+
     byte_rate_in: Rate = 0
     subscriptions: dict[str, RemoteCursor] = {}
+    oldest_backlog_message_age_seconds: Annotated[int, Meta(le=10**10)] = -1
 
     def __post_init__(self) -> None:
         force_setattr(self, "subscriptions", clean_keys(self.subscriptions))

@@ -76,11 +76,12 @@ class BacklogQuota(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Policies(msgspec.Struct, frozen=True):
-    """What one level sets. `backlog_quota` is the one by size. This server leaves a quota by age alone."""
+    """What one level sets. `backlog_quota` is the one by size. This server only reads `age_quota`."""
 
     retention: Retention | None = None
     ttl_seconds: int | None = None
     backlog_quota: BacklogQuota | None = None
+    age_quota: BacklogQuota | None = None
 
     def get(self, setting: Setting) -> Any:
         if setting is RETENTION and self.retention:
@@ -99,7 +100,14 @@ class Policies(msgspec.Struct, frozen=True):
             self.retention or lower.retention,
             lower.ttl_seconds if self.ttl_seconds is None else self.ttl_seconds,
             self.backlog_quota or lower.backlog_quota,
+            self.age_quota or lower.age_quota,
         )
+
+    @property
+    def rejecting_age_seconds(self) -> int | None:
+        """The age of a backlog at which Pulsar rejects producers."""
+        quota = self.age_quota
+        return quota.limit_time if quota and quota.limit_time > 0 and quota.policy != _EVICTION else None
 
     @property
     def retention_limit_mib(self) -> int | None:

@@ -126,6 +126,19 @@ def describe_missing_cursors(
     return Finding("lag", severity, resource, summary, fix, details, name, missing.since_ms)
 
 
+def describe_age_quota(resource: Resource, subscription: str, *, limit_seconds: int) -> Finding:
+    summary = (
+        f"The backlog of subscription {subscription} is older than the backlog quota of"
+        f" {limit_seconds:,} seconds, so producers are rejected."
+    )
+    fix = (
+        "Raise the namespace's quota with pulsar-admin namespaces set-backlog-quota --type message_age, or"
+        " let the subscription's consumers catch up. If nobody needs its messages, clear its backlog."
+    )
+    details = {"cause": "backlog_age", "keptBy": "subscription", "subscription": subscription, "peer": None}
+    return Finding("quota", "critical", resource, summary, fix, details)
+
+
 def find_cluster(problem: Problem) -> str | None:
     """Return the name of the attached cluster that a service problem is about, if any."""
     is_of_cluster = problem.kind == "service" and problem.subject.startswith(CLUSTER_SUBJECT)

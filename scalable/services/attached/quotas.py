@@ -75,4 +75,5 @@ def _to_quota(in_force: Policies) -> NamespaceQuota:
     return NamespaceQuota(
         limit_bytes=None if limit_bytes == UNLIMITED else limit_bytes,
         drops_messages=in_force.get(QUOTA_ACTION) == "drop_oldest",
+        limit_seconds=in_force.rejecting_age_seconds,
     )

@@ -6,10 +6,11 @@ from dataclasses import replace
 from sys import maxsize
 
 from scalable.domain.attached.lag import explain_lag, find_possible_lag_ms
-from scalable.domain.attached.quotas import NamespaceQuota, find_largest_backlog
+from scalable.domain.attached.quotas import NamespaceQuota, find_largest_backlog, find_overdue_subscription
 from scalable.domain.attached.topics import Attachment, RemoteSubscription, local_name, tenant_prefix
 from scalable.domain.diagnosis.attached import (
     ClusterFault,
+    describe_age_quota,
     describe_attached_dead_letters,
     describe_cluster,
     describe_hold,
@@ -149,8 +150,22 @@ def keep_unrecovered_lags(problems: Iterable[Problem], *, now_ms: int) -> Iterat
 def find_full_attached_topics() -> Iterator[Finding]:
     for cluster, quotas in attached.read_quotas().items():
         for remote_name, quota in quotas.items():
-            tenant, namespace = remote_name.split("/")
-            yield from _find_full_topics(NamespaceName(tenant_prefix(cluster) + tenant, namespace), quota)
+            tenant, name = remote_name.split("/")
+            namespace = NamespaceName(tenant_prefix(cluster) + tenant, name)
+
+            # A topic has one quota problem, also if it has reached both quotas.
+            findings = (*_find_full_topics(namespace, quota), *_find_overdue_topics(namespace, quota))
+            yield from {finding.resource: finding for finding in reversed(findings)}.values()
+
+
+def _find_overdue_topics(namespace: NamespaceName, quota: NamespaceQuota) -> Iterator[Finding]:
+    if quota.limit_seconds is None:
+        return
+
+    observations = attached.read_observations(attached.list_topics_with_backlog(namespace))
+    for incarnation, (resource, _) in facts.read_topics(observations).items():
+        if name := find_overdue_subscription(observations[incarnation], limit_seconds=quota.limit_seconds):
+            yield describe_age_quota(resource, name, limit_seconds=quota.limit_seconds)
 
 
 def _find_full_topics(namespace: NamespaceName, quota: NamespaceQuota) -> Iterator[Finding]:

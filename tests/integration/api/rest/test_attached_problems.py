@@ -52,6 +52,7 @@ class Cluster:
         self.backlogs: dict[str, dict[str, int]] = {"orders": {"billing": 100, "search": 0}}
         self.consumers: list[dict[str, Any]] = []
         self.age_seconds = -1
+        self.quota_age_seconds = -1
         self.quotas: dict[str, Any] = {}
         self.is_down = False
         self._rest = rest
@@ -71,6 +72,7 @@ class Cluster:
         subscriptions = {
             name: {
                 "msgBacklog": entries,
+                "backlogSize": 10 * entries,
                 "segments": {"0": {"msgBacklog": entries, "backlogSize": 10 * entries}},
                 "consumers": self.consumers,
                 "oldestBacklogMessageAgeSeconds": self.age_seconds,
@@ -80,6 +82,7 @@ class Cluster:
         stats = {
             "layout": {"segments": {"0": {"ownerBroker": "broker-1:8080"}}},
             "storageSize": 1_000,
+            "oldestBacklogMessageAgeSeconds": self.quota_age_seconds,
             "producers": [{"producerName": "shop", **CLIENT}],
             "subscriptions": subscriptions,
         }
@@ -198,6 +201,39 @@ def test_full_backlog_quota_is_critical_until_there_is_room(
     cluster.backlogs["orders"]["billing"] = 99
     cluster.poll(0)
     assert not list_quota_problems()
+
+
+def test_quota_by_age_is_critical_while_it_rejects_producers(cluster: Cluster) -> None:
+    cluster.backlogs["orders"]["audit"] = 1
+    cluster.quotas = {"message_age": {"limitTime": 3_600, "policy": "producer_exception"}}
+    cluster.quota_age_seconds = 3_590
+    cluster.poll(60, 40)
+    assert "backlog_age" not in cluster.causes()
+
+    cluster.poll(20)  # No inspection is due, but the backlog has aged.
+    (problem,) = [problem for problem in cluster.diagnose() if problem["kind"] == "quota"]
+    assert (problem["severity"], problem["details"]["subscription"]) == ("critical", "billing")
+    assert "3,600 seconds, so producers are rejected" in problem["summary"]
+
+    cluster.quota_age_seconds = -1  # The broker has restarted.
+    cluster.poll(10)
+    assert "backlog_age" in cluster.causes()
+
+    cluster.backlogs["orders"]["billing"] = 0
+    cluster.poll(0)
+    assert "backlog_age" not in cluster.causes()
+
+
+@pytest.mark.parametrize(
+    ("policy", "age_seconds"), [("consumer_backlog_eviction", 100), ("producer_exception", -1)]
+)
+def test_quota_by_age_that_rejects_nobody_is_no_problem(
+    cluster: Cluster, policy: str, age_seconds: int
+) -> None:
+    cluster.quotas = {"message_age": {"limitTime": 10, "policy": policy}}
+    cluster.quota_age_seconds = age_seconds
+    cluster.poll(60, 40, 0)
+    assert cluster.causes() == ["no_consumers"]
 
 
 def test_topics_are_found_by_their_names_in_pulsar(rest: Rest, cluster: Cluster) -> None:

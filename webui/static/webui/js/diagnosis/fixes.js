@@ -94,6 +94,7 @@ function capacityFix({ resource, details }) {
 function quotaFix({ resource, details }) {
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);
+  if (details.cause === "backlog_age") return keeper; // The console cannot change a quota by age.
   // Pulsar has a backlog quota only for a whole namespace.
   const owner = isAttached(resource) ? resource.split("/", 2).join("/") : resource;
   if (details.cause !== "sealed_segments") return [keeper, primaryLink("Change quota", scopeUrl(owner))];
