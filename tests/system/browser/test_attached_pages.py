@@ -82,6 +82,19 @@ async def test_page_offers_only_what_can_work(console: Console, topic: PulsarTop
     await console.check_accessibility()
 
 
+async def test_default_brokers_explain_the_unknown_next_message(console: Console, topic: PulsarTopic) -> None:
+    page, dialog = console.page, console.page.locator("dialog")
+    await console.open(f"/topics/pulsar.prod.{topic.path}/subscriptions")
+    await page.get_by_role("link", name="Next message").click()
+    await expect(dialog).to_contain_text("The next message is not known")
+    await expect(dialog).to_contain_text("exposeSubscriptionBacklogAgeInPrometheus")
+    await console.screenshot("pulsar-unknown-next")
+
+    await dialog.get_by_role("button", name="Browse the messages").click()
+    await expect(dialog).to_have_count(0)
+    await expect(page.locator("#messages tbody tr")).to_have_count(5)
+
+
 async def test_phone_shows_the_lag_without_scrolling(console: Console, topic: PulsarTopic) -> None:
     topic.call("PUT", "/subscriptions/invoices-for-the-european-warehouses")
     await asyncio.to_thread(poll)

@@ -35,6 +35,13 @@ function showBacklogStart(subscription, { sinceMs, messages }) {
   params.subscribe(["mode", "from", "segment", "cursor", "nextOf"], () => notice.remove());
 }
 
+const unknownStart = (error, dialog) =>
+  emptyState({
+    title: "The next message is not known",
+    text: error.message,
+    actions: button("Browse the messages", { onclick: () => dialog.close() }),
+  });
+
 /** Select the subscription's oldest next message, or say why there is none. */
 export async function selectNext(subscription) {
   const content = h("div", {}, loadingState());
@@ -61,7 +68,9 @@ export async function selectNext(subscription) {
       emptyState({ title, text: explainNoNext(next), actions: subscriptionButton(subscription) }),
     );
   } catch (error) {
-    content.replaceChildren(errorState(error));
+    // With default settings, Pulsar's brokers never report where a backlog starts.
+    const isUnknown = error.code === "backlog_age_unknown";
+    content.replaceChildren(isUnknown ? unknownStart(error, dialog) : errorState(error));
   }
 }
 
