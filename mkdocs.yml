@@ -92,6 +92,7 @@ nav:
           - how-to/pulsar-clients.md
           - how-to/pulsar-storage.md
           - how-to/attach-pulsar.md
+          - how-to/migrate-in-place.md
           - how-to/migrate-from-pulsar.md
   - Concepts:
       - concepts/ways-to-run.md
@@ -170,6 +171,7 @@ nav:
           - design/binary-protocol.md
           - design/pulsar-storage.md
           - design/attached-clusters.md
+          - design/in-place-migration.md
           - design/migration.md
       - APIs and console:
           - design/rest-api.md

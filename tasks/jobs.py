@@ -26,6 +26,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.diagnosis import history as problem_history
 from scalable.services.diagnosis import runs as diagnosis
 from scalable.services.diagnosis import silences
+from scalable.services.in_place_migration import runner as in_place_migrations
 from scalable.services.messages import appends
 from scalable.services.migration import runner as migrations
 from scalable.services.operations import executor
@@ -222,7 +223,8 @@ def delete_expired_transactions() -> None:
 @skip_if_running
 @periodic
 def advance_migrations() -> None:
-    """Copy, verify and cut over the Pulsar topics that are being migrated."""
+    """Advance the migrations within attached clusters, and those that copy a Pulsar topic to this server."""
+    in_place_migrations.advance_migrations()
     migrations.advance_migrations()
 
 

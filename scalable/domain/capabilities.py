@@ -40,6 +40,7 @@ class Capability(StrEnum):
     HOT_KEYS = "hotKeys"
     TRACE = "trace"
     CLASSIC_TOPICS = "classicTopics"
+    MIGRATE = "migrate"
     FLEXIBLE_LAYOUT = "flexibleLayout"
     LOCAL_STORAGE = "localStorage"
     """Anything else that needs the messages or cursors to be stored here."""
@@ -149,6 +150,7 @@ _RULES = {
     Capability.CLASSIC_TOPICS: _Rule(
         "manage classic topics", "Use `pulsar-admin topics`, as in `pulsar-admin topics list {namespace}`."
     ),
+    Capability.MIGRATE: _Rule("migrate classic topics", allowance="migrations"),
     Capability.FLEXIBLE_LAYOUT: _Rule(
         "split unevenly or merge more than two segments",
         "Split a segment in half or merge two segments, and repeat as needed.",

@@ -9,6 +9,8 @@ from scalable.domain.names import TopicName
 from scalable.domain.topics import Layout, Segment
 
 PERSISTENT_SCHEME = "persistent://"
+SUBSCRIPTION_PREFIX = "scalable-migration-"
+"""Starts the names of the subscriptions that migrations create in Pulsar."""
 MAX_PARTITIONS = 256
 """Also limits the new segments, because each of them lists every partition as a parent."""
 

@@ -18,5 +18,7 @@ has_peers = _any("scalable_peer")
 has_peers_or_sources = _any("scalable_peer", "scalable_replicationsource")
 has_replicated_subscriptions = _any("scalable_subscriptionreplication")
 has_attached_clusters = _any("scalable_attachedcluster")
-has_migrations = _any("scalable_topicmigration")
-has_pending_migrations = _any("scalable_topicmigration WHERE due_at IS NOT NULL")
+has_migrations = _any("scalable_topicmigration", "scalable_inplacemigration")
+has_pending_migrations = _any(
+    "scalable_topicmigration WHERE due_at IS NOT NULL", "scalable_inplacemigration WHERE due_at IS NOT NULL"
+)

@@ -125,8 +125,8 @@ def read(topic: TopicName) -> MigrationRecord:
     return _to_record(row)
 
 
-def page(*, limit: int, offset: int) -> list[MigrationRecord]:
-    return [_to_record(row) for row in TopicMigration.objects.order_by("-pk")[offset : offset + limit]]
+def newest(*, limit: int) -> list[MigrationRecord]:
+    return [_to_record(row) for row in TopicMigration.objects.order_by("-pk")[:limit]]
 
 
 def unfinished() -> list[MigrationRecord]:

@@ -24,7 +24,7 @@ from scalable.models.load import (
     SegmentLoad,
 )
 from scalable.models.losses import MessageLoss
-from scalable.models.migration import MigrationPage, TopicMigration
+from scalable.models.migration import InPlaceMigration, MigrationPage, TopicMigration
 from scalable.models.operations import Operation, OperationClaim
 from scalable.models.producers import ProducerLease
 from scalable.models.replication import (
@@ -94,6 +94,7 @@ __all__ = [
     "Grant",
     "Heartbeat",
     "IdempotentRequest",
+    "InPlaceMigration",
     "Installation",
     "KnownConsumer",
     "LoadGap",

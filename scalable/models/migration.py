@@ -9,6 +9,7 @@ from scalable.models.topics import Namespace
 
 UNFINISHED = ["COPYING", "READY", "VERIFYING", "TERMINATING"]
 FINISHED = ["COMPLETED", "CANCELLED"]
+IN_PLACE_STEPS = ["PREPARING", "MIGRATING", "COPYING_POLICIES", "VERIFYING"]
 
 
 class TopicMigration(models.Model):
@@ -67,3 +68,35 @@ class MigrationPage(models.Model):
 
     def __str__(self) -> str:
         return f"Page {self.ledger_id}:{self.first_entry_id} of migration #{self.migration_id}"
+
+
+class InPlaceMigration(models.Model):
+    """The migration of a classic topic within its attached cluster. `topic` is the name of its mirror.
+
+    A worker may claim the row at `due_at`, which is also the end of the current lease. A finished migration
+    outlives its cluster, so `cluster` is only a name.
+    """
+
+    cluster = models.CharField(max_length=40)
+    topic = models.TextField()
+    state = models.CharField(max_length=16)
+    details = models.JSONField()
+    lease_token = models.BigIntegerField(default=0)
+    due_at = models.DateTimeField(null=True)
+    created_at = models.DateTimeField()
+    ended_at = models.DateTimeField(null=True)
+
+    class Meta:
+        constraints = [
+            models.CheckConstraint(
+                condition=Q(state__in=IN_PLACE_STEPS, due_at__isnull=False, ended_at=None)
+                | Q(state__in=[*FINISHED, "FAILED"], due_at=None, ended_at__isnull=False),
+                name="in_place_migration_state",
+            ),
+            models.UniqueConstraint(
+                MD5("topic"), condition=Q(ended_at=None), name="in_place_migration_one_per_topic"
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.topic

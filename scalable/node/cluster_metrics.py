@@ -23,6 +23,7 @@ from scalable.services import audit, certificates, cluster, limits, quotas, tran
 from scalable.services.access import tokens
 from scalable.services.attached.clusters import list_clusters
 from scalable.services.diagnosis.reports import get_cluster_diagnosis
+from scalable.services.in_place_migration import requests as in_place_requests
 from scalable.services.migration.requests import list_unfinished
 from scalable.services.replication.failover import measure_source_lags
 from scalable.services.replication.remote import read_token_validity
@@ -509,6 +510,8 @@ def migration_metrics() -> Iterator[Metric]:
         copied.add_metric(labels, sum(copy.copied_messages for copy in partitions))
         remaining.add_metric(labels, sum(copy.remaining_entries for copy in partitions))
         failing.add_metric(labels, int(migration.details.error is not None))
+    for in_place in in_place_requests.list_unfinished():
+        failing.add_metric([str(in_place.topic)], int(in_place.details.error is not None))
     yield from (copied, remaining, failing)
 
 

@@ -1,4 +1,4 @@
-"""Read the classic topics of an attached cluster. Every function raises PulsarUnavailable or PulsarRefused."""
+"""Read an attached cluster's classic topics. Every function raises PulsarUnavailable or PulsarRefused."""
 
 from http import HTTPStatus
 from typing import NamedTuple

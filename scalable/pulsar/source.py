@@ -13,6 +13,7 @@ from scalable.domain.errors import PulsarRefused, SourceNotFound, SourceNotMigra
 from scalable.domain.migration import (
     MAX_PARTITIONS,
     PERSISTENT_SCHEME,
+    SUBSCRIPTION_PREFIX,
     Position,
     SubscriptionMode,
     source_name,
@@ -24,10 +25,8 @@ from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.broker import Broker, connect_to_any
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.records import SCHEMA_VERSION_BYTES
-from scalable.pulsar.scalable_topics import schemas_path
+from scalable.pulsar.scalable_topics import schemas_path, topic_path
 
-SUBSCRIPTION_PREFIX = "scalable-migration-"
-"""Starts the names of the subscriptions that migrations create in Pulsar."""
 EARLIEST = Position(-1, -1)
 
 _MODES: Mapping[str, SubscriptionMode] = {
@@ -109,6 +108,16 @@ class SourceTopic:
         self.name = source_name(name)
         self._namespace_path = "namespaces/" + quote(f"{name.tenant}/{name.namespace}")
         self._schemas_path = schemas_path(name)
+        self._scalable_path = topic_path(name)
+
+    def require_classic(self) -> None:
+        """Raise SourceNotMigratable after a migration in place, whose new messages a copy would miss."""
+        # An older cluster, or one without scalable topics, refuses the request.
+        response = self.admin.request("GET", self._scalable_path, allow=range(400, 429))
+        if response.is_success and b'"legacyTopicName"' in response.content:
+            problem = "Pulsar has migrated it to a scalable topic, whose messages cannot be copied"
+            remedy = "Attach the cluster to see the topic here."
+            raise SourceNotMigratable(source=self.name, problem=problem, remedy=remedy)
 
     def partition_names(self) -> list[str]:
         """Return the names in partition order. Raises SourceNotFound."""

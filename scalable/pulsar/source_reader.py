@@ -22,7 +22,7 @@ from scalable.domain.errors import (
     PulsarUnavailable,
     SourceNotMigratable,
 )
-from scalable.domain.migration import Position
+from scalable.domain.migration import SUBSCRIPTION_PREFIX, Position
 from scalable.pulsar.admin import MAX_RESPONSE_BYTES
 from scalable.pulsar.broker import Broker, Brokers
 from scalable.pulsar.protocol import commands
@@ -34,7 +34,7 @@ from scalable.pulsar.protocol.records import (
     parse_entry,
     to_records,
 )
-from scalable.pulsar.source import EARLIEST, SUBSCRIPTION_PREFIX, Partition, SourceTopic, admin_path
+from scalable.pulsar.source import EARLIEST, Partition, SourceTopic, admin_path
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.records.validation import validate_batch

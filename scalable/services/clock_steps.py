@@ -9,7 +9,7 @@ from django.conf import settings
 
 from scalable.domain.load import REPORTER_LEASE_SECONDS
 from scalable.domain.subscriptions.pending import DELAYED
-from scalable.metadata import attached, autoscale, clock_steps
+from scalable.metadata import attached, autoscale, clock_steps, in_place_migration
 from scalable.metadata.clock_steps import StoredWait
 from scalable.services import idempotency
 from scalable.services.migration import runner as migrations
@@ -69,6 +69,7 @@ def _list_leases() -> list[StoredWait]:
             "scalable_operation", "lease_expires_at", operation_seconds, "lease_holder IS NOT NULL"
         ),
         StoredWait.until("scalable_topicmigration", "due_at", migrations.LEASE_SECONDS),
+        StoredWait.until("scalable_inplacemigration", "due_at", in_place_migration.LEASE_SECONDS),
         StoredWait.until("scalable_webhook", "lease_expires_at", webhooks.LEASE_SECONDS),
         StoredWait.until("scalable_attachedcluster", "lease_expires_at", attached.LEASE_SECONDS),
         StoredWait.until("scalable_reporterlease", "expires_at", REPORTER_LEASE_SECONDS),

@@ -169,12 +169,17 @@ def _to_arguments(body: AttachClusterBody | UpdateAttachedClusterBody) -> dict[s
 
 
 class DetachClusterQuery(Query):
-    """`force` finishes even if Pulsar's autoscaler cannot be restored."""
+    """`force` finishes even if Pulsar's autoscaler cannot be restored, or a migration is unfinished."""
 
     force: bool = False
 
 
-@api.delete(ATTACHMENT, Permission.SUPERUSER, errors=[AttachedClusterNotFound], audit="pulsar.detach")
+@api.delete(
+    ATTACHMENT,
+    Permission.SUPERUSER,
+    errors=[AttachedClusterNotFound, AttachmentConflict],
+    audit="pulsar.detach",
+)
 def detach_cluster(cluster: str, query: DetachClusterQuery) -> Accepted[None]:
     """Start detaching a cluster, which restores Pulsar's autoscaler."""
     clusters.detach_cluster(name=cluster, force=query.force)

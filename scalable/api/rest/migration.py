@@ -1,4 +1,7 @@
-"""Migrate Pulsar topics. Only superusers may, because the server's Pulsar credentials reach all tenants."""
+"""Migrate Pulsar topics. Only superusers may, because the server's Pulsar credentials reach all tenants.
+
+A topic of an attached cluster is migrated in place. Any other name is that of a copy on this server.
+"""
 
 from dataclasses import astuple
 from typing import Annotated, cast
@@ -7,18 +10,26 @@ from django.urls import reverse
 from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
+from scalable.api.rest import in_place_migration as in_place
 from scalable.api.rest.common import TOPIC, PageQuery
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.errors import (
+    AttachedClusterNotFound,
     CopyMismatch,
+    CredentialUnreadable,
     CutOverRefused,
+    InvalidParameter,
     LimitExceeded,
     MigrationNotFound,
+    MigrationRefused,
     MigrationStateConflict,
     NamespaceDeleting,
     NamespaceNotFound,
     NamespaceProtected,
+    NotAllowedByCluster,
+    PulsarChangeUnsafe,
     PulsarNotConfigured,
     PulsarRefused,
     PulsarUnavailable,
@@ -38,7 +49,9 @@ from scalable.domain.migration import (
     source_name,
 )
 from scalable.domain.names import TopicName
+from scalable.metadata.in_place_migration import InPlaceRecord
 from scalable.metadata.migration import MigrationRecord
+from scalable.services.in_place_migration import requests as in_place_requests
 from scalable.services.migration import requests
 from scalable.services.migration.requests import Plan
 from scalable.services.migration.warnings import list_warnings
@@ -58,18 +71,23 @@ STATE_ERRORS = (MigrationNotFound, MigrationStateConflict)
 
 
 class MigrateQuery(Query):
-    """`preview` makes a dry run. Pulsar's `force` has no effect, because clients never prevent the copy."""
+    """`preview` makes a dry run. Pulsar's `force` has no effect on a copy, and is refused in place."""
 
     preview: bool = False
     force: bool = False
 
 
 class MigrateBody(Body):
-    """`source` defaults to the Pulsar topic of the same name, and `segments` to its partition count."""
+    """For a copy, `source` defaults to the Pulsar topic of the same name, and `segments` to its partitions.
+
+    A migration in place cannot be undone. It takes only `terminateSource`, which must be the topic's name in
+    Pulsar.
+    """
 
     source: str | None = None
     segments: Annotated[int, Meta(ge=1, le=MAX_PARTITIONS)] | None = None
     subscription_types: dict[str, SubscriptionMode] = {}
+    terminate_source: str | None = None
 
 
 @api.post(
@@ -84,15 +102,32 @@ class MigrateBody(Body):
         TopicExists,
         TopicMigrating,
         TopicNameReserved,
+        AttachedClusterNotFound,
+        CredentialUnreadable,
+        MigrationRefused,
+        MigrationStateConflict,
+        NotAllowedByCluster,
+        PulsarChangeUnsafe,
     ],
+    attached=True,
     audit="migration.start",
     headers={"Location": "The URL of the migration."},
 )
 def migrate(
     topic: TopicName, query: MigrateQuery, body: MigrateBody | None, subject: Subject
 ) -> rest.MigrationPreview | Accepted[rest.Migration]:
-    """Start copying a partitioned or plain Pulsar topic."""
-    body = body or MigrateBody()
+    """Start copying a classic Pulsar topic, or migrate one of an attached cluster in place."""
+    start = _migrate_in_place if is_attached(topic.tenant) else _copy
+    return start(topic, query, body or MigrateBody(), subject)
+
+
+def _copy(
+    topic: TopicName, query: MigrateQuery, body: MigrateBody, subject: Subject
+) -> rest.MigrationPreview | Accepted[rest.Migration]:
+    if body.terminate_source is not None:
+        problem = "a copy is confirmed at its cut-over. To migrate in place, name the topic pulsar.CLUSTER.…"
+        raise InvalidParameter(parameter="terminateSource", value=body.terminate_source, problem=problem)
+
     plan = requests.plan_migration(
         name=topic,
         source=topic if body.source is None else parse_source(body.source),
@@ -102,10 +137,34 @@ def migrate(
     )
     if query.preview:
         return serialize_plan(plan)
+    return _accept(topic, serialize_migration(requests.start_migration(plan, subject=subject)))
 
-    headers = {"Location": reverse("migration", args=astuple(topic))}
-    migration = requests.start_migration(plan, subject=subject)
-    return Accepted(serialize_migration(migration), headers)
+
+def _migrate_in_place(
+    topic: TopicName, query: MigrateQuery, body: MigrateBody, subject: Subject
+) -> rest.MigrationPreview | Accepted[rest.Migration]:
+    options_of_copies = {
+        "force": query.force,
+        "source": body.source,
+        "segments": body.segments,
+        "subscriptionTypes": body.subscription_types,
+    }
+    for option, value in options_of_copies.items():
+        if value:
+            raise InvalidParameter(
+                parameter=option, value=value, problem="a migration in place has no such option"
+            )
+
+    if query.preview:
+        return in_place.serialize_preview(topic, in_place_requests.preview_migration(name=topic))
+
+    terminate = parse_source(body.terminate_source) if body.terminate_source else None
+    migration = in_place_requests.start_migration(name=topic, terminate=terminate, subject=subject)
+    return _accept(topic, in_place.serialize_migration(migration))
+
+
+def _accept(topic: TopicName, migration: rest.Migration) -> Accepted[rest.Migration]:
+    return Accepted(migration, {"Location": reverse("migration", args=astuple(topic))})
 
 
 def serialize_plan(plan: Plan) -> rest.MigrationPreview:
@@ -129,6 +188,7 @@ def _summarize(migration: Plan | MigrationRecord) -> rest.MigrationSummary:
         "warnings": [
             {"kind": warning.kind, "message": warning.message} for warning in list_warnings(details)
         ],
+        "inPlace": None,
     }
 
 
@@ -157,14 +217,33 @@ def serialize_migration(migration: MigrationRecord) -> rest.Migration:
 @api.get("admin/v2/scalable-migrations", Permission.SUPERUSER)
 def list_migrations(query: PageQuery) -> rest.MigrationPage:
     """List migrations, newest first."""
-    records = requests.list_migrations(limit=query.fetch_limit, offset=query.offset)
-    return {"migrations": query.page(records, serialize_migration), "nextOffset": query.next_offset(records)}
+    end = query.offset + query.fetch_limit
+    both_kinds: list[MigrationRecord | InPlaceRecord] = [
+        *requests.list_migrations(limit=end),
+        *in_place_requests.list_migrations(limit=end),
+    ]
+    records = sorted(both_kinds, key=lambda record: record.created_at_ms, reverse=True)[query.offset : end]
+    return {"migrations": query.page(records, _serialize_either), "nextOffset": query.next_offset(records)}
 
 
-@api.get(f"{TOPIC}/migration", Permission.SUPERUSER, errors=[MigrationNotFound], url_name="migration")
+def _serialize_either(migration: MigrationRecord | InPlaceRecord) -> rest.Migration:
+    if isinstance(migration, InPlaceRecord):
+        return in_place.serialize_migration(migration)
+    return serialize_migration(migration)
+
+
+@api.get(
+    f"{TOPIC}/migration",
+    Permission.SUPERUSER,
+    errors=[MigrationNotFound],
+    url_name="migration",
+    attached=True,
+)
 def get_migration(topic: TopicName) -> rest.Migration:
     """Get the progress of a topic's latest migration."""
-    return serialize_migration(requests.get_migration(name=topic))
+    return _serialize_either(
+        in_place_requests.find_migration(name=topic) or requests.get_migration(name=topic)
+    )
 
 
 class CutOverBody(Body):
@@ -206,7 +285,15 @@ def resume_migration(topic: TopicName, subject: Subject) -> rest.Migration:
     return serialize_migration(requests.resume_migration(name=topic, subject=subject))
 
 
-@api.post(f"{TOPIC}/migration/cancel", Permission.SUPERUSER, errors=STATE_ERRORS, audit="migration.cancel")
+@api.post(
+    f"{TOPIC}/migration/cancel",
+    Permission.SUPERUSER,
+    errors=STATE_ERRORS,
+    audit="migration.cancel",
+    attached=True,
+)
 def cancel_migration(topic: TopicName) -> rest.Migration:
-    """Cancel a migration and delete its copy."""
+    """Cancel a migration that has not changed its source yet, and delete any copy."""
+    if migration := in_place_requests.find_migration(name=topic):
+        return in_place.serialize_migration(in_place_requests.cancel_migration(migration))
     return serialize_migration(requests.cancel_migration(name=topic))

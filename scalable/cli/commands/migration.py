@@ -16,12 +16,15 @@ from scalable.cli.output import format_timestamp
 from scalable.cli.params import PAIR, RegularTopicType, pairs_to_dict, yes_option
 from scalable.client import Admin
 from scalable.domain.errors import error_from_json
-from scalable.domain.migration import MAX_PARTITIONS, AcceptableKind, MigrationState
+from scalable.domain.in_place_migration.plan import InPlaceState
+from scalable.domain.migration import MAX_PARTITIONS, AcceptableKind
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
-COLUMNS = ("started", "topic", "source", "state", "blocked", "copiedMessages", "remainingEntries")
+COLUMNS = ("started", "topic", "source", "kind", "state", "blocked", "copiedMessages", "remainingEntries")
 POLL_SECONDS = 0.5
+IN_PLACE_FIELDS = ("topic", "source", "state", "segments")
+IN_PLACE_STEPS = [state for state in InPlaceState if not state.is_finished]
 
 topic_argument = click.argument("topic", type=RegularTopicType())
 wait_option = click.option("--wait/--no-wait", default=True, help="Show the progress and wait (the default).")
@@ -51,19 +54,59 @@ def migrations() -> None:
 )
 @types_option
 @click.option("--dry-run", is_flag=True, help="Check the source and list what would change.")
+@yes_option
 @wait_option
 @with_admin
 def start(
-    invocation: Invocation, admin: Admin, /, topic: TopicName, dry_run: bool, wait: bool, **options: Any
+    invocation: Invocation,
+    admin: Admin,
+    /,
+    topic: TopicName,
+    dry_run: bool,
+    yes: bool,
+    wait: bool,
+    **options: Any,
 ) -> int:
-    """Start copying a partitioned or plain Pulsar topic.
+    """Copy a classic Pulsar topic to this server, or migrate it in place.
 
-    Its clients can keep running. TOPIC is created by `migrations cut-over`.
+    A TOPIC of the form pulsar.CLUSTER.TENANT/NAMESPACE/NAME stays in its attached cluster. That migration
+    cannot be undone, so the command asks first.
+
+    Any other TOPIC is copied while its clients keep running, and is created by `migrations cut-over`.
     """
-    if dry_run:
-        invocation.output.document(admin.preview_migrate(topic, **options))
-        return 0
+    preview = admin.preview_migrate(topic, **options)
+    in_place = preview.get("inPlace")  # Servers before 0.8 omit it.
+
+    if dry_run or (in_place and in_place["refusals"]):
+        if in_place and not invocation.output.as_json:
+            _show_outlook(invocation, in_place)
+        else:
+            invocation.output.document(preview)
+        return FAILED if in_place and in_place["refusals"] else 0
+
+    if in_place:
+        if not yes:
+            _show_outlook(invocation, in_place)
+            question = f"Classic clients can never use {preview['source']} again. Migrate it?"
+            click.confirm(question, abort=True, err=True)
+        options["terminate_source"] = preview["source"]
     return _follow(invocation, admin, admin.migrate(topic, **options), wait=wait)
+
+
+def _show_outlook(invocation: Invocation, in_place: rest.InPlaceMigration) -> None:
+    refusals = [f"{refusal['problem']} {refusal['remedy']}" for refusal in in_place["refusals"]]
+    sections = {
+        "Kept": in_place["kept"],
+        "Lost": in_place["lost"],
+        "What the applications must change": in_place["applications"],
+        "Also note": [*in_place["notes"], "The migration cannot be undone."],
+        "The topic cannot be migrated now": refusals,
+    }
+    for heading, sentences in sections.items():
+        if sentences:
+            invocation.output.note(f"{heading}:")
+        for sentence in sentences:
+            invocation.output.note(f"  - {sentence}")
 
 
 @migrations.command("cut-over")
@@ -107,6 +150,7 @@ def list_migrations(invocation: Invocation, admin: Admin, /) -> None:
         {
             **migration,
             "started": format_timestamp(migration["createdAtMs"]),
+            "kind": "in place" if migration.get("inPlace") else "copy",
             "copiedMessages": sum(partition["copiedMessages"] for partition in migration["partitions"]),
             "remainingEntries": sum(partition["remainingEntries"] for partition in migration["partitions"]),
         }
@@ -149,22 +193,29 @@ def resume(invocation: Invocation, admin: Admin, /, topic: TopicName, wait: bool
 @topic_argument
 @with_admin
 def cancel(invocation: Invocation, admin: Admin, /, topic: TopicName) -> None:
-    """Cancel a migration and delete its copy. The source keeps its messages."""
+    """Cancel a migration and delete any copy. The source keeps its messages."""
     admin.cancel_migration(topic)
     invocation.output.done(f"Cancelled the migration to {topic}", topic=str(topic))
 
 
 def _follow(invocation: Invocation, admin: Admin, migration: rest.Migration, *, wait: bool) -> int:
-    """Print the migration and return the exit status. A blocked or abandoned step raises its error."""
-    was_cutting_over = MigrationState(migration["state"]).is_cutting_over
+    """Print the migration and return the exit status. A blocked, failed or abandoned one raises its error."""
+    was_cutting_over = migration["state"] in {"VERIFYING", "TERMINATING"}
     if wait:
         migration = _show_progress(invocation, admin, migration)
 
+    in_place = migration.get("inPlace")
+    for finding in in_place["findings"] if in_place else ():
+        invocation.output.warn(finding)
+
     is_abandoned = was_cutting_over and migration["state"] in {"COPYING", "READY"}
-    if migration["error"] and (migration["blocked"] or is_abandoned):
+    if migration["error"] and (migration["blocked"] or is_abandoned or migration["state"] == "FAILED"):
         raise error_from_json(migration["error"])
 
-    invocation.output.document(migration)
+    if in_place and not invocation.output.as_json:
+        invocation.output.document({field: migration.get(field) for field in IN_PLACE_FIELDS})
+    else:
+        invocation.output.document(migration)
     if migration["state"] == "READY":
         command = f"scalable-topics migrations cut-over {shlex.quote(migration['topic'])}"
         invocation.output.note(f"The copy has caught up. Stop the source's clients, then run: {command}")
@@ -179,10 +230,15 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migrati
         bar = progress.add_task("", total=None)
         reported_error = None
         while True:
-            state = MigrationState(migration["state"])
+            state = migration["state"]
             unit, done, total = _measure(migration)
-            progress.update(bar, completed=done, total=total, description=f"{state.title()}: {unit}")
-            if migration["blocked"] or state.is_finished or state is MigrationState.READY:
+            progress.update(
+                bar,
+                completed=done,
+                total=total,
+                description=f"{state.replace('_', ' ').capitalize()}: {unit}",
+            )
+            if migration["blocked"] or migration["endedAtMs"] or state == "READY":
                 return migration
 
             error = migration["error"]
@@ -196,6 +252,11 @@ def _show_progress(invocation: Invocation, admin: Admin, migration: rest.Migrati
 
 def _measure(migration: rest.Migration) -> tuple[str, int, int]:
     """Return the unit of the current step, with the amount that is done and the total."""
+    if migration.get("inPlace"):
+        state = InPlaceState(migration["state"])
+        done = IN_PLACE_STEPS.index(state) if state in IN_PLACE_STEPS else 0
+        return "steps", len(IN_PLACE_STEPS) if state is InPlaceState.COMPLETED else done, len(IN_PLACE_STEPS)
+
     partitions = migration["partitions"]
     if verified := sum(partition["verifiedMessages"] for partition in partitions):
         return "messages verified", verified, sum(partition["copiedMessages"] for partition in partitions)

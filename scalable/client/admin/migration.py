@@ -20,18 +20,23 @@ class MigrationAdmin(RestClient):
         source: str | None = None,
         segments: int | None = None,
         subscription_types: Mapping[str, SubscriptionMode] | None = None,
+        terminate_source: str | None = None,
     ) -> rest.Migration:
-        """Start copying a Pulsar topic while its clients keep running. Requires a superuser.
+        """Start copying a Pulsar topic to this server, or migrating it in place. Requires a superuser.
 
-        The new topic exists only after `cut_over_migration`.
+        During a copy, the clients keep running, and the new topic exists only after `cut_over_migration`.
+        A name that begins with `pulsar.CLUSTER.` migrates that attached cluster's classic topic in place
+        instead. That cannot be undone, and takes only `terminate_source`.
 
         Args:
             topic: The name of the new topic.
             source: The partitioned or plain Pulsar topic. Defaults to the one with the same name.
             segments: The number of active segments. Defaults to the number of partitions.
             subscription_types: Types by subscription name, in place of those that Pulsar reports.
+            terminate_source: Confirms a migration in place with the topic's name in Pulsar.
 
         Raises:
+            MigrationRefused: The migration in place could lose messages, or is not possible.
             PulsarNotConfigured: The server has no Pulsar cluster.
             SourceNotFound: The source does not exist.
             SourceNotMigratable: The source cannot be copied completely.
@@ -39,6 +44,8 @@ class MigrationAdmin(RestClient):
             TopicMigrating: One of the topics is part of an unfinished migration.
         """
         body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
+        if terminate_source is not None:  # Servers before 0.8 reject the field.
+            body["terminateSource"] = terminate_source
         return self._result(rest.Migration, "POST", topic_path(topic, "migrate"), json=body)
 
     def preview_migrate(
@@ -50,6 +57,9 @@ class MigrationAdmin(RestClient):
         subscription_types: Mapping[str, SubscriptionMode] | None = None,
     ) -> rest.MigrationPreview:
         """Return what `migrate` would copy and its warnings, or raise its errors. Nothing changes.
+
+        For a migration in place, `inPlace` lists the refusals, what is kept and lost, and what applications
+        must change.
 
         Args:
             topic: The name of the new topic.
@@ -128,6 +138,6 @@ class MigrationAdmin(RestClient):
 
         Raises:
             MigrationNotFound: The topic has no migration.
-            MigrationStateConflict: The migration has finished or is terminating the source.
+            MigrationStateConflict: The migration has finished, or may have changed its source.
         """
         return self._result(rest.Migration, "POST", topic_path(topic, "migration", "cancel"))

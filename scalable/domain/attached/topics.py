@@ -62,6 +62,12 @@ def split_tenant(tenant: str) -> tuple[str, str]:
     return cluster, remote_tenant
 
 
+def split_name(name: TopicName) -> tuple[str, TopicName]:
+    """Return the cluster of a mirror's name, and the topic's name in Pulsar. Raises InvalidName."""
+    cluster, remote_tenant = split_tenant(name.tenant)
+    return cluster, replace(name, tenant=remote_tenant)
+
+
 def local_name(cluster: str, remote: TopicName) -> TopicName:
     """Return the name of a topic's mirror. Raises InvalidName if the tenant becomes too long."""
     return replace(remote, tenant=tenant_prefix(cluster) + remote.tenant)
@@ -313,6 +319,7 @@ class RemoteSegment(_Struct, frozen=True):
     load: RemoteRates | None = None
     owner_broker: str | None = None
     state: str = "ACTIVE"
+    terminated: bool | None = None
 
     def __post_init__(self) -> None:
         clean_fields(self, "owner_broker", "state")
@@ -542,7 +549,7 @@ class PulsarId(NamedTuple):
 # Permitted changes
 
 Mode = Literal["observe", "advise", "manage"]
-Allowance = Literal["messages", "produce", "subscriptions", "topics", "policies"]
+Allowance = Literal["messages", "produce", "subscriptions", "topics", "policies", "migrations"]
 """What a superuser lets users do with a cluster's token. `messages` is reading messages and schemas."""
 Override = dict[str, Any] | None
 """A topic's autoscale policy override in Pulsar. None differs from an empty override."""

@@ -74,6 +74,10 @@ class BacklogQuota(msgspec.Struct, frozen=True, rename="camel"):
     limit_time: int = UNLIMITED
     policy: RemoteAction = _HOLD
 
+    @property
+    def evicts(self) -> bool:
+        return self.policy == _EVICTION and (self.limit_size >= 0 or self.limit_time > 0)
+
 
 class Policies(msgspec.Struct, frozen=True):
     """What one level sets. `backlog_quota` is the one by size. This server only reads `age_quota`."""

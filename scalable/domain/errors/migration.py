@@ -13,7 +13,7 @@ class MigrationNotFound(NotFound):
 
 
 class TopicMigrating(Conflict):
-    """See [Migrate from Pulsar](docs/how-to/migrate-from-pulsar.md)."""
+    """See [Copy a Pulsar topic](docs/how-to/migrate-from-pulsar.md)."""
 
     code = "topic_migrating"
     message_template = "Pulsar topic {source} is being migrated to {topic}."
@@ -63,6 +63,18 @@ class SourceNotMigratable(PreconditionFailed):
     source: str
     problem: str
     remedy: str
+
+
+class MigrationRefused(PreconditionFailed):
+    """See [Migrate a classic topic](docs/how-to/migrate-in-place.md). The preview lists each refusal."""
+
+    code = "migration_refused"
+    message_template = "Cannot migrate {source} in place. {problems}"
+    hint_template = "{remedies}"
+    source: str
+    kinds: list[str]
+    problems: str
+    remedies: str
 
 
 class CopyMismatch(Conflict):

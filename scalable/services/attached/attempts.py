@@ -66,6 +66,15 @@ def read_stats(admin: PulsarAdmin, attachment: Attachment, layout: Layout | None
     return stats
 
 
+def read_until(read: Callable[[], T], shows_change: Callable[[T], bool]) -> T:
+    """Read metadata, and again if it lacks a change, because each broker has its own cache of it."""
+    for delay_seconds in READ_BACK_DELAYS_SECONDS:
+        if shows_change(state := read()):
+            return state
+        time.sleep(delay_seconds)
+    return read()
+
+
 @dataclass(frozen=True, slots=True)
 class Attempt:
     """One change in Pulsar, which cannot share a transaction with its audit event.
@@ -115,13 +124,8 @@ class Attempt:
             raise PulsarOutcomeUnknown(change=self.change, problem=problem) from None
 
     def read_back(self, read: Callable[[], T], shows_change: Callable[[T], bool]) -> T:
-        """Read metadata, and again if it lacks the change, because each broker has its own cache of it."""
         with self.finishing():
-            for delay_seconds in READ_BACK_DELAYS_SECONDS:
-                if shows_change(state := read()):
-                    return state
-                time.sleep(delay_seconds)
-            return read()
+            return read_until(read, shows_change)
 
     def confirm(self, result: Json | None = None) -> None:
         after = {**(self.after or {}), **(result or {})}

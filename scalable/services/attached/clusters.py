@@ -32,6 +32,7 @@ from scalable.pulsar.client import PulsarConfig
 from scalable.pulsar.versions import find_version_without_scalable_topics, read_versions
 from scalable.services import audit
 from scalable.services.attached import credentials
+from scalable.services.attached.in_place_migrations import end_migrations
 from scalable.services.attached.mirror import publish_changes
 from scalable.services.attached.obstacles import cluster_target
 
@@ -168,10 +169,12 @@ def update_cluster(
 def detach_cluster(*, name: str, force: bool = False) -> None:
     """Stop scaling a cluster's topics. The poller then restores their overrides and deletes the mirrors.
 
-    With `force`, the poller gives up on an override after one attempt. Raises AttachedClusterNotFound.
+    With `force`, the poller gives up on an override after one attempt, and unfinished migrations fail.
+    Raises AttachedClusterNotFound, or without `force` AttachmentConflict.
     """
     attached.lock_settings()
     before = _describe(attached.read_cluster(name))
+    end_migrations(name, force=force)
     _write(name, {"detaching": True, "forced": force})
     audit.record("pulsar.detach", cluster_target(name), before=before, after={"force": force})
 

@@ -27,6 +27,7 @@ from scalable.domain.errors import (
     TopicExists,
 )
 from scalable.domain.migration import (
+    SUBSCRIPTION_PREFIX,
     AcceptableKind,
     MigrationState,
     PartitionCopy,
@@ -41,7 +42,7 @@ from scalable.metadata.migration import MigrationDetails, MigrationRecord
 from scalable.metadata.namespaces import NamespaceRecord
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.pulsar.client import PulsarConfig
-from scalable.pulsar.source import SUBSCRIPTION_PREFIX, Partition, SourceTopic
+from scalable.pulsar.source import Partition, SourceTopic
 from scalable.services import audit, limits
 from scalable.services.migration import warnings
 from scalable.services.schemas import registry
@@ -78,6 +79,7 @@ def plan_migration(
     hold = SUBSCRIPTION_PREFIX + secrets.token_hex(6)
     details = MigrationDetails(actor=actor, hold=hold, segments=0, requested_modes={}, partitions=[])
     with open_source(source) as topic:
+        topic.require_classic()
         partitions = review(name, details, topic)
         check_backlog_quotas(partitions)
         check_schemas(name, details, topic)
@@ -108,9 +110,9 @@ def get_migration(*, name: TopicName) -> MigrationRecord:
     return migration_metadata.read(name)
 
 
-def list_migrations(*, limit: int, offset: int) -> list[MigrationRecord]:
-    """Return migrations, newest first."""
-    return migration_metadata.page(limit=limit, offset=offset)
+def list_migrations(*, limit: int) -> list[MigrationRecord]:
+    """Return the newest migrations."""
+    return migration_metadata.newest(limit=limit)
 
 
 def list_unfinished() -> list[MigrationRecord]:

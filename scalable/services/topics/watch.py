@@ -12,8 +12,9 @@ from hashlib import sha256
 from django.conf import settings
 from django.utils import timezone
 
-from scalable.domain.access import SYSTEM_TENANT
+from scalable.domain.access import SYSTEM_TENANT, Scope
 from scalable.domain.attached.topics import is_attached
+from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.settings import AUTO_CREATE_TOPICS
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName
@@ -31,7 +32,7 @@ from scalable.metadata.watch import (
     TopicHead,
     TopicList,
 )
-from scalable.services import load
+from scalable.services import capabilities, load
 from scalable.services.policies import get_default, get_setting, policy_in_force, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
@@ -155,7 +156,8 @@ def _digest(name: TopicName, identity: Identity) -> str:
 
 
 def _may_create(name: TopicName) -> bool:
-    if settings.SCALABLE_READ_ONLY or name.tenant == SYSTEM_TENANT or is_attached(name.tenant):
+    can_store = Capability.LOCAL_STORAGE not in capabilities.list_refusals(Scope(name.tenant))
+    if settings.SCALABLE_READ_ONLY or name.tenant == SYSTEM_TENANT or not can_store:
         return False
 
     namespace = NamespaceName(name.tenant, name.namespace)

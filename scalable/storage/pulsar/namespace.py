@@ -19,7 +19,8 @@ TRIM_GUARD = "hold-during-trim"
 """A copy of `hold` for the moment in which a topic's retention is lifted."""
 SUBSCRIBE_ATTEMPTS = 10
 SUBSCRIBE_RETRY_SECONDS = 0.1
-_SEGMENT_OR_SYSTEM_TOPIC = re.compile(r"\w+-\d+-\d+-[0-9a-f]{12}|__.*")
+_SEGMENT_TOPIC = re.compile(r"\w+-\d+-\d+-[0-9a-f]{12}")
+_SEGMENT_OR_SYSTEM_TOPIC = re.compile(f"{_SEGMENT_TOPIC.pattern}|__.*")
 _NO_QUOTA = {"limitSize": -1, "limitTime": -1, "policy": "producer_exception"}
 _QUOTA_TYPES = ("destination_storage", "message_age")
 _RETAIN_ALL = {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1}
@@ -49,6 +50,11 @@ POLICIES = (
         for kind in _QUOTA_TYPES
     ),
 )
+
+
+def is_storage_topic(name: str) -> bool:
+    """Return whether a topic is named like those in which any installation stores a segment's payloads."""
+    return _SEGMENT_TOPIC.fullmatch(name) is not None
 
 
 class StorageNamespace:

@@ -37,7 +37,7 @@ def source(pulsar_cluster: PulsarCluster) -> Iterator[Source]:
 async def test_preview_copy_and_cut_over(console: Console, source: Source) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     await console.open("/migrations")
-    await page.get_by_role("button", name="Migrate a topic").click()
+    await page.get_by_role("button", name="Copy a topic here").click()
     await dialog.get_by_label("New topic").fill("public/default/orders")
     await dialog.get_by_label("Pulsar topic").fill(source.name)
     await expect(dialog).to_contain_text("billing (unknown type)")

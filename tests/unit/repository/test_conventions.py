@@ -21,6 +21,7 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
     """Ask for a capability or use a backend instead. See docs/design/attached-clusters.md."""
     known_calls = {
         "scalable/api/middleware/page_permissions.py": 1,
+        "scalable/api/rest/migration.py": 1,
         "scalable/cli/commands/produce.py": 1,
         "scalable/cli/commands/subscriptions.py": 1,
         "scalable/cli/commands/topics.py": 1,
@@ -31,7 +32,7 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
         "scalable/services/diagnosis/lag.py": 1,
         "scalable/services/limits.py": 1,
         "scalable/services/policies.py": 1,
-        "scalable/services/topics/watch.py": 2,
+        "scalable/services/topics/watch.py": 1,
     }
     call = re.compile(r"(?<!def )(?<!self\.)(?<!viewer\.)\bis_attached\(")
 

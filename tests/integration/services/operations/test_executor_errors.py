@@ -114,7 +114,7 @@ def test_committed_operation_is_retried_indefinitely() -> None:
     topic = make_topic()
     messages = append_everywhere(topic, "before")
     operation = request(OperationKind.MERGE, topic)
-    with patch.object(executor, "reconcile_subscriptions", side_effect=Unreachable):
+    with patch("scalable.services.operations.local.reconcile_subscriptions", side_effect=Unreachable):
         stuck = _exhaust(_exhaust(operation))
     assert (stuck.outcome, stuck.phase) == (None, Phase.COMMITTED)
     expire_lease(operation)

@@ -14,6 +14,7 @@ import {
   render,
   verbatim,
 } from "../kit/index.js";
+import { migrateButton } from "../migrations/in_place.js";
 import { adviceBanners, describeRole } from "./advice.js";
 
 /** Each reading makes the brokers collect the stats of all partitions. */
@@ -125,7 +126,7 @@ function describeTopic(topic) {
 
 /** @param {string} name `tenant/namespace/topic`, with the cluster's prefix. */
 function openDetails(name) {
-  const actions = h("div", { class: "row classic-actions" });
+  const actions = h("div", { class: "row classic-actions" }, migrateButton(name));
   const body = h("div", { class: "stack" });
   const content = h("div", { class: "stack classic-details" }, actions, body);
   const dialog = openDialog({ title: verbatim(name.split("/").at(-1)), content, wide: true });

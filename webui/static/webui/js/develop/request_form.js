@@ -1,8 +1,8 @@
 /** A form that sends one OpenAPI operation in the user's session, and shows the response. */
 
-import { actionForm, api, codeBlock, config, h, pill, render } from "../kit/index.js";
+import { actionForm, api, codeBlock, config, h, inlineCode, pill, render } from "../kit/index.js";
 import { indentJson, requireJson } from "../messages/json_text.js";
-import { example, inlineCode, resolve, typeName } from "./schemas.js";
+import { example, resolve, typeName } from "./schemas.js";
 
 const GROUPS = { path: "Path", query: "Query", header: "Headers" };
 const MAX_RESPONSE_CHARACTERS = 200_000;

@@ -1,6 +1,6 @@
 /** Present the JSON schemas of the OpenAPI document. `schemas` is its `components.schemas`. */
 
-import { h } from "../kit/index.js";
+import { h, inlineCode } from "../kit/index.js";
 
 const MAX_EXAMPLE_DEPTH = 5;
 const CONSTRAINTS = {
@@ -16,10 +16,6 @@ const referenceName = (schema) => schema.$ref.split("/").at(-1);
 
 export const resolve = (schema, schemas) =>
   schema.$ref ? { ...schemas[referenceName(schema)], ...schema, $ref: null } : schema;
-
-/** Show text in backticks as code. */
-export const inlineCode = (text = "") =>
-  text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 
 /** Describe a type in one line, such as "integer (at least 1, default 100)". */
 export function typeName(schema) {

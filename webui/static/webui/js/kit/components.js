@@ -183,6 +183,10 @@ export async function copyText(text, display) {
   }
 }
 
+/** Show text in backticks as code. */
+export const inlineCode = (text = "") =>
+  text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 /** Like `codeBlock`, with syntax highlighting. */
 export const codeSample = (code, label) => codeBlock(code, label, highlight(code));
 

@@ -15,6 +15,7 @@
  *   the preview, unless that needs a confirmation.
  * @property {string|((values: object) => ?string)} [confirmText] Text that the user must type to confirm.
  *   Implies `danger`. A function is called after each preview, and returns null if nothing needs confirming.
+ * @property {() => boolean} [isRefused] Whether the last preview has shown that the request would fail.
  * @property {boolean} [danger]
  * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several
  *   requests.
@@ -87,7 +88,8 @@ export function actionForm(action) {
 
   function setPending(changes) {
     Object.assign(pending, changes);
-    submitButton.disabled = (pending.preview && !action.submitsEarly) || pending.request;
+    const awaitsPreview = pending.preview && !action.submitsEarly;
+    submitButton.disabled = awaitsPreview || pending.request || Boolean(action.isRefused?.());
   }
 
   function clearErrors() {

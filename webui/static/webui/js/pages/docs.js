@@ -1,7 +1,7 @@
 /** The REST API page, built from the server's OpenAPI document. */
 
 import { bodySchema, requestForm } from "../develop/request_form.js";
-import { inlineCode, schemaTree } from "../develop/schemas.js";
+import { schemaTree } from "../develop/schemas.js";
 import {
   api,
   bindFilters,
@@ -11,6 +11,7 @@ import {
   config,
   emptyState,
   h,
+  inlineCode,
   pageUrl,
   params,
   pill,

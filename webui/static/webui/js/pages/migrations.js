@@ -1,4 +1,4 @@
-/** Migrations of Pulsar topics: the dry run, the progress and the cut-over. */
+/** The progress of all migrations, and the dry run and the cut-over of those that copy a Pulsar topic. */
 
 import {
   actionDialog,
@@ -12,18 +12,24 @@ import {
   h,
   meter,
   openDialog,
+  pageUrl,
   pill,
   remoteTable,
   timestamp,
   topicUrl,
 } from "../kit/index.js";
+import { inPlaceDetails, inPlaceProgress } from "../migrations/in_place.js";
 
 const STATES = {
   COPYING: ["Copying", "accent"],
   READY: ["Ready to cut over", "success"],
+  PREPARING: ["Preparing segments", "accent"],
+  MIGRATING: ["Migrating", "warning"],
+  COPYING_POLICIES: ["Copying policies", "accent"],
   VERIFYING: ["Verifying", "accent"],
   TERMINATING: ["Terminating source", "warning"],
   COMPLETED: ["Completed", "success"],
+  FAILED: ["Failed", "danger"],
   CANCELLED: ["Cancelled"],
 };
 const TYPES = { STREAM: "Stream", KEY_SHARED: "Key-shared stream", QUEUE: "Queue" };
@@ -63,6 +69,8 @@ function summary(migration) {
 
 function parseTopic(text) {
   if (!/^[^/]+\/[^/]+\/[^/]+$/.test(shortName(text))) throw new Error("Expected tenant/namespace/topic.");
+  if (shortName(text).startsWith("pulsar."))
+    throw new Error("This name belongs to an attached cluster. Use Migrate in place for its topics.");
   return shortName(text);
 }
 
@@ -74,7 +82,7 @@ function start() {
     body: { source, segments },
   });
   actionDialog({
-    title: "Migrate a Pulsar topic",
+    title: "Copy a Pulsar topic to this server",
     submitLabel: "Start copying",
     description: "The source keeps working, and you can cancel until the cut-over.",
     fields: [
@@ -206,18 +214,21 @@ function showDetails(migration) {
   ]);
   openDialog({
     title: shortName(migration.topic),
+    wide: Boolean(migration.inPlace),
     content: h(
       "div",
       { class: "stack" },
       error && banner({ tone: "danger", text: `${error.reason} ${error.hint}` }),
-      warnings(migration),
-      facts({ ...summary(migration), ...Object.fromEntries(partitions) }),
+      migration.inPlace
+        ? inPlaceDetails(migration)
+        : [warnings(migration), facts({ ...summary(migration), ...Object.fromEntries(partitions) })],
     ),
   });
 }
 
 /** @param {Api.Migration} migration */
 function progress(migration) {
+  if (migration.inPlace) return inPlaceProgress(migration);
   if (migration.state === "CANCELLED") return "–";
   const [messages, verified, copied, remaining] = [
     "copiedMessages",
@@ -238,7 +249,8 @@ function progress(migration) {
 
 /** @param {Api.Migration} migration */
 function status(migration) {
-  const detail = migration.error?.reason ?? (!migration.endedAtMs && clients(migration));
+  const detail =
+    migration.error?.reason ?? (!migration.endedAtMs && !migration.inPlace && clients(migration));
   return [
     migration.blocked ? pill("Blocked", "danger") : pill(...STATES[migration.state]),
     detail && note(detail),
@@ -247,7 +259,8 @@ function status(migration) {
 
 /** @param {Api.Migration} migration */
 function actions(migration) {
-  const { state, blocked, endedAtMs } = migration;
+  const { state, blocked, endedAtMs, inPlace } = migration;
+  const canCancel = inPlace ? state === "PREPARING" : !endedAtMs && (blocked || state !== "TERMINATING");
   const change = (label, onclick) => button(label, { permission: "superuser", onclick });
   return h(
     "div",
@@ -258,30 +271,32 @@ function actions(migration) {
       change("Resume…", () =>
         confirm(migration, "resume", { title: "Resume migration", description: migration.error.hint }),
       ),
-    !endedAtMs &&
-      (blocked || state !== "TERMINATING") &&
+    canCancel &&
       change("Cancel…", () =>
         confirm(migration, "cancel", {
           title: "Discard migration",
           danger: true,
-          description: "The copy is deleted. The source keeps its messages.",
+          description: inPlace
+            ? "The topic stays classic."
+            : "The copy is deleted. The source keeps its messages.",
         }),
       ),
   );
 }
 
 /** @param {Api.Migration} migration */
-function names({ topic, source, state }) {
+function names({ topic, source, state, inPlace }) {
   return [
     state === "COMPLETED"
       ? h("a", { href: topicUrl(topic) }, shortName(topic))
       : h("b", {}, shortName(topic)),
-    note(`From ${source}`),
+    note(inPlace ? "In place, within Pulsar" : `Copy of ${source}`),
   ];
 }
 
 byId("start").append(
-  button("Migrate a topic", { icon: "plus", variant: "primary", permission: "superuser", onclick: start }),
+  button("Migrate in place", { href: `${pageUrl("topics")}?kind=classic` }),
+  button("Copy a topic here", { icon: "plus", permission: "superuser", onclick: start }),
 );
 remoteTable(byId("migrations"), {
   label: "Migrations",
@@ -300,6 +315,6 @@ remoteTable(byId("migrations"), {
     emptyState({
       icon: "import",
       title: "No migrations yet",
-      text: "Copy a partitioned or plain Pulsar topic into a new scalable topic.",
+      text: "Turn a partitioned or plain Pulsar topic into a scalable topic.",
     }),
 });

@@ -42,6 +42,7 @@ const ALLOWANCES = {
   subscriptions: "Create, reset, clear and delete subscriptions",
   topics: "Create and delete topics",
   policies: "Change retention, TTL and backlog quotas",
+  migrations: "Migrate classic topics in place (superusers only)",
 };
 const MAX_LINKS = 3;
 const permission = "superuser";

@@ -1,0 +1,328 @@
+"""A worker migrates a classic topic within a real broker, whatever happens meanwhile."""
+
+from collections.abc import Callable
+
+import httpx
+import pytest
+from django.test import override_settings
+
+from scalable.domain.errors import PulsarRefused, PulsarUnavailable
+from scalable.models import AuditEvent
+from tests.support.attached import find_problems, poll
+from tests.support.cli import Command
+from tests.support.in_place_migration import CLUSTER, STEPS, ClassicTopic, after_step, crash_after, run_worker
+from tests.support.native_topics import Fault, network
+from tests.support.rest.client import ROOT, Rest
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+Call = Callable[[], httpx.Response]
+POLICIES = {
+    "retention": {"retentionTimeInMinutes": 30, "retentionSizeInMB": -1},
+    "messageTTL": 3_600,
+    "maxMessageSize": 10_000,
+    "delayedDelivery": {"active": False, "tickTime": 2_000, "maxDeliveryDelayInMillis": 0},
+    "persistence": {"bookkeeperEnsemble": 1, "bookkeeperWriteQuorum": 1, "bookkeeperAckQuorum": 1},
+}
+
+
+def set_own_ttl(topic: ClassicTopic, query: str = "") -> None:
+    topic.classic("POST", f"/messageTTL?messageTTL=3600{query}")
+    wait_until(lambda: "TTL" in str(topic.preview()["inPlace"]["kept"]), "the policy")
+
+
+def at_migration(act: Callable[[Call], httpx.Response]) -> Fault:
+    return lambda _method, path, call: act(call) if path.endswith("/migrate") else call()
+
+
+# The main path
+
+
+@pytest.mark.parametrize("partitions", [0, 1, 3])
+def test_subscription_keeps_its_backlog_and_gets_new_messages(classic: ClassicTopic, partitions: int) -> None:
+    topic = ClassicTopic(
+        classic.rest, classic.cluster, classic.admin, f"{classic.path}2", partitions=partitions
+    )
+    count = max(partitions, 1)
+    topic.publish_classic(5)
+    topic.start()
+    run_worker()
+
+    assert (topic.migration["state"], topic.migration["inPlace"]["findings"]) == ("COMPLETED", [])
+    last_segment = 2 * count - 1
+    topic.publish(last_segment, 3)
+    assert topic.consume(0, 5) == [0, 1, 2, 3, 4]
+    assert topic.consume(last_segment, 3) == [0, 1, 2]
+
+
+def test_topic_appears_with_its_partitions_as_parents(rest: Rest, classic: ClassicTopic) -> None:
+    classic.start()
+    run_worker()
+
+    segments = rest.json(classic.mirror)["segments"]
+    assert {key: (each["state"], each["parentIds"]) for key, each in segments.items()} == {
+        "0": ("SEALED", []),
+        "1": ("SEALED", []),
+        "2": ("ACTIVE", [0, 1]),
+        "3": ("ACTIVE", [0, 1]),
+    }
+    poll()
+    assert find_problems(rest) == {}
+    assert rest.error("POST", f"{classic.mirror}/migrate?preview=true") == (409, "topic_exists")
+
+
+def test_own_policies_are_copied(classic: ClassicTopic) -> None:
+    classic.set_namespace_retention(minutes=60)
+    for policy, value in POLICIES.items():
+        classic.classic("POST", f"/{policy}?messageTTL=3600", value)
+    wait_until(lambda: "persistence" in str(classic.preview()["inPlace"]["kept"]), "the policies")
+    before = {policy: classic.admin.get(f"persistent/{classic.path}/{policy}") for policy in POLICIES}
+
+    classic.start()
+    run_worker()
+    assert {policy: classic.admin.get(f"topic/{classic.path}/{policy}") for policy in POLICIES} == before
+    assert classic.migration["inPlace"]["findings"] == []
+
+
+def test_global_policy_is_copied(classic: ClassicTopic) -> None:
+    set_own_ttl(classic, "&isGlobal=true")
+    classic.start()
+    run_worker()
+    assert classic.admin.get(f"topic/{classic.path}/messageTTL") == 3_600
+
+
+def test_each_step_is_audited_under_the_superusers_name(classic: ClassicTopic) -> None:
+    classic.start()
+    run_worker()
+
+    events = AuditEvent.objects.filter(action__startswith="migration.").order_by("pk")
+    assert {(event.actor, event.target) for event in events} == {("admin", f"topic://{classic.name}")}
+    assert [(event.action.removeprefix("migration."), event.outcome) for event in events] == [
+        ("start", "done"),
+        ("prepare", "requested"),
+        ("prepare", "done"),
+        ("migrate", "requested"),
+        ("migrate", "done"),
+        ("copy_policies", "done"),
+        ("complete", "done"),
+    ]
+
+
+def test_preview_says_what_changes_and_changes_nothing(classic: ClassicTopic) -> None:
+    classic.publish_classic(5)
+    classic.classic("PUT", "-billing-DLQ")
+    classic.classic("POST", "/maxProducers", 7)
+    wait_until(lambda: "limit of producers" in str(classic.preview()["inPlace"]["lost"]), "the policy")
+
+    def only_reads(method: str, _path: str, call: Call) -> httpx.Response:
+        assert method == "GET"
+        return call()
+
+    with network(only_reads):
+        preview = classic.preview()
+    assert (preview["partitions"], preview["subscriptions"]) == (2, {"billing": None})
+    assert "(5 entries)" in str(preview["inPlace"]["kept"])
+    assert f"{classic.path}-billing-DLQ stays classic" in str(preview["inPlace"]["applications"])
+
+
+def test_command_asks_and_then_follows_the_migration(command: Command, classic: ClassicTopic) -> None:
+    with classic.classic_producer():
+        refused = command("migrations", "start", classic.name, "--yes")
+    assert (refused.status, "producer checkout" in refused.err) == (1, True)
+
+    assert command("migrations", "start", classic.name, "--dry-run").status == 0
+    assert "PREPARING" in command("migrations", "start", classic.name, "--yes", "--no-wait").out
+    run_worker()
+    assert "COMPLETED" in command("migrations", "watch", classic.name).out
+    assert "in place" in command("migrations", "list").text
+
+
+# Crashes
+
+
+@pytest.mark.parametrize("step", STEPS)
+def test_next_worker_finishes_after_a_crash(classic: ClassicTopic, step: str) -> None:
+    set_own_ttl(classic)
+    classic.publish_classic(5)
+    classic.start()
+    crash_after(step)
+
+    run_worker()
+    assert (classic.migration["state"], classic.migration["inPlace"]["findings"]) == ("COMPLETED", [])
+    assert classic.backlogs() == {"billing": {0: 5, 1: 0, 2: 0, 3: 0}}
+    assert classic.admin.get(f"topic/{classic.path}/messageTTL") == 3_600
+
+
+def test_messages_survive_while_no_worker_runs(classic: ClassicTopic) -> None:
+    classic.start()
+    crash_after("migrate")
+    classic.publish(2, 3)
+    assert classic.consume(2, 3) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [PulsarUnavailable(problem="timed out"), PulsarRefused(request="POST", status=404, problem="gone")],
+)
+def test_migration_goes_on_if_pulsar_has_migrated_despite_an_error(
+    classic: ClassicTopic, error: Exception
+) -> None:
+    def lose_answer(call: Call) -> httpx.Response:
+        call()
+        raise error
+
+    classic.start()
+    with network(at_migration(lose_answer)):
+        run_worker()
+    assert classic.migration["state"] == "COMPLETED"
+
+
+def test_unanswered_request_is_repeated_and_cannot_be_cancelled(rest: Rest, classic: ClassicTopic) -> None:
+    def time_out(_call: Call) -> httpx.Response:
+        raise PulsarUnavailable(problem="timed out")
+
+    classic.start()
+    with network(at_migration(time_out)):
+        run_worker()
+    assert (classic.migration["state"], classic.migration["error"]["code"]) == (
+        "MIGRATING",
+        "pulsar_unavailable",
+    )
+    assert b"scalable_migration_failing{" in rest.call("GET", "/metrics").content
+    assert rest.error("POST", f"{classic.mirror}/migration/cancel") == (409, "migration_state_conflict")
+
+    run_worker()
+    assert (classic.migration["state"], classic.migration["error"]) == ("COMPLETED", None)
+
+
+def test_policy_that_was_set_meanwhile_stays_and_is_reported(classic: ClassicTopic) -> None:
+    set_own_ttl(classic)
+    classic.start()
+    crash_after("migrate")
+    path = f"topic/{classic.path}/messageTTL"
+    classic.admin.request("POST", f"{path}?messageTTL=7200")
+    wait_until(lambda: classic.admin.get(path), "the policy")
+
+    run_worker()
+    assert classic.admin.get(path) == 7_200
+    assert classic.migration["inPlace"]["findings"] == ["The topic lacks its former TTL, which was 3600."]
+
+
+def test_deleted_topic_ends_the_migration(classic: ClassicTopic) -> None:
+    classic.start()
+    crash_after("verify")
+    classic.call("DELETE", "?force=true")
+
+    run_worker()
+    assert (classic.migration["state"], classic.migration["error"]["code"]) == ("FAILED", "topic_deleted")
+
+
+# Changes after the confirmation
+
+
+def test_checks_run_again_after_the_segments_are_prepared(classic: ClassicTopic) -> None:
+    classic.start()
+    with network(
+        after_step("prepare", lambda: classic.set_namespace_policy("subscriptionExpirationTime", 5))
+    ):
+        run_worker()
+
+    assert (classic.migration["state"], classic.migration["error"]["fields"]["kinds"]) == (
+        "FAILED",
+        ["expiry"],
+    )
+    assert not classic.is_scalable
+
+
+def test_new_subscription_stops_the_migration_which_can_start_again(classic: ClassicTopic) -> None:
+    classic.start()
+    crash_after("prepare")
+    classic.classic("PUT", "/subscription/audit")
+    run_worker()
+    assert classic.migration["error"]["fields"]["kinds"] == ["changed"]
+
+    classic.start()
+    run_worker()
+    assert classic.backlogs() == {name: {0: 0, 1: 0, 2: 0, 3: 0} for name in ("audit", "billing")}
+
+
+def test_classic_client_at_the_last_moment_stops_the_migration(classic: ClassicTopic) -> None:
+    def connect_first(call: Call) -> httpx.Response:
+        with classic.classic_producer():
+            return call()
+
+    classic.start()
+    with network(at_migration(connect_first)):
+        run_worker()
+    assert (classic.migration["state"], classic.is_scalable) == ("FAILED", False)
+    classic.publish_classic(1)
+
+
+def test_subscription_from_the_last_moment_gets_cursors_and_is_reported(classic: ClassicTopic) -> None:
+    def subscribe_first(call: Call) -> httpx.Response:
+        classic.classic("PUT", "/subscription/late")
+        return call()
+
+    classic.start()
+    with network(at_migration(subscribe_first)):
+        run_worker()
+    assert classic.backlogs()["late"] == {0: 0, 1: 0, 2: 0, 3: 0}
+    assert [finding.endswith(": late.") for finding in classic.migration["inPlace"]["findings"]] == [
+        True,
+        True,
+    ]
+
+
+def test_partition_that_pulsar_has_left_open_is_terminated(classic: ClassicTopic) -> None:
+    posted = []
+
+    def leave_open(method: str, path: str, call: Call) -> httpx.Response:
+        response = call()
+        if method == "POST":
+            posted.append(path)
+        return httpx.Response(
+            response.status_code,
+            content=response.content.replace(b'"terminated":true', b'"terminated":false', 1),
+        )
+
+    classic.start()
+    with network(leave_open):
+        run_worker()
+    assert posted[-1] == f"persistent/{classic.path}-partition-0/terminate"
+    assert "had not terminated" in classic.migration["inPlace"]["findings"][0]
+
+
+def test_withdrawn_allowance_stops_the_migration(rest: Rest, classic: ClassicTopic) -> None:
+    classic.start()
+    rest.call("POST", CLUSTER, {"allows": []})
+    run_worker()
+    assert (classic.migration["error"]["fields"]["kinds"], classic.is_scalable) == (["allowance"], False)
+
+
+def test_cancelling_while_a_worker_prepares_keeps_the_topic_classic(
+    rest: Rest, classic: ClassicTopic
+) -> None:
+    classic.start()
+    with network(after_step("prepare", lambda: rest.call("POST", f"{classic.mirror}/migration/cancel"))):
+        run_worker()
+    assert (classic.migration["state"], classic.is_scalable) == ("CANCELLED", False)
+
+
+def test_detaching_waits_for_a_migration_unless_forced(rest: Rest, classic: ClassicTopic) -> None:
+    classic.start()
+    assert rest.error("DELETE", CLUSTER) == (409, "attachment_conflict")
+
+    assert rest.call("DELETE", f"{CLUSTER}?force=true").status_code == 202
+    run_worker()
+    assert (classic.migration["state"], classic.is_scalable) == ("FAILED", False)
+
+
+def test_migrated_topic_cannot_be_copied(rest: Rest, classic: ClassicTopic) -> None:
+    classic.start()
+    run_worker()
+
+    urls = {"PULSAR_URL": classic.cluster.service_url, "PULSAR_ADMIN_URL": classic.cluster.admin_url}
+    with override_settings(**urls):
+        refusal = rest.error("POST", f"{ROOT}/public/default/orders/migrate", {"source": classic.path})
+    assert refusal == (412, "source_not_migratable")
