@@ -46,8 +46,8 @@ function verdict({ inPlace, partitions }) {
 
 /** @param {string} topic The name of the future attached topic, without a scheme. */
 export function openMigration(topic) {
-  /** @type {Api.Request} */
-  const request = { method: "POST", path: api.path("scalable", topic, "migrate") };
+  /** @returns {Api.Request} */
+  const request = (parts) => ({ method: "POST", path: api.path("scalable", topic, "migrate"), ...parts });
   /** @type {?Api.MigrationPreview} */
   let preview = null;
   const isAllowed = () => preview?.inPlace.refusals.length === 0;
@@ -61,13 +61,13 @@ export function openMigration(topic) {
       " into a scalable topic. Its messages stay in Pulsar, and nothing is copied to this server.",
     ],
     async preview(_values, reload) {
-      preview = await api.send({ ...request, query: { preview: true } });
+      preview = await api.send(request({ query: { preview: true } }));
       const checkAgain = !isAllowed() && h("div", {}, button("Check again", { onclick: reload }));
       return [verdict(preview), checkAgain, outlook(preview.inPlace)];
     },
     isRefused: () => !isAllowed(),
     confirmText: () => (isAllowed() ? topic.split("/").at(-1) : null),
-    request: () => ({ ...request, body: { terminateSource: preview?.source } }),
+    request: () => request({ body: { terminateSource: preview?.source } }),
     cli: () => ["migrations", "start", topic],
     onSuccess: () => location.assign(pageUrl("migrations")),
   });
