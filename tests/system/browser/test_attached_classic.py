@@ -25,7 +25,7 @@ async def classic(
     console.call("PUT", "scalable-attachments/prod", settings)
 
     with ClassicTopics(pulsar_cluster, pulsar_namespace) as classic:
-        classic.create("archive", partitions=3)
+        classic.create("archive" + "_" * 150, partitions=3)
         classic.create("emails")
         classic.leave_backlog("emails", messages=5)
         classic.create("payments", partitions=4)
@@ -66,10 +66,8 @@ async def test_overview_leads_to_the_hot_partition_and_the_clients_in_the_way(
     await console.check_accessibility()
 
     await page.set_viewport_size(PHONE)
-    await console.screenshot("classic-details-phone")
     await dialog.get_by_role("button", name="Close").click()
     await expect(rows.first.locator("td:visible").last).to_be_in_viewport(ratio=0.99)
-    await console.screenshot("classic-list-phone")
 
     await page.get_by_label("Filter by name").fill("mail")
     await expect(rows).to_have_count(1)

@@ -15,6 +15,7 @@ import httpx
 from launch.ports import HOST
 
 TENANT = "public"
+REPORT_PATH = "/admin/v2/broker-stats/topics"
 Answer = tuple[int, bytes]
 """A status and a body."""
 
@@ -62,6 +63,30 @@ class Relay:
         return response.status_code, response.content
 
 
+class ClassicFilter(Relay):
+    """A relay that can answer as if Pulsar had no classic topics."""
+
+    hides_classic_topics = False
+
+    def answer(self, path: str, _body: bytes = b"") -> Answer:
+        status, body = super().answer(path)
+        if not self.hides_classic_topics:
+            return status, body
+        if "/persistent/" in path:
+            return status, b"[]"
+        if path != REPORT_PATH:
+            return status, body
+
+        report = json.loads(body)
+        for bundles in report.values():
+            for bundle in bundles.values():
+                topics = bundle.get("persistent", {})
+                bundle["persistent"] = {
+                    name: topics[name] for name in topics if name.startswith("segment://")
+                }
+        return status, json.dumps(report, separators=(",", ":")).encode()
+
+
 class Multiplier:
     """Simulates a larger cluster, whose tenants `copy-0`, `copy-1` and so on each have Pulsar's topics.
 
@@ -74,7 +99,7 @@ class Multiplier:
         self._read_recorded = cache(self._relay.answer)
 
     def answer(self, path: str, _body: bytes) -> Answer:
-        if path.endswith("/broker-stats/topics"):
+        if path == REPORT_PATH:
             status, body = self._relay.answer(path)
             namespaces = body.strip()[1:-1]
             copies = [_rename(namespaces, tenant) for tenant in self.tenants if namespaces]

@@ -18,8 +18,11 @@ export const describeRole = ({ subscription, count }) =>
     : `${format.count(count, "consumer")} of ${subscription}`;
 
 /** @param {Api.ClassicClients} group */
-const describeClients = (group) =>
-  `${describeRole(group)} on ${group.host || "an unknown host"} (${group.clientVersion || "unknown library"})`;
+function describeClients(group) {
+  const { count, names, host, clientVersion } = group;
+  const name = count === 1 && names[0] ? ` named ${names[0]}` : "";
+  return `${describeRole(group)}${name} on ${host || "an unknown host"} (${clientVersion || "unknown library"})`;
+}
 
 /** @param {Api.ClassicTopicSummary} topic */
 export const nameReasons = ({ reasons }) => (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");

@@ -67,7 +67,7 @@ const columns = [
 /** @param {Api.ClassicTotals[]} clusters */
 function listBanners(clusters) {
   const unknownCount = addUp(clusters, "unknownTopics");
-  const unknown = `The figures of ${format.count(unknownCount, "topic")} are unknown, as they are while no broker has a topic loaded. Opening a topic reads them.`;
+  const unknown = "Those of an unloaded topic are unknown until you open it.";
   return [
     banner({
       title: "Classic topics are read-only here, and have no history, problems or messages.",
@@ -88,6 +88,7 @@ export function mountClassicList(element, notices, { search, noMatches }) {
     return { ...page, rows: page.topics };
   }
 
+  element.classList.add("classic-list");
   const text = "Those of attached Pulsar clusters appear here, if you may look up their whole namespace.";
   remoteTable(element, {
     label: "Classic topics",
