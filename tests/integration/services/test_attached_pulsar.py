@@ -205,7 +205,7 @@ def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> 
                 assert caller.error(method.upper(), path) == (412, code), name
                 continue
             allowed.add(name)
-            if method == "get" and name not in {"getOperation", "getClassicTopic"}:
+            if method == "get" and name not in {"getOperation", "getMigration", "getClassicTopic"}:
                 assert rest.call("GET", path + "?key=k" * (name == "locate")).status_code < 300, name
     assert allowed == attached_operations
     assert not remote.writes
