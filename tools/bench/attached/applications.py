@@ -18,11 +18,13 @@ class Applications:
     def __init__(self, process: "subprocess.Popen[str]") -> None:
         self._process = process
 
-    def run(self, *words: object) -> None:
-        """Run one of the commands of `Applications.java` to its end."""
+    def run(self, *words: object) -> str:
+        """Run one of the commands of `Applications.java` to its end, and return its result, if any."""
         print(*words, file=self._process.stdin, flush=True)
-        if "done\n" not in (self._process.stdout or ()):
-            raise RuntimeError(f"The Java client exited during {words}.")
+        for line in self._process.stdout or ():
+            if line.startswith("done"):
+                return line.removeprefix("done").strip()
+        raise RuntimeError(f"The Java client exited during {words}.")
 
 
 @contextmanager
