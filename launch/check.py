@@ -11,6 +11,7 @@ from launch.node import install_node
 from launch.processes.process import ROOT
 from launch.programs import install
 
+BIOME_PACKAGE = "biome==2.4.10"
 JAVASCRIPT_TOOLS = ("biome", "tsc")
 """These run in `webui/`, which has their configuration."""
 SCRIPTS = ". ../examples ../tests"
@@ -73,7 +74,7 @@ def _passes(name: str, commands: Sequence[str]) -> bool:
 def _locate(program: str) -> list[Path]:
     """Return the command that starts a program. The JavaScript tools are installed on first use."""
     if program == "biome":
-        return [install("biome", "biome==2.4.10") / "bin/biome"]
+        return [install("biome", BIOME_PACKAGE) / "bin/biome"]
     if program == "tsc":
         prefix = install_node()
         # The package's own `tsc` script works only in an activated conda environment.

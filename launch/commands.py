@@ -200,7 +200,7 @@ def bench(argv: Sequence[str]) -> NoReturn:
 
 
 def lock(argv: Sequence[str]) -> NoReturn:
-    _become("tools.lock", argv)
+    _become("tools.outdated" if "--outdated" in argv else "tools.lock", argv)
 
 
 def _become(module: str, arguments: Sequence[str]) -> NoReturn:

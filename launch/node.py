@@ -9,10 +9,12 @@ from pathlib import Path
 
 from launch.programs import MARKER, install, programs_home
 
+NODE_PACKAGES = ("typescript==5.9.3", "nodejs==24.16.0")
+
 
 def install_node() -> Path:
     """Return the folder of Node.js and TypeScript."""
-    return install("typescript", "typescript==5.9.3", "nodejs==24.16.0")
+    return install("typescript", *NODE_PACKAGES)
 
 
 def install_packages(name: str, source: Path) -> Path:

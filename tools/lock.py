@@ -2,6 +2,7 @@
 
 Packages keep their locked versions where possible. The arguments go to `uv pip compile`, so
 `--upgrade-package NAME` updates one package and `--upgrade` updates all that are not pinned by hand.
+`--outdated` only lists the pins that have a newer release.
 """
 
 import re
@@ -36,7 +37,7 @@ def entries(text: str) -> list[str]:
     return re.findall(r"^\w.*\n(?: .*\n)*", text, re.MULTILINE)
 
 
-def _compile(*arguments: str | Path) -> str:
+def compile_requirements(*arguments: str | Path) -> str:
     uv = shutil.which("uv", path=Path(sys.executable).parent) or "uv"
     options = ("--universal", "--python-version=3.11", "--no-header", "--no-annotate", "--system-certs")
     return subprocess.check_output([uv, "pip", "compile", *options, *arguments], cwd=ROOT, text=True)
@@ -52,10 +53,10 @@ def main(argv: Sequence[str]) -> None:
         # Resolve all sources together, so that the locks agree. uv prefers the versions in its output file.
         versions = Path(directory, "versions.txt")
         versions.write_text("".join(path.read_text() for path in map(lock_path, LOCKS) if path.exists()))
-        _compile(*(source for source, _ in LOCKS.values()), "--output-file", versions, *argv)
+        compile_requirements(*(source for source, _ in LOCKS.values()), "--output-file", versions, *argv)
         for name, (source, bases) in LOCKS.items():
             omitted = {entry for base in bases for entry in entries(lock_path(base).read_text())}
-            needed = entries(_compile(source, "--constraints", versions, "--generate-hashes"))
+            needed = entries(compile_requirements(source, "--constraints", versions, "--generate-hashes"))
             header = f"# Generated from {source} by `./run lock`. Do not edit.\n"
             lock_path(name).write_text(header + "".join(each for each in needed if each not in omitted))
     _lock_beam(argv)
@@ -63,7 +64,9 @@ def main(argv: Sequence[str]) -> None:
 
 def _lock_beam(argv: Sequence[str]) -> None:
     path = lock_path("beam")
-    text = _compile(BEAM_SOURCE, "pyproject.toml", "--generate-hashes", "--output-file", path, *argv)
+    text = compile_requirements(
+        BEAM_SOURCE, "pyproject.toml", "--generate-hashes", "--output-file", path, *argv
+    )
     path.write_text(f"# Generated from {BEAM_SOURCE} by `./run lock`. Do not edit.\n{text}")
 
 
