@@ -11,7 +11,6 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import (
     EffectivePolicy,
@@ -23,7 +22,7 @@ from scalable.domain.autoscale.schedules import admit_one_time_schedules
 from scalable.domain.configuration.settings import RETENTION, Setting
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import Resolved, SettingSource, resolve
-from scalable.metadata import attached, autoscale, namespaces, retention, topics
+from scalable.metadata import autoscale, namespaces, retention, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
 from scalable.metadata.configuration.overrides import Overrides
@@ -40,13 +39,6 @@ def resolve_auto_scale_policy(
 ) -> EffectivePolicy:
     """Resolve each field from the topic, namespace, server or profile, in that order (PIP-483)."""
     return policy_rules.resolve(topic, namespace, defaults=settings.SCALABLE_POLICY_DEFAULTS)
-
-
-def policy_in_force(name: TopicName, incarnation: int, own: EffectivePolicy) -> EffectivePolicy:
-    """Return the policy to compare a topic's load with: Pulsar's while it scales the topic, or else `own`."""
-    if not is_attached(name.tenant):
-        return own
-    return attached.read_pulsar_policies([incarnation]).get(incarnation, own)
 
 
 def auto_scale_settings_key() -> str:

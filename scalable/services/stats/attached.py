@@ -16,6 +16,7 @@ from scalable.domain.attached.topics import (
     RemoteSubscription,
     find_ack_rate,
 )
+from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.names import TopicName
 from scalable.domain.stats import (
     Levels,
@@ -30,7 +31,6 @@ from scalable.domain.topics import Layout
 from scalable.metadata import attached, subscriptions
 from scalable.metadata.subscriptions import AssignedConsumer, SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
-from scalable.services.policies import policy_in_force
 from scalable.services.stats import attached_clients
 from scalable.services.stats.local import LocalStats
 from scalable.services.stats.local_measurements import DividedCounter
@@ -104,7 +104,7 @@ class AttachedStats:
             counts_entries=True,
             has_segment_sizes=False,
             is_stale=attachment.stale,
-            policy=policy_in_force(topic.name, topic.incarnation, stats.policy),
+            policy=self.policy_in_force(topic.incarnation, stats.policy),
             loads=replace(stats.loads, loads={}, known=False) if attachment.stale else stats.loads,
             rates=rates or Rates(),
             are_rates_known=rates is not None,
@@ -125,6 +125,9 @@ class AttachedStats:
     def read_activity(self, incarnation: int) -> Activity:
         attached.request_reading(incarnation)
         return Activity(producers=len(attached.read_observation(incarnation).stats.producers))
+
+    def policy_in_force(self, incarnation: int, own: EffectivePolicy) -> EffectivePolicy:
+        return attached.read_pulsar_policies([incarnation]).get(incarnation, own)
 
 
 def _to_stats(

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from scalable.domain.attached.topics import is_attached
+from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.names import TopicName
 from scalable.domain.stats import Measurement
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -31,6 +32,9 @@ class StatsBackend(Protocol):
 
     def read_activity(self, incarnation: int) -> Activity:
         """Return the number of producers, and any transaction that holds back the consumers."""
+
+    def policy_in_force(self, incarnation: int, own: EffectivePolicy) -> EffectivePolicy:
+        """Return the policy to compare the load with: Pulsar's while it scales the topic, or else `own`."""
 
 
 _LOCAL = LocalStats()

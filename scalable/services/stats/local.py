@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from django.conf import settings
 
-from scalable.domain.autoscale.policy import AXES
+from scalable.domain.autoscale.policy import AXES, EffectivePolicy
 from scalable.domain.load import LoadRecord
 from scalable.domain.names import TopicName
 from scalable.domain.segments import place_segments
@@ -139,6 +139,9 @@ class LocalStats:
     def read_activity(self, incarnation: int) -> Activity:
         block = get_storage().find_blocks(incarnation=incarnation).get(incarnation)
         return Activity(presence.count_clients(incarnation).producers, block)
+
+    def policy_in_force(self, incarnation: int, own: EffectivePolicy) -> EffectivePolicy:
+        return own
 
 
 def _sum_rates(loads: Iterable[LoadRecord]) -> Rates:

@@ -28,7 +28,8 @@ from scalable.metadata.segments import PrunedSegmentRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.controller.assignment import current_placement
 from scalable.services.load import find_policies, topic_loads, until_sealed
-from scalable.services.policies import policy_in_force, resolve_auto_scale_policy
+from scalable.services.policies import resolve_auto_scale_policy
+from scalable.services.stats.backends import stats_backend_for
 from scalable.services.subscriptions.backlog import Backlog, SegmentBacklog, read_backlogs
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey, SegmentStats
@@ -300,7 +301,8 @@ def get_load_map(*, name: TopicName, window: TimeRange, within_segments: bool) -
     topic = find_policies(name)
     now_ms = milliseconds(database_now())
     own_policy = resolve_auto_scale_policy(topic=topic.topic, namespace=topic.namespace)
-    thresholds = policy_in_force(name, topic.incarnation, own_policy).policy.split_thresholds.values()
+    in_force = stats_backend_for(name.tenant).policy_in_force(topic.incarnation, own_policy)
+    thresholds = in_force.policy.split_thresholds.values()
 
     start_ms, to_ms = window.resolve(now_ms)
     tier = next((tier for tier in TIERS if tier.retention_ms >= now_ms - start_ms), TIERS[-1])

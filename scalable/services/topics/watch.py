@@ -33,7 +33,7 @@ from scalable.metadata.watch import (
     TopicList,
 )
 from scalable.services import capabilities, load
-from scalable.services.policies import get_default, get_setting, policy_in_force, resolve_auto_scale_policy
+from scalable.services.policies import get_default, get_setting, resolve_auto_scale_policy
 from scalable.services.topics.lifecycle import ensure_topic
 from scalable.wire.frames import Delta, SegmentFrame, Snapshot, TopicDetail
 
@@ -321,7 +321,11 @@ def _detail(incarnation: int, name: TopicName) -> TopicDetail:
         now_ms=milliseconds(timezone.now()),
     ).to_json()
 
-    attachment = attached.read_mirror(incarnation) if is_attached(name.tenant) else None
+    attachment, policy_in_force = None, policy
+    if is_attached(name.tenant):
+        attachment = attached.read_mirror(incarnation)
+        policy_in_force = attached.read_pulsar_policies([incarnation]).get(incarnation, policy)
+
     newest_operations = operations.newest(name, limit=RECENT_OPERATIONS, unfinished_only=False)
     newest_decisions = autoscale.newest_decisions(name, limit=1)
     return TopicDetail(
@@ -329,7 +333,7 @@ def _detail(incarnation: int, name: TopicName) -> TopicDetail:
         decision=dict(newest_decisions[0].to_json()) if newest_decisions else None,
         loads=rates["segments"],
         loadKnown=rates["known"] and not (attachment and attachment.stale),
-        policy=policy_in_force(name, incarnation, policy).to_json(),
+        policy=policy_in_force.to_json(),
         attachment=attachment.summary() if attachment else None,
     )
 

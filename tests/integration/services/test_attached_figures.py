@@ -15,6 +15,7 @@ from scalable.services.operations.preview import preview_split
 from scalable.services.reports.advice import export_policies
 from scalable.services.reports.usage_history import read_topic_pages
 from scalable.services.stats.collector import collect_stats, record_traffic
+from scalable.services.topics import watch
 from tests.support.rest.client import NAMESPACE, Rest
 from tests.support.simulated_pulsar import MIRRORS, SimulatedPulsar
 
@@ -149,6 +150,20 @@ def test_thresholds_are_those_in_force(rest: Rest, pulsar: SimulatedPulsar) -> N
     AttachedTopic.objects.update(mode="manage", override_saved=True, autoscaler_off=True)
     assert read_threshold() == 11_500
     assert not export_policies().pulsar_thresholds
+
+
+def test_watch_shows_the_thresholds_in_force(pulsar: SimulatedPulsar) -> None:
+    def read_threshold() -> Any:
+        topology = watch.topology(incarnation=AttachedTopic.objects.get().pk, detail=True)
+        assert topology is not None
+        assert topology.detail is not None
+        policy: Any = topology.detail.policy
+        return policy["policy"]["splitMsgRateInThreshold"]
+
+    assert read_threshold() == 7_000
+
+    AttachedTopic.objects.update(mode="manage", override_saved=True, autoscaler_off=True)
+    assert read_threshold() == 11_500
 
 
 def test_pulsars_own_changes_are_listed(rest: Rest, pulsar: SimulatedPulsar) -> None:

@@ -31,7 +31,6 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
         "scalable/services/diagnosis/findings.py": 1,
         "scalable/services/diagnosis/lag.py": 1,
         "scalable/services/limits.py": 1,
-        "scalable/services/policies.py": 1,
         "scalable/services/topics/watch.py": 1,
     }
     call = re.compile(r"(?<!def )(?<!self\.)(?<!viewer\.)\bis_attached\(")
@@ -44,6 +43,7 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
             if not is_exempt and (count := len(call.findall(path.read_text()))):
                 calls[name.as_posix()] = count
     assert calls == known_calls
+    assert sum(calls.values()) <= 12, "Replace a call before you add one."
 
 
 def test_links_in_top_level_documents_resolve() -> None:
