@@ -27,6 +27,7 @@ from scalable.client import (
 )
 from scalable.db.prepared import execute
 from scalable.domain.diagnosis.problems import ProblemKind
+from scalable.domain.errors import PulsarUnavailable
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
 from scalable.metadata import topics
@@ -67,7 +68,10 @@ def open_topic(admin: Admin, topic: str) -> None:
     before = admin.get_storage_policy(topic)["pulsarBytes"]
 
     def is_open() -> bool:
-        admin.publish_messages(topic, [{"value": "warm-up"}])
+        try:
+            admin.publish_messages(topic, [{"value": "warm-up"}])
+        except PulsarUnavailable:  # A busy broker can need longer than a test's short timeout to create it.
+            return False
         return admin.get_storage_policy(topic)["pulsarBytes"] > before
 
     wait_until(is_open)
