@@ -23,7 +23,7 @@ class Applications:
         print(*words, file=self._process.stdin, flush=True)
         for line in self._process.stdout or ():
             if line.startswith("done"):
-                return line.removeprefix("done").strip()
+                return str(line).removeprefix("done").strip()
         raise RuntimeError(f"The Java client exited during {words}.")
 
 
