@@ -97,7 +97,8 @@ class InPlaceSource:
         """Raises SourceNotFound, or SourceNotMigratable for too many partitions."""
         metadata = self._find(f"{self._path}/partitions", _Metadata)
         if metadata is None:
-            raise SourceNotFound(source=self._source)
+            remedy = "Check the name with `scalable-topics pulsar classic list`. It omits migrated topics."
+            raise SourceNotFound(source=self._source, remedy=remedy)
         if metadata.partitions > MAX_PARTITIONS:
             problem = f"it has {metadata.partitions:,} partitions, and the limit is {MAX_PARTITIONS}"
             remedy = "Move the applications to a new scalable topic."
@@ -221,7 +222,7 @@ class InPlaceSource:
     def is_migrated(self, plan: Plan) -> bool:
         """A scalable topic that was merely created under the same name does not count."""
         scalable = scalable_topics.read_topic(self.admin, self.name)
-        if scalable is None:
+        if scalable is None or not plan.could_result_in(scalable.layout):
             return False
 
         has_old_partitions = find_epoch_offset(scalable.layout) > 0

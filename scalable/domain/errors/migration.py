@@ -34,8 +34,9 @@ class MigrationStateConflict(Conflict):
 class SourceNotFound(NotFound):
     code = "source_not_found"
     message_template = "Pulsar topic {source} does not exist."
-    hint_template = "Check the name, and that PULSAR_ADMIN_URL names the right cluster."
+    hint_template = "{remedy}"
     source: str
+    remedy: str = "Check the name, and that PULSAR_ADMIN_URL names the right cluster."
 
 
 class SourceInUse(Conflict):

@@ -143,9 +143,10 @@ class ClassicNameTaken(Conflict):
 
     code = "classic_name_taken"
     message_template = "Cannot create {topic}, because the name belongs to {owner}."
-    hint_template = "Choose another name. To make a classic topic scalable, migrate it."
+    hint_template = "{remedy}"
     topic: str
     owner: str
+    remedy: str = "Choose another name. To make a classic topic scalable, migrate it."
 
 
 class TopicNotAttached(PreconditionFailed):

@@ -8,8 +8,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any
 
+from scalable.domain.attached.topics import find_epoch_offset
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
+from scalable.domain.topics import Layout
 
 
 class InPlaceState(StrEnum):
@@ -54,6 +56,11 @@ class Plan:
             SegmentName(topic, hash_range, segment_id)
             for segment_id, hash_range in enumerate(hash_ranges, start=self.segment_count)
         ]
+
+    def could_result_in(self, layout: Layout) -> bool:
+        """A topic that was merely created under the same name has no old partitions, and starts at id 0."""
+        has_old_partitions = find_epoch_offset(layout) > 0
+        return has_old_partitions or min(layout.segments) >= self.segment_count
 
     def list_differences(self, other: "Plan") -> list[str]:
         fields = ("partitions", "subscriptions", "policies")

@@ -128,5 +128,16 @@ def require_free_name(admin: PulsarAdmin, name: TopicName, remote_name: TopicNam
         raise ClassicNameTaken(topic=str(name), owner="Pulsar's system topics")
     if is_partition(name.name):
         raise ClassicNameTaken(topic=str(name), owner="the partitions of classic topics")
-    if calls.exists(admin, remote_name):
-        raise ClassicNameTaken(topic=str(name), owner="a classic topic")
+    if not calls.exists(admin, remote_name):
+        return
+
+    listing = calls.list_topics(admin, NamespaceName(remote_name.tenant, remote_name.namespace))
+    listed = listing.topics.get(remote_name.name)
+    if listed and not listed.parts:
+        raise ClassicNameTaken(
+            topic=str(name),
+            owner="a partitioned classic topic whose partitions do not exist",
+            remedy="Pulsar keeps such a name when a migrated topic is deleted. If no application uses it, "
+            "remove it with `pulsar-admin topics delete-partitioned-topic`.",
+        )
+    raise ClassicNameTaken(topic=str(name), owner="a classic topic")

@@ -194,6 +194,9 @@ def _verify(migration: InPlaceRecord, topic: InPlaceSource) -> None:
 def _read_scalable_topic(migration: InPlaceRecord, topic: InPlaceSource) -> RemoteTopic:
     """Raises TopicDeleted, or PulsarUnavailable while a broker's cache lacks the new topic."""
     if scalable := read_until(lambda: scalable_topics.read_topic(topic.admin, topic.name), bool):
+        if not migration.details.plan.could_result_in(scalable.layout):
+            # Its successor must not get the old policies: a TTL would delete messages.
+            raise TopicDeleted(topic=str(topic.name))
         return scalable
     if topic.read_partitions(migration.details.plan.partitions):
         raise PulsarUnavailable(problem="it has migrated the topic, but does not list the scalable topic")

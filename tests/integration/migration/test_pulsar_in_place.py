@@ -218,6 +218,37 @@ def test_deleted_topic_ends_the_migration(classic: ClassicTopic) -> None:
     assert (classic.migration["state"], classic.migration["error"]["code"]) == ("FAILED", "topic_deleted")
 
 
+@pytest.mark.parametrize("step", ["prepare", "migrate"])
+def test_new_topic_with_the_same_name_does_not_get_the_policies(classic: ClassicTopic, step: str) -> None:
+    set_own_ttl(classic)
+    classic.start()
+    crash_after(step)
+    if classic.is_scalable:
+        classic.call("DELETE", "?force=true")
+    classic.classic("DELETE", "/partitions?force=true")
+    classic.call("PUT", "")
+
+    run_worker()
+    assert classic.migration["state"] == "FAILED"
+    assert not classic.admin.request("GET", f"topic/{classic.path}/messageTTL").content
+
+
+def test_name_of_a_deleted_topic_is_free_after_following_the_hint(rest: Rest, classic: ClassicTopic) -> None:
+    rest.call("POST", CLUSTER, {"allows": ["migrations", "topics"]})
+    classic.start()
+    run_worker()
+    assert rest.call("DELETE", f"{classic.mirror}?force=true").status_code == 204
+
+    assert "delete-partitioned-topic" in rest.call("PUT", classic.mirror).json()["hint"]
+    classic.classic("DELETE", "/partitions")
+    assert rest.call("PUT", classic.mirror).status_code == 204
+
+
+def test_misspelled_name_leads_to_the_list(rest: Rest, classic: ClassicTopic) -> None:
+    error = rest.call("POST", f"{classic.mirror}s/migrate?preview=true").json()
+    assert (error["code"], "pulsar classic list" in error["hint"]) == ("source_not_found", True)
+
+
 # Changes after the confirmation
 
 

@@ -37,7 +37,7 @@ export function reasonsCell({ reasons }) {
 /** @param {Api.ClassicTopicSummary} topic */
 export function blockersCell({ blockingClients, blockingClientCount }) {
   if (blockingClients === null) return muted("Unknown");
-  if (blockingClients.length === 0) return muted("None connected");
+  if (blockingClients.length === 0) return muted("None");
 
   const [first] = blockingClients;
   const otherCount = blockingClientCount - first.count;
