@@ -10,8 +10,9 @@ import httpx
 import msgspec
 
 from scalable.domain.attached.broker_stats import SegmentReport, TopicReport
-from scalable.domain.attached.classic_names import CLASSIC_SCHEME, split_partition
+from scalable.domain.attached.classic_names import split_partition
 from scalable.domain.attached.classic_topics import Partitions, PartitionStats
+from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName
 from scalable.pulsar.admin import PulsarAdmin, has_too_many_values
 from scalable.pulsar.all_brokers import BrokerUrls, ask_brokers
@@ -104,7 +105,7 @@ class BrokerStats:
 
     def find_classic(self, namespace: NamespaceName, partitions: Sequence[str]) -> ClassicReport:
         """`partitions` has local names, such as `orders-partition-0`."""
-        prefix = f"{CLASSIC_SCHEME}{namespace.path}/"
+        prefix = f"{PERSISTENT_SCHEME}{namespace.path}/"
         bodies = {name: body for name in partitions if (body := self._classic_bodies.get(prefix + name))}
         return ClassicReport(bodies if len(bodies) == len(partitions) else {})
 

@@ -5,9 +5,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from scalable.domain.attached.classic_names import CLASSIC_SCHEME, split_partition
+from scalable.domain.attached.classic_names import split_partition
 from scalable.domain.attached.classic_topics import Listing, Partitions, PartitionStats, group_partitions
 from scalable.domain.attached.untrusted import Amount
+from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.pulsar.admin import PulsarAdmin, parse_json
 from scalable.pulsar.scalable_topics import encode_name, find_resource, list_names, parsing
@@ -15,7 +16,7 @@ from scalable.pulsar.scalable_topics import encode_name, find_resource, list_nam
 
 def list_topics(admin: PulsarAdmin, namespace: NamespaceName) -> Listing:
     """This loads no topic. A missing namespace has none."""
-    prefix = f"{CLASSIC_SCHEME}{namespace.path}/"
+    prefix = f"{PERSISTENT_SCHEME}{namespace.path}/"
 
     def list_local_names(path: str) -> list[str]:
         return [name.removeprefix(prefix) for name in list_names(admin, path) if name.startswith(prefix)]

@@ -8,7 +8,6 @@ from msgspec import Meta
 from scalable.api.rest.common import NamespaceText, PageQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Level, Permission, Subject
-from scalable.domain.attached.classic_names import CLASSIC_SCHEME
 from scalable.domain.attached.classic_topics import (
     ClassicTopic,
     ClientGroup,
@@ -27,6 +26,7 @@ from scalable.domain.errors import (
     PulsarRefused,
     PulsarUnavailable,
 )
+from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata.classic_topics import ClusterSummary
 from scalable.services.attached import classic_topics
@@ -53,7 +53,7 @@ def search_classic_topics(query: SearchClassicTopicsQuery, subject: Subject) -> 
     page = classic_topics.search_topics(
         subject=subject,
         namespace=NamespaceName.parse(query.namespace) if query.namespace else None,
-        search=query.search.removeprefix(CLASSIC_SCHEME),
+        search=query.search.removeprefix(PERSISTENT_SCHEME),
         sort=query.sort,
         descending=query.descending,
         limit=query.fetch_limit,
@@ -87,7 +87,7 @@ def get_classic_topic(topic: TopicName) -> rest.ClassicTopicDetails:
     _, remote_tenant = split_tenant(topic.tenant)
     return {
         **_serialize_topic(found),
-        "remoteName": CLASSIC_SCHEME + replace(topic, tenant=remote_tenant).path,
+        "remoteName": PERSISTENT_SCHEME + replace(topic, tenant=remote_tenant).path,
         "partitions": [
             {"index": index, **_serialize_figures(add_figures([partitions[index]]))} for index in indexes
         ],

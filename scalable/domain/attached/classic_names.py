@@ -12,7 +12,6 @@ from scalable.domain.names import TopicName
 
 # Names
 
-CLASSIC_SCHEME = "persistent://"
 SYSTEM_NAMESPACE = "pulsar/system"
 SYSTEM_PREFIX = "__"
 PENDING_ACK_SUFFIX = "__transaction_pending_ack"

@@ -14,6 +14,7 @@ from django.db import OperationalError, transaction
 
 from scalable.domain.attached.topics import split_name
 from scalable.domain.errors import (
+    AttachedClusterNotFound,
     Internal,
     LeaseLost,
     PulsarRefused,
@@ -73,7 +74,7 @@ def _run(migration: InPlaceRecord) -> None:
                 _verify(migration, topic)
     except (LeaseLost, OperationalError):
         raise
-    except TopicDeleted as error:
+    except (TopicDeleted, AttachedClusterNotFound) as error:
         fail(migration, error)
     except ScalableError as error:
         _retry_later(migration, error)
