@@ -60,7 +60,9 @@ def _measure_segment(backlog: TrackedBacklog, now_ms: int) -> AttachedLag:
 def find_possible_lag_ms(by_segment: Mapping[int, TrackedBacklog], *, now_ms: int) -> int:
     """Return for how long a message may have waited, without evidence that it has left.
 
-    One acknowledgement starts the lower bound again, so only this figure can show a recovery.
+    One acknowledgement starts the lower bound again, so only this figure can show a recovery. For example,
+    if the backlog of 12:00 is known to have left, but not that of 12:01, then at 12:10 no message is older
+    than ten minutes.
     """
     possible_lags_ms = []
     for backlog in by_segment.values():

@@ -7,7 +7,8 @@ shows the topic's layout, subscriptions and policy. For example, with 5,000 topi
 
 1. The poll lists the topics, and finds one that is new.
 2. It asks each broker for its version and its report.
-3. It plans: 4,800 topics are idle and unchanged, and 170 have only new figures. It stores these at once.
+3. It plans: 4,800 topics are *resting* (idle and unchanged), and 170 have only new figures. It stores these
+   at once.
 4. It reads the other 30 directly: the new one, a few that have split or gained a client, and the ten that
    were read longest ago.
 5. If time runs out after 25 of them, the last five use the brokers' figures where they can. The next poll
