@@ -112,7 +112,7 @@ class ValkeyUrl:
         return pool
 
     def connect_to_sentinels(self) -> Sentinel:
-        return Sentinel(self.addresses, sentinel_kwargs=self._sentinel_options())  # type: ignore[no-untyped-call]
+        return Sentinel(self.addresses, sentinel_kwargs=self._sentinel_options())
 
     def connect_async(self, *, connect_timeout_seconds: float) -> redis.asyncio.Redis:
         host = {**self.channels_host(), "socket_connect_timeout": connect_timeout_seconds}
