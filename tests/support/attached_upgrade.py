@@ -188,7 +188,8 @@ class AttachedPulsar:
             with self._admin(node, OWNER) as owner:
                 self._check_refused(self._list_changes(owner))
 
-            superuser.update_attached_cluster(CLUSTER, allows=get_args(Allowance))
+            known_to_both = [allowance for allowance in get_args(Allowance) if allowance != "migrations"]
+            superuser.update_attached_cluster(CLUSTER, allows=known_to_both)
             with self._admin(node, VIEWER) as viewer:
                 self._check_refused([*self._list_reads(viewer), *self._list_changes(viewer)])
             superuser.update_attached_cluster(CLUSTER, allows=[])

@@ -74,7 +74,7 @@ async def test_operator_changes_a_topic_in_the_console(console: Console, shop: S
     await console.open("/pulsar")
     await page.get_by_role("button", name="Change").click()
     await page.get_by_role("button", name="Edit").click()
-    for checkbox in await dialog.get_by_role("checkbox").all():
+    for checkbox in await dialog.get_by_role("group", name="Allow users to").get_by_role("checkbox").all():
         await checkbox.check()
     await shop.submit("allow-changes")
 
