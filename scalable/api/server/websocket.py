@@ -11,7 +11,7 @@ from time import monotonic
 from typing import Any, cast
 
 from django.conf import settings
-from uvicorn._types import ASGIReceiveEvent, ASGISendEvent
+from uvicorn._types import ASGIReceiveEvent
 from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIOProtocol
 from websockets.exceptions import InvalidState
 from websockets.frames import CloseCode, Frame
@@ -188,12 +188,6 @@ class BoundedSocket(WebSocketsSansIOProtocol):
             await self._fair.caller.wait_for_time_slice()
         return message
 
-    async def send(self, message: ASGISendEvent) -> None:
-        """Mark a rejected handshake as complete, which uvicorn does not do for a custom response."""
-        await super().send(message)
-        if message["type"] == "websocket.http.response.body" and not message.get("more_body"):
-            self.handshake_complete = True
-
     def pause_writing(self) -> None:
         super().pause_writing()
         self._unsent.resize(self.transport.get_write_buffer_size())
@@ -270,10 +264,7 @@ class BoundedSocket(WebSocketsSansIOProtocol):
 
     def _parse_handshake(self, head: bytes) -> None:
         super().data_received(head)
-        if self.conn.handshake_exc is not None:  # Uvicorn builds the error response but never sends it.
-            self.transport.write(b"".join(self.conn.data_to_send()))
-            self.transport.close()
-        elif not self.close_sent:
+        if not self.close_sent:
             self._fair.pause_reading()
             extensions = cast("dict[str, Any]", self.scope["extensions"])
             extensions[RESET_EXTENSION] = self._fair.reset
