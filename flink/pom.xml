@@ -7,7 +7,7 @@
   <description>A Flink source for Scalable Topics</description>
 
   <properties>
-    <flink.version>2.3.0</flink.version>
+    <flink.version>2.3.1</flink.version>
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
@@ -28,12 +28,12 @@
     <dependency>
       <groupId>com.github.luben</groupId>
       <artifactId>zstd-jni</artifactId>
-      <version>1.5.7-4</version>
+      <version>1.6.0-3</version>
     </dependency>
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.13.1</version>
+      <version>2.15.0</version>
       <exclusions>
         <exclusion>
           <groupId>com.google.errorprone</groupId>
@@ -44,7 +44,7 @@
     <dependency>
       <groupId>commons-codec</groupId>
       <artifactId>commons-codec</artifactId>
-      <version>1.18.0</version>
+      <version>1.23.0</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>

@@ -20,7 +20,7 @@ from tools.go import build_program
 STABLE_SINCE = "0.4.0"
 RELEASED = Path(__file__).with_name("last_release")
 SDK_FILE, REST_FILE = "sdk.txt", "openapi.json"
-OASDIFF = ("github.com/oasdiff/oasdiff", "1.39.0")
+OASDIFF = ("github.com/oasdiff/oasdiff", "1.46.0")
 """Built when the stable REST API first differs from the release."""
 
 STABLE = tomllib.loads(Path(__file__).with_name("stable.toml").read_text())

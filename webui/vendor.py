@@ -34,20 +34,20 @@ class Package(NamedTuple):
 PACKAGES = (
     Package(
         "chart.js",
-        "4.5.1",
-        "sha512-GIjfiT9dbmHRiYi6Nl2yFCq7kkwdkp1W/lp2J99rX0yo9tgJGn3lKQATztIjb5tVtevcBtIdICNWqlq5+E8/Pw==",
+        "4.6.5",
+        "sha512-VGHuiFGRQhUGgMZ/VZGPinNXE+cKX3UsuAVUDdOtRkn1JiRcVDOAyjnaHN2bJ0//O953IdCARYE7uvKV0I8Fow==",
         ("LICENSE.md", "dist/chart.umd.min.js"),
     ),
     Package(
         "diff",
-        "9.0.0",
-        "sha512-svtcdpS8CgJyqAjEQIXdb3OjhFVVYjzGAPO8WGCmRbrml64SPw/jJD4GoE98aR7r25A0XcgrK3F02yw9R/vhQw==",
+        "10.0.1",
+        "sha512-fWUzbsVHDNoW/++dd0s3nrRiidk2uU12VJYV+km5D1KrDmYeBytG2aNcdHQqB/M2dHGBtrKAV2/sFVCvk1392w==",
         ("LICENSE", "dist/diff.min.js"),
     ),
     Package(
         "js-yaml",
-        "5.6.2",
-        "sha512-sdRI1lX9CcF2TGbGBgpzy7A4+IBwOKVtasPmXuU/L/vrW2IJABgSUpsZu0+N1OoSSsIgarWLaFCR7VvqQv2/5w==",
+        "5.7.0",
+        "sha512-CA3rknHSGShsUUTKqxYOFiED5LyEVufr5trNeTW7N3Ex+blpzZ4q7z0Ltqal0mZBoJYpWr++A89Rz6JSTPTaEg==",
         ("LICENSE", "dist/browser/js-yaml.umd.min.js"),
     ),
     # Inter's author does not publish to npm, but Inter's README names this package.
