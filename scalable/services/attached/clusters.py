@@ -122,25 +122,29 @@ def update_cluster(
 
     Raises AttachedClusterNotFound, CredentialUnreadable or any error of `attach_cluster`.
     """
-    before = attached.read_cluster(name)
     columns: dict[str, Any] = {} if mode is None else {"mode": mode}
     if namespaces is not None:
         columns["namespaces"] = _parse_namespaces(namespaces)
     if allows is not None:
         columns["allows"] = sorted(set(allows))
 
-    url = before.admin_url if admin_url is None else _parse_url(admin_url)
-    service_url = before.service_url if service_url is None else _parse_service_url(service_url)
-    has_new_url = url != before.admin_url or service_url not in {before.service_url, ""}
-    change = credentials.Change(token, oauth2, ca_certificate, client_certificate, client_key)
-    if has_new_url:
-        change = change.without_stored_secrets(before)
+    # Without the lock, a secret that another update has just stored could be sent to the previous URL.
+    with transaction.atomic():
+        attached.lock_settings()
+        before = attached.read_cluster(name)
+        url = before.admin_url if admin_url is None else _parse_url(admin_url)
+        service_url = before.service_url if service_url is None else _parse_service_url(service_url)
+
+        change = credentials.Change(token, oauth2, ca_certificate, client_certificate, client_key)
+        if url != before.admin_url or service_url not in {before.service_url, ""}:
+            change = change.without_stored_secrets(before)
+        new_credentials = None if change == credentials.Change() else change.apply(name)
 
     if service_url != before.service_url:
         columns["service_url"] = service_url
     brokers = None
-    if change != credentials.Change():
-        config, client = change.apply(name)
+    if new_credentials:
+        config, client = new_credentials
         config = replace(config, admin_url=url, service_url=service_url)
         config, connection_columns = credentials.prepare(config, client)
         brokers = _check_connection(config, columns.get("namespaces", before.namespaces))

@@ -47,7 +47,7 @@ class Change:
                 problem = "it is required when a URL changes"
                 raise InvalidParameter(parameter=parameter, value=None, problem=problem)
 
-        # Another request may have stored a secret since `cluster` was read.
+        # Another request may store a secret before this one writes the URL.
         return replace(self, token=self.token or "", client_key=self.client_key or "")
 
     def apply(self, cluster: str) -> tuple[PulsarConfig, OAuth2Client | None]:

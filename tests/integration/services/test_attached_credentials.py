@@ -3,7 +3,9 @@
 import json
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,7 @@ from typing import Any
 import httpx
 import jwt
 import pytest
+from django.db import connections
 from pytest_django.fixtures import Settings
 
 from scalable.domain.oauth2 import OAuth2Client
@@ -18,8 +21,10 @@ from scalable.metadata import attached, attached_credentials, credentials, versi
 from scalable.metadata.clock import milliseconds
 from scalable.models import AttachedCluster, AuditEvent
 from scalable.pulsar import oauth2
+from scalable.services.attached import clusters
 from scalable.services.diagnosis.credentials import find_credential_problems
 from tests.support.certificates import Authority
+from tests.support.locks import wait_for_lock_waiters
 from tests.support.rest.client import Rest
 from tests.support.scripted_issuer import LIFETIME_SECONDS, SECRET, ScriptedIssuer, run_issuer
 from tests.support.simulated_pulsar import SimulatedPulsar
@@ -30,13 +35,18 @@ CLUSTER = "/admin/v2/scalable-attachments/prod"
 
 
 class GuardedPulsar(SimulatedPulsar):
-    """Remembers the last token, and refuses those in `revoked`."""
+    """Remembers the last token and where each was sent, and refuses those in `revoked`."""
 
     token = ""
     revoked: tuple[str, ...] = ()
 
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.hosts_by_token: dict[str, set[str]] = defaultdict(set)
+        super().__init__(monkeypatch)
+
     def answer(self, request: httpx.Request) -> httpx.Response:
         self.token = request.headers.get("Authorization", "").removeprefix("Bearer ")
+        self.hosts_by_token[self.token].add(request.url.host)
         return httpx.Response(401) if self.token in self.revoked else super().answer(request)
 
 
@@ -128,6 +138,28 @@ def test_new_url_needs_every_secret_again(
     assert "clientKey: it is required" in refuse(rest, url | issuer.body)
     assert "clientSecret" in refuse(rest, {"oauth2": {"issuerUrl": "https://other", "clientId": "topics"}})
     assert (pulsar.requests, len(issuer.forms)) == ([], 1)
+
+
+def test_secret_of_a_concurrent_update_stays_with_its_url(
+    pulsar: GuardedPulsar, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_cluster = attached.read_cluster
+
+    with ThreadPoolExecutor(1) as pool:
+
+        def read_and_let_rival_update(name: str) -> attached.ClusterRecord:
+            monkeypatch.setattr(attached, "read_cluster", read_cluster)
+            cluster = read_cluster(name)
+
+            rival = pool.submit(clusters.update_cluster, name=name, admin_url="http://other", token="secret")
+            pool.submit(connections.close_all)
+            wait_for_lock_waiters(has_ended=rival.done)
+            return cluster
+
+        monkeypatch.setattr(attached, "read_cluster", read_and_let_rival_update)
+        clusters.update_cluster(name="prod", ca_certificate="")
+
+    assert pulsar.hosts_by_token["secret"] == {"other"}
 
 
 def test_token_and_oauth2_replace_each_other(
