@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from scalable.api.core.parsing import Body, Query
 from scalable.api.rest import in_place_migration as in_place
-from scalable.api.rest.common import TOPIC, PageQuery
+from scalable.api.rest.common import MAX_BIGINT, TOPIC, PageQuery
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.attached.topics import is_attached
@@ -217,7 +217,7 @@ def serialize_migration(migration: MigrationRecord) -> rest.Migration:
 @api.get("admin/v2/scalable-migrations", Permission.SUPERUSER)
 def list_migrations(query: PageQuery) -> rest.MigrationPage:
     """List migrations, newest first."""
-    end = query.offset + query.fetch_limit
+    end = min(query.offset + query.fetch_limit, MAX_BIGINT)
     both_kinds: list[MigrationRecord | InPlaceRecord] = [
         *requests.list_migrations(limit=end),
         *in_place_requests.list_migrations(limit=end),

@@ -136,6 +136,10 @@ def test_undeletable_resources_cannot_be_created(db: None) -> None:
     assert Rest("system").error("PUT", f"{NAMESPACES}/system/mine") == (412, "namespace_protected")
 
 
+def test_largest_offset_gives_an_empty_page(rest: Rest) -> None:
+    assert rest.json(f"{ROOT}-migrations?offset={BIGINT - 1}") == {"migrations": [], "nextOffset": None}
+
+
 def test_disallowed_host_uses_standard_error_format(rest: Rest) -> None:
     assert rest.error("GET", NAMESPACE, Host="elsewhere.example") == (400, "bad_request")
 
