@@ -2,7 +2,7 @@
 
 import asyncio
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from pathlib import Path
 from typing import Any
 
@@ -52,8 +52,10 @@ def start_clients(
     return processes.run(ProcessSpec(name="clients", argv=command))
 
 
-async def wait_for_causes(console: Console, namespace: str, causes: Mapping[str, str]) -> dict[str, Any]:
-    """Return the problems by subscription or topic. No other problem may appear meanwhile."""
+async def wait_for_causes(
+    console: Console, namespace: str, causes: Mapping[str, str], *, allowed: Set[str]
+) -> dict[str, Any]:
+    """Return the problems by subscription or topic. Only those in `allowed` may appear meanwhile."""
     async with asyncio.timeout(330):
         while True:
             listed = console.call("GET", f"scalable-problems?namespace=pulsar.prod.{namespace}")["problems"]
@@ -62,7 +64,7 @@ async def wait_for_causes(console: Console, namespace: str, causes: Mapping[str,
                 for problem in listed
                 if problem["topic"]
             }
-            assert problems.keys() <= CAUSES.keys(), problems
+            assert problems.keys() <= allowed, problems
             if {name: problem["details"]["cause"] for name, problem in problems.items()} == causes:
                 return problems
             await asyncio.sleep(2)
@@ -74,7 +76,7 @@ async def test_only_troubled_consumers_are_problems_until_they_are_fixed(
     page = console.page
     orders = f"pulsar.prod.{namespace}/orders"
     clients = start_clients(processes, pulsar_cluster, namespace, "troubled")
-    problems = await wait_for_causes(console, namespace, CAUSES)
+    problems = await wait_for_causes(console, namespace, CAUSES, allowed=CAUSES.keys())
     assert problems["hung-stream"]["details"]["consumer"] == "hung-stream-1"
 
     await console.open("/problems")
@@ -114,6 +116,7 @@ async def test_only_troubled_consumers_are_problems_until_they_are_fixed(
     change = {"target": orders, "subscription": "abandoned", "setting": "lagThreshold", "new": "off"}
     console.call("POST", "configuration/changes", {"changes": [change]})
 
+    # During the restart, `failing` has no consumer, so Pulsar does not show that its message is delayed.
     await asyncio.to_thread(clients.stop)
     start_clients(processes, pulsar_cluster, namespace, "repaired")
-    await wait_for_causes(console, namespace, {})
+    await wait_for_causes(console, namespace, {}, allowed={*CAUSES, "failing"})
