@@ -66,9 +66,9 @@ class RetentionBody(Body):
     needs=Capability.POLICIES,
     namespace_too=True,
 )
-def set_retention(scope: SettingScope, body: RetentionBody) -> None:
+def set_retention(scope: SettingScope, body: RetentionBody, subject: Subject) -> None:
     """Set the retention of a topic."""
-    stored_policies.set_retention(scope, body.retention_seconds)
+    stored_policies.set_retention(scope, body.retention_seconds, subject)
 
 
 @api.delete(
@@ -79,9 +79,9 @@ def set_retention(scope: SettingScope, body: RetentionBody) -> None:
     needs=Capability.POLICIES,
     namespace_too=True,
 )
-def remove_retention(scope: SettingScope) -> None:
+def remove_retention(scope: SettingScope, subject: Subject) -> None:
     """Remove the retention override of a topic."""
-    stored_policies.set_retention(scope, None)
+    stored_policies.set_retention(scope, None, subject)
 
 
 @api.get(f"{TOPIC}/sessionGrace", Permission.LOOKUP, errors=[TopicNotFound], namespace_too=True)

@@ -11,12 +11,12 @@ from functools import partial
 from time import monotonic
 from typing import Any, NamedTuple
 
-from scalable.domain.access import Scope
+from scalable.domain.access import Permission, Scope, Subject
 from scalable.domain.attached.topics import local_name, split_tenant
 from scalable.domain.configuration.changes import level_of
 from scalable.domain.configuration.pulsar_policies import PULSAR_POLICIES, Policies, RankedPolicies, Write
 from scalable.domain.configuration.settings import Setting
-from scalable.domain.errors import PulsarChangeIgnored, PulsarRefused
+from scalable.domain.errors import Forbidden, PulsarChangeIgnored, PulsarRefused
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.metadata import attached, namespaces
 from scalable.metadata.audit import Json
@@ -24,6 +24,7 @@ from scalable.metadata.subscriptions import get_incarnation
 from scalable.pulsar import policies as calls
 from scalable.pulsar.admin import PulsarAdmin
 from scalable.services import capabilities
+from scalable.services.access import authorization
 from scalable.services.attached.attempts import Attempt, connect, read_topic
 
 MAX_SURVEYED_TOPICS = 500
@@ -62,11 +63,26 @@ def survey_topics(namespace: NamespaceName, *, deadline: float) -> Survey:
     return Survey(policies, is_complete=len(policies) == len(remote_names))
 
 
-def set_policies(scope: SettingScope, values: Mapping[Setting, Any]) -> None:
+def authorize_change(scope: SettingScope, subject: Subject) -> None:
+    """Raise Forbidden unless the subject is an admin of the namespace.
+
+    A topic's admin is not enough, because a topic's own policy overrides that of the namespace.
+    """
+    try:
+        namespace = Scope(scope.tenant, scope.namespace)
+        authorization.require(subject=subject, permission=Permission.ADMIN, scope=namespace)
+    except Forbidden:
+        raise Forbidden(role=subject.role, permission="namespace admin") from None
+
+
+def set_policies(scope: SettingScope, values: Mapping[Setting, Any], subject: Subject) -> None:
     """Set valid values, or with None remove them. Pulsar takes one policy at a time.
 
-    Also raises InvalidParameter before any change, and PulsarOutcomeUnknown or PulsarChangeIgnored.
+    Also raises Forbidden or InvalidParameter before any change, and PulsarOutcomeUnknown or
+    PulsarChangeIgnored.
     """
+    authorize_change(scope, subject)
+
     with _connect(scope) as (admin, remote_name):
         present = _read(admin, scope, remote_name)
         wanted = present.own

@@ -14,10 +14,10 @@ from scalable.services import capabilities, policies, quotas
 from scalable.services.attached.policies import set_policies
 
 
-def set_retention(scope: SettingScope, seconds: int | None) -> None:
+def set_retention(scope: SettingScope, seconds: int | None, subject: Subject) -> None:
     """None removes the value. The caller has checked the capability."""
     if is_attached(scope.tenant):
-        set_policies(scope, {RETENTION: RETENTION.validate(seconds)})
+        set_policies(scope, {RETENTION: RETENTION.validate(seconds)}, subject)
     else:
         policies.set_setting(scope=scope, setting=RETENTION, value=seconds)
 
@@ -37,4 +37,4 @@ def set_quota(scope: SettingScope, changes: Mapping[str, Any] | None, subject: S
     values = {
         setting: setting.validate(changes[key]) for key, setting in settings_by_key.items() if key in changes
     }
-    set_policies(scope, values)
+    set_policies(scope, values, subject)

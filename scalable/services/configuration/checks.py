@@ -32,6 +32,7 @@ from scalable.metadata import namespaces
 from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import capabilities, limits, policies, storage
 from scalable.services.access import authorization, grants
+from scalable.services.attached.policies import authorize_change
 from scalable.services.subscriptions import roles
 
 
@@ -72,6 +73,8 @@ def check(
     if change.setting.permission is Permission.SUPERUSER:
         authorization.require(subject=subject, permission=Permission.SUPERUSER)
     if is_pulsar_policy(change.scope, change.setting):
+        if not is_observer:
+            authorize_change(change.scope, subject)
         has_quota = after.get(Address(change.scope, BACKLOG_QUOTA)) is not None
         check_value(change.setting, change.new, has_quota=has_quota)
     elif change.new is not None:

@@ -110,10 +110,10 @@ def write(change: Change, pending: Sequence[Change], subject: Subject) -> None:
         # A new size must not meet the old action in between, which could drop messages.
         of_scope = [other for other in pending if other.scope == change.scope]
         values = {other.setting: other.new for other in of_scope if other.setting in QUOTA_SETTINGS}
-        set_policies(change.scope, values)
+        set_policies(change.scope, values, subject)
         return
     if change.subscription is None:
-        set_policies(change.scope, {change.setting: change.new})
+        set_policies(change.scope, {change.setting: change.new}, subject)
         return
 
     request = SubscriptionRequest(

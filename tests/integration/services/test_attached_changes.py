@@ -582,6 +582,23 @@ def test_topic_is_shown_if_pulsar_does_not_report_its_policies(
     assert "pulsarError" not in rest.json(f"{orders.policies}/settings")
 
 
+def test_topics_admin_cannot_override_the_namespaces_policies(orders: Orders) -> None:
+    orders.set_own(minutes=5, ttl_seconds=600)
+    orders.change("POST", f"{orders.mirror}/permissions/ada", ["admin"])
+    changes = [
+        ("POST", f"{orders.mirror}/retentionPolicy", {"retentionSeconds": 0}),
+        ("DELETE", f"{orders.mirror}/retentionPolicy", None),
+        ("POST", f"{orders.mirror}/quota", {"messageTtlSeconds": 1}),
+        ("DELETE", f"{orders.mirror}/quota", None),
+        ("POST", CHANGES, orders.list_changes("orders", messageTtl="1 s")),
+    ]
+
+    for method, path, body in changes:
+        refusal = Rest("ada").call(method, path, body).json()
+        assert refusal["reason"] == "Role ada lacks the namespace admin permission.", path
+    assert orders.show_own() == [(300, "topic"), (600, "topic")]
+
+
 def test_policies_of_a_recreated_topic_are_neither_shown_nor_changed(rest: Rest, orders: Orders) -> None:
     orders.in_pulsar("DELETE")
     orders.in_pulsar("PUT")

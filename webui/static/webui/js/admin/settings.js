@@ -108,6 +108,7 @@ function settingRow(scope, setting, incarnation) {
       "aria-label": `Edit ${label}`,
       needs: isPulsarPolicy(scope, setting) ? "policies" : undefined,
       permission: /** @type {import("../kit/session.js").Permission} */ (permission),
+      scope: isPulsarPolicy(scope, setting) ? scope.split("/", 2).join("/") : undefined,
       onclick: () => openEditor(scope, setting, incarnation),
     }),
   );
