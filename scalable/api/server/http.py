@@ -149,8 +149,8 @@ class BoundedHttp(HttpToolsProtocol):
         self._cancel_response_timer()
         super().resume_writing()
 
-    def data_received(self, data: bytes) -> None:
-        self._fair.receive(data)
+    def data_received(self, data: bytes | memoryview) -> None:
+        self._fair.receive(bytes(data))
 
     def _parse(self, data: bytes) -> None:
         self._leave_idle()
