@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import socket
-import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import TracebackType
@@ -17,7 +15,8 @@ from scalable.client.consumer.base import BaseConsumer
 ConsumerT = TypeVar("ConsumerT", bound=BaseConsumer[Any])
 
 CHUNK_BYTES = 65_536
-SO_ATTACH_FILTER, BPF_RETURN = 26, 6
+IP_MINTTL = 21
+MAX_TTL = 255
 
 
 class TcpProxy:
@@ -63,10 +62,9 @@ class TcpProxy:
 
     def drop_packets(self) -> None:
         """Like `silence`, but the kernel does not acknowledge anything either. This needs Linux."""
-        reject_all = ctypes.create_string_buffer(struct.pack("HBBI", BPF_RETURN, 0, 0, 0))
-        program = struct.pack("HP", 1, ctypes.addressof(reject_all))
+        # Linux drops every packet with a lower TTL. Unlike a socket filter, this needs no privileges.
         for writer in self._writers:
-            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+            writer.get_extra_info("socket").setsockopt(socket.IPPROTO_IP, IP_MINTTL, MAX_TTL)
 
     def throttle(self, bytes_per_second: int) -> None:
         """Limit each direction of each connection. Like a slow link, the proxy then buffers little."""
