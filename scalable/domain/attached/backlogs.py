@@ -10,6 +10,9 @@ of each subscription in each segment, from the poll that first finds it until it
 For example, an inspection at 10:00:00 finds 600 kB. By 10:02:30, another 300 kB have arrived, and the backlog
 has 700 kB. So 200 kB were consumed, oldest first, and 400 kB of the backlog of 10:00:00 remain. That is
 remembered as `Remainder(10:00:00, 400 kB)`: it shows that some message has waited since 10:00:00.
+
+An inspection also notes the *quota age*, which is no part of the lag. It is the broker's age of the segment's
+oldest unacknowledged entry. `quotas.py` compares it with a backlog quota on age, as the broker does.
 """
 
 from typing import NamedTuple
@@ -96,11 +99,12 @@ class TrackedBacklog(_Struct, frozen=True):
         return self.no_progress_since_ms is not None and self.no_progress_since_ms <= inspection.at_ms
 
     def estimate_quota_age_ms(self, *, now_ms: int) -> int | None:
-        """The time since the inspection counts only if nothing has been acknowledged in it."""
+        """Return the quota age at `now_ms`, or None if the last inspection found none."""
         inspection = self.inspection
         if inspection is None or inspection.quota_age_ms is None:
             return None
 
+        # The oldest entry is known to have aged only if nothing has been acknowledged since the inspection.
         elapsed_ms = max(0, now_ms - inspection.at_ms) if self.is_unchanged_since(inspection) else 0
         return inspection.quota_age_ms + elapsed_ms
 
@@ -193,7 +197,7 @@ def _inspect(
 def _read_quota_age_ms(
     backlog: TrackedBacklog, cursor: RemoteCursor, stats: RemoteSegmentStats, at_ms: int
 ) -> int | None:
-    """`backlog` still has the inspection before this one."""
+    """Return the segment's quota age if this backlog causes it. `backlog.inspection` is the previous one."""
     # A size counts all bytes from the oldest entry on, so the largest backlog is also the oldest.
     if any(other.backlog_size > cursor.backlog_size for other in stats.subscriptions.values()):
         return None

@@ -568,7 +568,9 @@ class Attachment:
         mode: The effective mode. `topic_mode` is the topic's own setting.
         stale: Whether the last poll failed or is too old.
         autoscaler_off: Whether Pulsar has confirmed that this server turned its autoscaler off.
-        override_saved: Whether `saved_override` must eventually be restored in Pulsar.
+        override_saved: Whether this server has begun to take over the autoscaling, and not handed it back.
+        saved_override: The topic's own autoscale policy before the takeover, which the hand-back restores.
+            It is also None if the topic had none, so only `override_saved` tells whether there is work to do.
         epoch_offset: The local epoch minus Pulsar's.
         read_at_ms: When a poll last asked Pulsar about this very topic, or None if the next one must.
         rest_digest: While the brokers' report has this digest, the topic is idle and nothing is to be stored.

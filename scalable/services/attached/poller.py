@@ -16,6 +16,9 @@ shows the topic's layout, subscriptions and policy. For example, with 5,000 topi
 6. It detaches the topics that are no longer selected.
 7. It lists the classic topics of the namespaces that are due.
 8. It inspects the backlogs that have not cleared.
+
+Only the worker that holds a cluster's *lease* polls it. The lease is stored in the cluster's row, and
+expires unless the poll renews it. If another worker then takes it, the first worker gets LeaseLost.
 """
 
 import logging
