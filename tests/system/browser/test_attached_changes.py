@@ -202,6 +202,29 @@ async def test_operator_gives_a_topic_its_own_retention(console: Console, shop: 
     assert shop.in_pulsar("GET", "topic/{}/orders/retention")["retentionTimeInMinutes"] == 2_880
 
 
+async def test_only_the_namespaces_admin_is_offered_a_topics_retention(console: Console, shop: Shop) -> None:
+    edit_retention = console.page.get_by_role("button", name="Edit Retention")
+    shop.allow("topics", "policies")
+    console.call("PUT", f"scalable/{shop.mirror}")
+    console.call("POST", f"scalable/{shop.mirror}/permissions/user:ada", ["admin"])
+    await console.log_in("ada")
+
+    await console.open(f"/topics/{shop.mirror}/settings")
+    await expect(edit_retention).to_be_disabled()
+    await expect(edit_retention).to_have_attribute(
+        "title", f"Requires the admin permission on {shop.local_namespace}."
+    )
+    await expect(console.page.get_by_role("button", name="Edit Deletion protection")).to_be_enabled()
+    await console.screenshot("pulsar-settings-of-topic-admin")
+
+    console.call("POST", f"namespaces/{shop.local_namespace}/permissions/user:ada", ["admin"])
+    await console.page.reload()
+    await edit_retention.click()
+    await console.page.locator("dialog").get_by_label("Value").fill("2 days")
+    await shop.submit("retention-by-namespace-admin")
+    assert shop.in_pulsar("GET", "topic/{}/orders/retention")["retentionTimeInMinutes"] == 2_880
+
+
 async def test_operator_changes_a_topic_with_the_cli(shop: Shop, command: Command) -> None:
     run = partial(asyncio.to_thread, command)
     billing = (shop.mirror, "--subscription", "billing")
