@@ -3,7 +3,7 @@
 import { config } from "../kit/index.js";
 
 /** Null if the node does not listen for them. */
-export const binaryUrl = config.identity.binaryUrl;
+export const binaryUrl = () => config.identity.binaryUrl;
 export const PULSAR_LANGUAGES = { java: "Java", go: "Go", pulsar: "Pulsar for Python" };
 
 const quote = JSON.stringify;
@@ -81,7 +81,7 @@ export const pulsarSnippets = (topic, { isTyped }) => ({
     "Set up": setUp(JAVA_DEPENDENCY),
     "Produce and consume": javaExample({
       topic: `topic://${topic}`,
-      serviceUrl: binaryUrl,
+      serviceUrl: binaryUrl(),
       tokenVariable: "SCALABLE_TOKEN",
       isTyped,
     }),
@@ -109,7 +109,7 @@ func must[T any](value T, err error) T {
 func main() {
 	topic, ctx := ${quote(`persistent://${topic}`)}, context.Background()
 	token := pulsar.NewAuthenticationToken(os.Getenv("SCALABLE_TOKEN"))
-	client := must(pulsar.NewClient(pulsar.ClientOptions{URL: ${quote(binaryUrl)}, Authentication: token}))
+	client := must(pulsar.NewClient(pulsar.ClientOptions{URL: ${quote(binaryUrl())}, Authentication: token}))
 	defer client.Close()
 	consumer := must(client.Subscribe(pulsar.ConsumerOptions{Topic: topic, SubscriptionName: os.Getenv("SUBSCRIPTION")}))
 	defer consumer.Close()
@@ -127,7 +127,7 @@ import os
 import pulsar
 
 topic = ${quote(`persistent://${topic}`)}
-client = pulsar.Client(${quote(binaryUrl)}, pulsar.AuthenticationToken(os.environ["SCALABLE_TOKEN"]))
+client = pulsar.Client(${quote(binaryUrl())}, pulsar.AuthenticationToken(os.environ["SCALABLE_TOKEN"]))
 schema = ${isTyped ? "YOUR_SCHEMA" : "pulsar.schema.BytesSchema()"}
 consumer = client.subscribe(topic, os.environ["SUBSCRIPTION"], schema=schema)
 producer = client.create_producer(topic, schema=schema, batching_enabled=True)

@@ -4,16 +4,16 @@ import { api, codeSample, encodeName, h, rootUrl } from "../kit/index.js";
 import { binaryUrl, CHOOSE_SUBSCRIPTION, PULSAR_LANGUAGES, pulsarSnippets } from "./pulsar_snippets.js";
 import { pythonSnippets } from "./python_snippets.js";
 
-export const LANGUAGES = {
+export const languages = () => ({
   python: "Python",
   cli: "CLI",
   curl: "curl",
   javascript: "JavaScript",
-  ...(binaryUrl && PULSAR_LANGUAGES),
-};
-export const serverUrl = rootUrl("").replace(/\/$/, "");
+  ...(binaryUrl() && PULSAR_LANGUAGES),
+});
+export const serverUrl = () => rootUrl("").replace(/\/$/, "");
 
-const SETUP = `export SCALABLE_URL=${serverUrl}\nexport SCALABLE_TOKEN=YOUR_TOKEN`;
+const setUp = () => `export SCALABLE_URL=${serverUrl()}\nexport SCALABLE_TOKEN=YOUR_TOKEN`;
 const quote = JSON.stringify;
 
 /** Show an object of titles and code. */
@@ -35,7 +35,7 @@ socket.onmessage = ({ data }) => {
 };`;
 
 /**
- * Return the titles and code of the examples for each of `LANGUAGES`.
+ * Return the titles and code of the examples for each of `languages()`.
  * With a schema, an example sends nothing until the user has replaced YOUR_VALUE.
  * @param {string} topic @param {?string} schemaType Null if the topic's consumers can read any text.
  */
@@ -44,7 +44,7 @@ export function connectSnippets(topic, schemaType) {
   const path = api.path("scalable", topic, "messages");
   const install = `\
 pip install "/path/to/scalable-topics${isTyped ? "[schemas]" : ""}"    # a checkout; the project is not on PyPI
-${SETUP}
+${setUp()}
 ${CHOOSE_SUBSCRIPTION}`;
   const cliValue = isTyped ? "YOUR_VALUE" : "Hello from the CLI";
   const browse = ["messages", "browse", topic, "--newest", "-n", 10];
@@ -59,7 +59,7 @@ ${CHOOSE_SUBSCRIPTION}`;
       "Read without a subscription": api.cliCommand(isTyped ? [...browse, "--decode"] : browse),
     },
     curl: {
-      "Set up": SETUP,
+      "Set up": setUp(),
       Produce: api.curlCommand({
         method: "POST",
         path,
@@ -71,7 +71,7 @@ ${CHOOSE_SUBSCRIPTION}`;
       }),
     },
     javascript: {
-      "Set up": `# Run the examples as .mjs files with Node.js 26 or later.\n# For a web page, add its origin to SCALABLE_CORS_ORIGINS on the server.\n${SETUP}`,
+      "Set up": `# Run the examples as .mjs files with Node.js 26 or later.\n# For a web page, add its origin to SCALABLE_CORS_ORIGINS on the server.\n${setUp()}`,
       "Produce and read": `\
 const url = ${quote(api.url(path))};
 const headers = { Authorization: \`Bearer \${process.env.SCALABLE_TOKEN}\`, "Content-Type": "application/json" };

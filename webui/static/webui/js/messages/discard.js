@@ -7,6 +7,7 @@ import { messageId, textPreview } from "./values.js";
 const DESCRIPTION = "No redrive publishes them afterwards, and the topic's retention applies to them.";
 const COMMON = { submitLabel: "Discard", permission: /** @type {const} */ ("admin"), danger: true };
 
+/** @param {number} discarded @param {() => void} onSent */
 function report(discarded, onSent) {
   toast(`Discarded ${format.count(discarded, "dead letter")}.`);
   onSent();
@@ -15,10 +16,11 @@ function report(discarded, onSent) {
 /** @param {?string} reason Null discards all dead letters. @param {() => void} onSent */
 export function openDiscard(reason, onSent) {
   // The first preview fixes the end, so the discard includes no dead letter that the user was not shown.
+  /** @type {number|undefined} */
   let beforeMs;
   let found = 0;
 
-  /** @returns {Api.Request} */
+  /** @param {{cursor?: ?string, preview?: boolean}} query @returns {Api.Request} */
   const request = (query) => ({
     method: "POST",
     path: topic.path("discardDeadLetters"),
@@ -41,12 +43,16 @@ export function openDiscard(reason, onSent) {
     onSuccess: (discarded) => report(discarded, onSent),
   });
 
+  /** @param {{preview: boolean}} options */
   async function run({ preview }) {
     let discarded = 0;
     /** @type {Api.Discard} */
     let page;
+    /** @type {string|null|undefined} */
+    let cursor;
     do {
-      page = await api.send(request({ cursor: page?.cursor, preview }));
+      page = await api.send(request({ cursor, preview }));
+      cursor = page.cursor;
       beforeMs = page.beforeMs;
       discarded += page.discarded;
     } while (page.remaining > 0 && dialog.open);

@@ -49,10 +49,11 @@ const TAIL_INTERVAL_MS = 1000;
 const BROWSE_INTERVAL_MS = 24 * 3_600_000;
 
 /** Pulsar's messages have neither offsets nor storage times. */
-const hasOffsets = !config.attached;
-const form = /** @type {HTMLFormElement} */ (byId("filters"));
-const filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime), "reason"];
-const noFilters = Object.fromEntries(filterNames.map((name) => [name, null]));
+const hasOffsets = () => !config.attached;
+const filterForm = () => /** @type {HTMLFormElement} */ (byId("filters"));
+/** @type {string[]} */
+let filterNames = [];
+const noFilters = () => Object.fromEntries(filterNames.map((name) => [name, null]));
 const mode = () => Object.keys(MODES).find((name) => name === params.get("mode")) ?? "newest";
 const produceButton = () =>
   button("Send a test message", {
@@ -81,15 +82,7 @@ let isTailHeld = false;
  * @type {import("../kit/table.js").Column<Api.BrowsedMessage>[]}
  */
 const columns = [];
-const table = localTable(byId("messages"), {
-  label: "Messages",
-  columns,
-  key: messageId,
-  empty,
-  pageSize: TAIL_SIZE,
-  paged: false,
-  prefix: "table-",
-});
+let table;
 
 /**
  * Show a parameter in the chosen zone. The URL holds milliseconds, so that a shared link works in any time zone.
@@ -122,7 +115,7 @@ function revealUsedFilters() {
 }
 
 function showFilterError() {
-  const invalid = /** @type {?HTMLInputElement} */ (form.querySelector("input:invalid"));
+  const invalid = /** @type {?HTMLInputElement} */ (filterForm().querySelector("input:invalid"));
   const isReversed = params.integer("from", 0) >= params.integer("to", Infinity);
   render(
     byId("filter-error"),
@@ -174,12 +167,12 @@ function buildColumns() {
 
   return [
     {
-      label: hasOffsets ? "Segment:offset" : "Segment:id",
+      label: hasOffsets() ? "Segment:offset" : "Segment:id",
       cell: (message) =>
         h("div", { class: "row nowrap" }, checkbox(message), messageLink(messageId(message))),
     },
     {
-      label: hasOffsets ? "Stored" : "Published",
+      label: hasOffsets() ? "Stored" : "Published",
       priority: added.length > 1 ? 2 : 1,
       cell: (message) => h("span", { class: "nowrap muted" }, format.dateTime(message.storedAtMs)),
     },
@@ -272,13 +265,13 @@ function empty() {
     return emptyState({
       icon: "search",
       title: "No messages match these filters",
-      actions: button("Clear filters", { onclick: () => params.set(noFilters) }),
+      actions: button("Clear filters", { onclick: () => params.set(noFilters()) }),
     });
   }
   const actions = [produceButton(), button("Connect an application", { href: topic.url("connect") })];
   return emptyState({
     title: "No messages",
-    text: hasOffsets
+    text: hasOffsets()
       ? "Nothing has been published yet, or the retention of all messages has ended."
       : "Nothing has been published yet, or Pulsar has deleted it. Without a retention on the namespace, Pulsar keeps only what a subscription has not acknowledged.",
     actions,
@@ -453,7 +446,7 @@ export function startList() {
   const isTail = mode() === "tail";
   isTailHeld = false;
 
-  Object.assign(form.elements.namedItem("offset"), {
+  Object.assign(filterForm().elements.namedItem("offset"), {
     disabled: segmentId === null,
     title: segmentId === null ? "Enter a segment first." : "",
   });
@@ -497,14 +490,30 @@ export function reloadList() {
 
 /** Show what the user has just sent or redriven. */
 export function showNewest() {
-  params.set({ ...noFilters, view: null, cursor: null, mode: mode() === "tail" ? "tail" : null });
+  params.set({ ...noFilters(), view: null, cursor: null, mode: mode() === "tail" ? "tail" : null });
   recountReasons();
 }
 
-form.querySelector("[name=offset]").closest("label").hidden = !hasOffsets;
-revealUsedFilters();
-params.subscribe(FOLDED_FILTERS, revealUsedFilters);
-byId("toggle-filters").addEventListener("click", () => expandFilters(byId("more-filters").hidden));
-form.addEventListener("input", showFilterError);
-params.subscribe([...filterNames, "mode"], restart);
-params.subscribe(["columns"], changeColumns);
+/** Connect the list to its page. Call this once, before `startList`. */
+export function mountList() {
+  const form = filterForm();
+  filterNames = [...bindFilters(form), ...["from", "to"].map(bindTime), "reason"];
+  table = localTable(byId("messages"), {
+    label: "Messages",
+    columns,
+    key: messageId,
+    empty,
+    pageSize: TAIL_SIZE,
+    paged: false,
+    prefix: "table-",
+  });
+
+  form.querySelector("[name=offset]").closest("label").hidden = !hasOffsets();
+  revealUsedFilters();
+  params.subscribe(FOLDED_FILTERS, revealUsedFilters);
+  byId("toggle-filters").addEventListener("click", () => expandFilters(byId("more-filters").hidden));
+  form.addEventListener("input", showFilterError);
+
+  params.subscribe([...filterNames, "mode"], restart);
+  params.subscribe(["columns"], changeColumns);
+}

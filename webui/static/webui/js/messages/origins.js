@@ -21,8 +21,9 @@ export function statedOrigin({ properties }) {
   if (!target.startsWith(`${config.pageNamespace}/`))
     return { target: "", subscription: "", foreign: target };
   // Of Pulsar's clients, only Java's names the subscription.
-  const isDefault = config.topic.startsWith(`${target}-`) && config.topic.endsWith("-DLQ");
-  const implied = isDefault ? config.topic.slice(target.length + 1, -"-DLQ".length) : "";
+  const source = config.topic ?? "";
+  const isDefault = source.startsWith(`${target}-`) && source.endsWith("-DLQ");
+  const implied = isDefault ? source.slice(target.length + 1, -"-DLQ".length) : "";
   return {
     target,
     subscription: properties["original-subscription"] ?? properties.REAL_SUBSCRIPTION ?? implied,

@@ -51,7 +51,7 @@ const STATES = {
   ],
 };
 
-const form = /** @type {HTMLFormElement} */ (byId("trace-form"));
+const traceForm = () => /** @type {HTMLFormElement} */ (byId("trace-form"));
 const FIELDS = ["key", "subscription", "deadLetterTopic"];
 let polling, scan;
 
@@ -222,7 +222,7 @@ function draw(unchecked) {
 
 export function startTrace() {
   const query = Object.fromEntries(FIELDS.map((name) => [name, params.get(name)]));
-  for (const name of FIELDS) form.elements[name].value = query[name] ?? "";
+  for (const name of FIELDS) traceForm().elements[name].value = query[name] ?? "";
   query.deadLetterTopic &&= parseTopic(query.deadLetterTopic);
   const { key, subscription, deadLetterTopic } = query;
   stopTrace();
@@ -257,19 +257,24 @@ export function stopTrace() {
   [polling, scan] = [null, null];
 }
 
-form.addEventListener("submit", (event) => {
-  event.preventDefault();
-  const typed = Object.fromEntries(new FormData(form));
-  // An input drops line breaks, so an unchanged one does not hold the key of the link.
-  if (typed.key === params.get("key", "").replace(/[\r\n]/g, "")) delete typed.key;
-  params.set(typed);
-  startTrace();
-});
-render(
-  byId("trace-start"),
-  emptyState({
-    icon: "route",
-    title: "Where is my message?",
-    text: "Enter a key to see its messages in order, and what each subscription has done with them.",
-  }),
-);
+/** Connect the trace to its page. Call this once, before `startTrace`. */
+export function mountTrace() {
+  const form = traceForm();
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    const typed = Object.fromEntries(new FormData(form));
+    // An input drops line breaks, so an unchanged one does not hold the key of the link.
+    if (typed.key === params.get("key", "").replace(/[\r\n]/g, "")) delete typed.key;
+    params.set(typed);
+    startTrace();
+  });
+
+  render(
+    byId("trace-start"),
+    emptyState({
+      icon: "route",
+      title: "Where is my message?",
+      text: "Enter a key to see its messages in order, and what each subscription has done with them.",
+    }),
+  );
+}

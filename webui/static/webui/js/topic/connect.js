@@ -2,7 +2,7 @@
 
 import { listDependents, loadDependents } from "../admin/dependents.js";
 import { attachedSnippets, binaryUrl } from "../develop/pulsar_snippets.js";
-import { connectSnippets, LANGUAGES, serverUrl, snippetBlocks } from "../develop/snippets.js";
+import { connectSnippets, languages, serverUrl, snippetBlocks } from "../develop/snippets.js";
 import {
   api,
   banner,
@@ -46,12 +46,12 @@ const schemaBanner = () =>
   });
 
 function showSnippets() {
-  const value = Object.keys(LANGUAGES).find((name) => name === params.get("language")) ?? "python";
+  const value = Object.keys(languages()).find((name) => name === params.get("language")) ?? "python";
   render(
     byId("languages"),
     segmented({
       label: "Language",
-      options: LANGUAGES,
+      options: languages(),
       value,
       onchange: (language) => params.set({ language }),
     }),
@@ -76,8 +76,8 @@ function mountLocal() {
 
   render(
     byId("connection"),
-    codeBlock(serverUrl, "server URL"),
-    binaryUrl && codeBlock(binaryUrl, "Pulsar service URL"),
+    codeBlock(serverUrl(), "server URL"),
+    binaryUrl() && codeBlock(binaryUrl(), "Pulsar service URL"),
     codeBlock(`topic://${topic.name}`, "topic name"),
     h(
       "p",

@@ -55,30 +55,34 @@ const AGE_COLUMNS = [
   { label: "Retains", sort: "retainedBytes", numeric: true, cell: (row) => format.bytes(row.retainedBytes) },
 ];
 
-const table = localTable(byId("drain-state"), {
-  label: "Key ranges",
-  prefix: "ranges-",
-  pageSize: 8,
-  sort: config.attached ? "-msgBacklog" : "-lagMs",
-  key: rangeKey,
-  dependsOn: ["consumer"],
-  filter: (row) => !params.get("consumer") || isSelected(row),
-  columns: [
-    {
-      label: "Segment",
-      sort: "segment",
-      value: rangeKey,
-      cell: ({ segmentId }) =>
-        h("a", { href: topic.url("overview", { segment: segmentId }) }, `#${segmentId}`),
-    },
-    { label: "Key hashes", cell: describeHashes },
-    { label: "Consumer", sort: "owner", cell: describeReader },
-    { label: "State", cell: ({ state, tone, note }) => [pill(state, tone), note && ` ${note}`] },
-    { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
-    ...(config.attached ? [] : AGE_COLUMNS),
-  ],
-  empty: () => emptyState({ title: "No key ranges" }),
-});
+let table;
+
+export function mountKeyRanges() {
+  table = localTable(byId("drain-state"), {
+    label: "Key ranges",
+    prefix: "ranges-",
+    pageSize: 8,
+    sort: config.attached ? "-msgBacklog" : "-lagMs",
+    key: rangeKey,
+    dependsOn: ["consumer"],
+    filter: (row) => !params.get("consumer") || isSelected(row),
+    columns: [
+      {
+        label: "Segment",
+        sort: "segment",
+        value: rangeKey,
+        cell: ({ segmentId }) =>
+          h("a", { href: topic.url("overview", { segment: segmentId }) }, `#${segmentId}`),
+      },
+      { label: "Key hashes", cell: describeHashes },
+      { label: "Consumer", sort: "owner", cell: describeReader },
+      { label: "State", cell: ({ state, tone, note }) => [pill(state, tone), note && ` ${note}`] },
+      { label: "Backlog", sort: "msgBacklog", numeric: true, cell: (row) => format.number(row.msgBacklog) },
+      ...(config.attached ? [] : AGE_COLUMNS),
+    ],
+    empty: () => emptyState({ title: "No key ranges" }),
+  });
+}
 
 /** @param {Api.KeyRangeStats} range @param {Api.SubscriptionDetails} stats */
 function describeState(range, stats, details, job) {
@@ -108,7 +112,6 @@ function describeState(range, stats, details, job) {
   return { state: isSealed(segmentId) ? "Draining" : "Reading", tone: "accent", note };
 }
 
-const card = /** @type {HTMLDetailsElement} */ (byId("key-ranges"));
 let wasNeeded = false;
 
 /**
@@ -118,6 +121,7 @@ let wasNeeded = false;
  * @param {boolean} isNew Whether the page showed another subscription until now.
  */
 export function foldKeyRanges({ lagging, problem }, isNew) {
+  const card = /** @type {HTMLDetailsElement} */ (byId("key-ranges"));
   const isNeeded = Boolean(lagging || problem || params.get("consumer"));
   if (isNew || (isNeeded && !wasNeeded)) card.open = isNeeded;
   wasNeeded = isNeeded;

@@ -3,14 +3,14 @@
 import { button, byId, can, menu, onAction, params, render, segmented, supports } from "../kit/index.js";
 import { showSelectedMessage } from "../messages/details.js";
 import { openDiscard } from "../messages/discard.js";
-import { reloadList, showNewest, startList, stopList } from "../messages/list.js";
+import { mountList, reloadList, showNewest, startList, stopList } from "../messages/list.js";
 import { openSkipLost } from "../messages/lost.js";
 import { openProduce } from "../messages/produce.js";
 import { read } from "../messages/reader.js";
 import { findOrigin, openRedrive } from "../messages/redrive.js";
 import { watchSealedFilter } from "../messages/sealed_filter.js";
 import { openSkipCorrupt } from "../messages/skip.js";
-import { startTrace, stopTrace } from "../messages/trace.js";
+import { mountTrace, startTrace, stopTrace } from "../messages/trace.js";
 import { openUpload } from "../messages/upload.js";
 import { topic } from "./store.js";
 
@@ -81,6 +81,8 @@ render(
   ]),
 );
 
+mountList();
+mountTrace();
 showView();
 watchSealedFilter(byId("list-view"));
 params.subscribe(["view"], showView);

@@ -22,7 +22,7 @@ import { isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscription
 import { pauseBanner } from "../subscriptions/pause.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
-import { consumerLink, foldKeyRanges, hashShare, showKeyRanges } from "./key_ranges.js";
+import { consumerLink, foldKeyRanges, hashShare, mountKeyRanges, showKeyRanges } from "./key_ranges.js";
 import { lagThresholdButton, lagThresholdLines } from "./lag_threshold.js";
 import { topic } from "./store.js";
 import { lastMove, subscriptionButtons, subscriptionRoles } from "./subscription_actions.js";
@@ -38,54 +38,9 @@ const SESSIONS = {
 const shortList = (items) =>
   items.slice(0, MAX_LISTED).join(", ") +
   (items.length > MAX_LISTED ? ` and ${items.length - MAX_LISTED} more` : "");
-const lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
-const backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
-byId("subscription-charts").after(watchAnnotations({ omittedKinds: ["LIMITED_AUTOSCALING"] }));
+let lagChart, backlogChart, consumers;
 /** @type {?Api.StreamJob} */
 let job;
-const consumers = localTable(byId("consumers"), {
-  label: "Consumers",
-  prefix: "consumers-",
-  pageSize: PAGE_SIZE,
-  sort: "-backlog",
-  key: (row) => `${row.consumerName} ${row.role}`,
-  dependsOn: ["consumer"],
-  filter: (row) => row.consumerName === params.get("consumer", row.consumerName),
-  /** @type {import("../kit/table.js").Column<Api.ConsumerStats & {assignment: any, backlog?: number}>[]} */
-  columns: [
-    {
-      label: "Consumer",
-      sort: "consumerName",
-      cell: (row) => (row.backlog === undefined ? row.consumerName : consumerLink(row.consumerName)),
-    },
-    ...(!supports("consume") ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
-    { label: "Segments", cell: (row) => row.assignment },
-    { label: "Backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
-    {
-      label: "Host",
-      sort: "address",
-      cell: (row) => [row.address ?? "–", h("p", { class: "muted small" }, row.clientVersion)],
-    },
-    ...(!supports("consume") ? [] : [{ label: "Role", sort: "role", cell: (row) => row.role ?? "Unknown" }]),
-  ],
-  empty() {
-    if (job)
-      return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
-    if (isStandby)
-      return emptyState({
-        icon: "globe",
-        title: "Standby",
-        text: "Its consumers run, or last ran, on a peer.",
-      });
-    const seenAtMs = shownSummary?.consumersLastSeenAtMs;
-    return emptyState({
-      icon: "unplug",
-      title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
-      text: seenAtMs && ["The last one was seen ", timestamp(seenAtMs), "."],
-      actions: !seenAtMs && button("View code samples", { href: topic.url("connect") }),
-    });
-  },
-});
 let shownKey;
 /** @type {Api.SubscriptionSummary} */
 let shownSummary;
@@ -96,6 +51,64 @@ let shownStats;
 let problem;
 let isStandby;
 let polls = [];
+
+/** Create the detail's charts and tables. Call this once, before `showSubscription`. */
+export function mountSubscriptionDetail() {
+  lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
+  backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
+  byId("subscription-charts").after(watchAnnotations({ omittedKinds: ["LIMITED_AUTOSCALING"] }));
+
+  mountConsumers();
+  mountKeyRanges();
+}
+
+function mountConsumers() {
+  consumers = localTable(byId("consumers"), {
+    label: "Consumers",
+    prefix: "consumers-",
+    pageSize: PAGE_SIZE,
+    sort: "-backlog",
+    key: (row) => `${row.consumerName} ${row.role}`,
+    dependsOn: ["consumer"],
+    filter: (row) => row.consumerName === params.get("consumer", row.consumerName),
+    /** @type {import("../kit/table.js").Column<Api.ConsumerStats & {assignment: any, backlog?: number}>[]} */
+    columns: [
+      {
+        label: "Consumer",
+        sort: "consumerName",
+        cell: (row) => (row.backlog === undefined ? row.consumerName : consumerLink(row.consumerName)),
+      },
+      ...(!supports("consume") ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
+      { label: "Segments", cell: (row) => row.assignment },
+      { label: "Backlog", sort: "backlog", numeric: true, cell: (row) => format.number(row.backlog) },
+      {
+        label: "Host",
+        sort: "address",
+        cell: (row) => [row.address ?? "–", h("p", { class: "muted small" }, row.clientVersion)],
+      },
+      ...(!supports("consume")
+        ? []
+        : [{ label: "Role", sort: "role", cell: (row) => row.role ?? "Unknown" }]),
+    ],
+    empty() {
+      if (job)
+        return emptyState({ icon: "activity", title: `Held by a ${jobLabel(job)}`, text: lastSeen(job) });
+      if (isStandby)
+        return emptyState({
+          icon: "globe",
+          title: "Standby",
+          text: "Its consumers run, or last ran, on a peer.",
+        });
+      const seenAtMs = shownSummary?.consumersLastSeenAtMs;
+      return emptyState({
+        icon: "unplug",
+        title: params.get("consumer") ? "This consumer is not connected" : "No consumers connected",
+        text: seenAtMs && ["The last one was seen ", timestamp(seenAtMs), "."],
+        actions: !seenAtMs && button("View code samples", { href: topic.url("connect") }),
+      });
+    },
+  });
+}
 
 /** @param {Api.ConsumerStats} row @param {Api.SubscriptionDetails} stats @param {any} ranges */
 function describeConsumer({ standby, segmentIds }, stats, ranges) {

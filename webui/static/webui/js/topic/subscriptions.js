@@ -24,7 +24,7 @@ import {
 } from "../stats/subscriptions.js";
 import { topic } from "./store.js";
 import { openCreateSubscription } from "./subscription_actions.js";
-import { showSubscription } from "./subscription_detail.js";
+import { mountSubscriptionDetail, showSubscription } from "./subscription_detail.js";
 
 /** @type {Api.SubscriptionSummary[]} */
 let subscriptions = [];
@@ -92,6 +92,7 @@ function show() {
   showSubscription(find(params.get("subscription")));
 }
 
+mountSubscriptionDetail();
 const { stop } = poll({
   element: byId("subscriptions"),
   load: () => api.get(topic.path("stats", "summary")),

@@ -5,6 +5,11 @@ import { topic } from "./store.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 
+/**
+ * @param {Record<string, string>} properties
+ * @param {?{maxSegments?: ?number}} override
+ * @param {() => void} letScale
+ */
 function explain(properties, override, letScale) {
   if (override?.maxSegments !== 1 || topic.state?.active.length !== 1) return null;
 
@@ -28,7 +33,7 @@ export function mountTotalOrder(element, letScale) {
     onError: () => render(element), // The policy form reports the error.
   });
 
-  let shownCounts;
+  let shownCounts = "";
   topic.subscribe(({ active, detail }) => {
     const counts = `${active.length} of ${detail.policy?.policy?.maxSegments}`;
     if (counts !== shownCounts) poller.refresh();
