@@ -17,9 +17,10 @@ def read_last_restore(subscription_id: int) -> LastRestore | None:
 
 
 def write_last_restore(subscription_id: int, restore: LastRestore) -> None:
-    """A restore also settles the group's losses, because it reports those after its own checkpoint."""
+    """The losses after the restored checkpoint replace the group's, and stay until a member commits."""
+    lost_ids = sorted(gap.segment_id for gap in restore.skipped)[-MAX_LOST_SEGMENTS:]
     rows = Subscription.objects.filter(pk=subscription_id)
-    rows.update(last_restore=msgspec.to_builtins(restore), lost_segment_ids=[])
+    rows.update(last_restore=msgspec.to_builtins(restore), lost_segment_ids=lost_ids)
 
 
 def write_lost_segments(subscription_id: int, segment_ids: Iterable[int]) -> None:

@@ -251,9 +251,9 @@ def _share_start(group: SubscriptionRecord, checkpoint: Checkpoint, running_memb
 
 
 def report_lost_segments(*, group: SubscriptionRecord) -> CheckpointResult:
-    """Describe the segments that were pruned before the group read them, for a member without a checkpoint.
+    """Describe the segments whose unread messages were deleted, for a member without a checkpoint.
 
-    A member notices a trim by itself, but no assignment has a pruned segment.
+    A member notices a trim by itself, unless a restore has passed it. No assignment has a pruned segment.
     """
     unread = Checkpoint(
         group.incarnation, dict.fromkeys(group.lost_segment_ids, 0), group.restored_generation

@@ -102,6 +102,21 @@ async def test_start_or_restore_before_deleted_messages_fails_every_time(live_no
             await consumer.restore(saved)
 
 
+async def test_failed_start_does_not_hide_the_loss_from_a_start_without_a_checkpoint(live_node, topic):
+    saved = await checkpoint_after(live_node, topic, 4)
+    await trim_all_and_refill(live_node, topic)
+
+    for options in ({"initial_position": saved}, {}, {}):
+        with pytest.raises(CheckpointDataLoss):
+            await member(live_node, topic, **options).start()
+
+    async with member(live_node, topic, fail_on_data_loss=False) as tolerant:
+        assert (await values(tolerant, 1), tolerant.skipped) == ([10], [Skipped(0, (0,))])
+        await tolerant.commit(tolerant.checkpoint())
+    async with member(live_node, topic) as consumer:
+        assert await values(consumer, 1) == [11]
+
+
 async def test_group_does_not_pass_messages_that_were_deleted_after_its_commit(live_node, topic):
     await checkpoint_after(live_node, topic, 4)
     await trim_all_and_refill(live_node, topic)
