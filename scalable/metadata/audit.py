@@ -154,6 +154,13 @@ def list_changes(
     return [_to_record(row) for row in rows.filter(at__gte=to_datetime(from_ms)).order_by("-id")[:limit]]
 
 
+def is_unconfirmed(action: str, target: str) -> bool:
+    """Return whether another system was last asked for this action without confirming it."""
+    rows = AuditEvent.objects.filter(target=_fit_target(target), action=action).order_by("-id")
+    outcomes = rows.filter(outcome__in=("requested", "done")).values_list("outcome", flat=True)
+    return outcomes.first() == "requested"
+
+
 def list_resource_changes(
     topics: QuerySet[Topic],
     namespaces: QuerySet[Namespace],

@@ -23,6 +23,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import NamespaceName, SegmentName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.topics import Segment
+from scalable.metadata.audit import is_unconfirmed
 from scalable.pulsar import classic_topics, cursors, scalable_topics
 from scalable.pulsar import writes as calls
 from scalable.pulsar.admin import PulsarAdmin
@@ -66,10 +67,11 @@ class PulsarSubscription:
         An existing subscription only gets the cursors that it lacks, at the start of their segments.
         """
         if self._name in self._stats.subscriptions:
-            if create_only:
+            left_out_ids = self._list_left_out()
+            if create_only and not left_out_ids:
                 raise AlreadyExists(problem=f"Subscription {self._name} already exists")
             self._check_type(kind)
-            self._create_missing_cursors(kind)
+            self._create_missing_cursors(kind, left_out_ids)
             return
         rules.check_not_reserved(self._name)
         self._check_sealed_segments()
@@ -96,24 +98,39 @@ class PulsarSubscription:
                 subscription=self._name, current_type=self._state.type.value, requested_type=kind.value
             )
 
-    def _create_missing_cursors(self, kind: SubscriptionType) -> None:
-        segment_ids = list_missing_ids(self._state, self._layout)
+    def _list_left_out(self) -> set[int]:
+        """Return the segments that an interrupted creation has not reached."""
+        uncovered_ids = self._layout.segments.keys() - self._state.segments.keys()
+        return (
+            uncovered_ids if uncovered_ids and is_unconfirmed("subscription.create", self._target) else set()
+        )
+
+    def _create_missing_cursors(self, kind: SubscriptionType, left_out_ids: set[int]) -> None:
+        segment_ids = sorted(left_out_ids.union(list_missing_ids(self._state, self._layout)))
         if not segment_ids or not needs_cursors(self._name, self._state):
             return
 
-        segments = [self._layout.get(segment_id) for segment_id in segment_ids]
-        is_superuser = cursors.may_change_cursors(self._admin, self._name_segment(segments[0]), self._name)
+        partitions: list[Segment] = []
+        segments: list[Segment] = []
+        for segment in map(self._layout.get, segment_ids):
+            (partitions if segment.segment_id in self._remote.old_partitions else segments).append(segment)
+
+        is_superuser = bool(segments) and cursors.may_change_cursors(
+            self._admin, self._name_segment(segments[0]), self._name
+        )
         if not is_superuser and not all(segment.is_active for segment in segments):
             action = "create cursors in sealed segments without the token of a Pulsar superuser"
             remedy = "Start a consumer at the earliest position, which creates them."
             raise OwnedByPulsar(tenant=self._local_topic.tenant, action=action, remedy=remedy)
 
         change = self._say("created the missing cursors of")
-        attempt = Attempt.begin("subscription.create", self._target, change, after={"cursors": len(segments)})
+        after = {"cursors": len(segment_ids)}
+        attempt = Attempt.begin("subscription.create", self._target, change, after=after)
         with attempt.sending():
+            self._create_cursors(partitions)
             if is_superuser:
                 self._create_cursors(segments)
-            else:
+            elif segments:
                 # This also records a type in Pulsar, which the user had to guess for an idle subscription.
                 calls.create_subscription(self._admin, self._topic, self._name, kind)
         with attempt.finishing():

@@ -57,6 +57,22 @@ def test_new_subscription_has_a_cursor_everywhere(
     assert topic.backlogs()["audit"] == {**dict.fromkeys(topic.segment_ids(), 0), 0: old_backlog, newest: 3}
 
 
+def test_repeat_finishes_an_interrupted_creation(rest: Rest, topic: ClassicTopic) -> None:
+    def lose_old_partitions(method: str, path: str, call: Call) -> httpx.Response:
+        if method == "PUT" and path.startswith("persistent/"):
+            raise PulsarUnavailable(problem="the connection was lost")
+        return call()
+
+    topic.migrate()
+    path = f"{topic.mirror}/subscriptions/audit?type=STREAM"
+    with network(lose_old_partitions):
+        for _ in range(2):
+            assert rest.call("PUT", path).json()["code"] == "pulsar_outcome_unknown"
+
+    assert rest.call("PUT", path).status_code == 204
+    assert topic.backlogs()["audit"] == {**dict.fromkeys(topic.segment_ids(), 0), 0: 5}
+
+
 def test_tenants_admin_can_subscribe_until_a_split_and_is_then_sent_to_the_earliest_position(
     rest: Rest, topic: ClassicTopic
 ) -> None:
