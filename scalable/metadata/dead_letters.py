@@ -53,6 +53,14 @@ def mark_topic(incarnation: int) -> None:
     Topic.objects.filter(pk=incarnation).exclude(IS_DEAD_LETTER_TOPIC).update(has_dead_letters=True)
 
 
+def record_failed_messages(incarnation: int) -> None:
+    Topic.objects.filter(pk=incarnation, has_failed_messages=False).update(has_failed_messages=True)
+
+
+def has_failed_messages(incarnation: int) -> bool:
+    return Topic.objects.filter(pk=incarnation, has_failed_messages=True).exists()
+
+
 def write_start(subscription_id: int, offsets: Mapping[int, int]) -> None:
     """Record where a new subscription starts. Any topic can turn out to hold dead letters."""
     Subscription.objects.filter(pk=subscription_id).update(start_offsets=offsets)

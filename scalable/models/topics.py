@@ -60,8 +60,9 @@ class Topic(models.Model):
     The segment counts and `msg_rate_in` are denormalized so that topic lists can be sorted by index.
     `deleted_until` is when the newest of its deleted messages was stored.
     `unsubscribed_at` is when a subscription that retained messages was last deleted. `uses_reserve` marks a
-    dead-letter topic that was created although a limit had been reached. `has_dead_letters` marks one
-    that only its messages reveal as a dead-letter topic.
+    dead-letter topic that was created although a limit had been reached. `has_failed_messages` says that a
+    producer has sent it messages that failed elsewhere, as also happens to a retry topic. `has_dead_letters`
+    marks it as a dead-letter topic, although neither its name nor its properties do.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -94,6 +95,7 @@ class Topic(models.Model):
     deleted_until = models.DateTimeField(null=True)
     unsubscribed_at = models.DateTimeField(null=True)
     uses_reserve = models.BooleanField(db_default=False, default=False)
+    has_failed_messages = models.BooleanField(db_default=False)
     has_dead_letters = models.BooleanField(db_default=False)
 
     class Meta:

@@ -64,6 +64,7 @@ from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
 from scalable.services import dependents, transactions
 from scalable.services.messages import appends, streams
+from scalable.services.subscriptions import dead_letters
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish
 from scalable.wire.records.header import BATCH_OVERHEAD_BYTES, peek_uncompressed_bytes
@@ -167,7 +168,7 @@ class BaseProducerSession(Lifetime):
         self._on_end = on_end
         self.subject = subject
         self.topic = topic
-        self._is_open = self._is_stopped = False
+        self._is_open = self._is_stopped = self._has_inspected = False
 
         # Set by `open`
         self.producer = ""
@@ -237,6 +238,21 @@ class BaseProducerSession(Lifetime):
         self._is_open = True
         self.spawn(self._watch_topic())
         return state.last_sequence
+
+    async def inspect(self, batches: Sequence[Accepted | Invalid]) -> None:
+        """Tell retention if this producer sends dead letters. Call it before the batches are stored.
+
+        Every client has a separate producer for those, so its first message shows that.
+        """
+        if self._has_inspected:
+            return
+
+        if first := next((found.batch for found in batches if isinstance(found, Accepted)), None):
+            read = partial(dead_letters.read_origin, first.payload)
+            origin = await decoding.run(read, size_bytes=first.header.uncompressed_bytes)
+            if origin not in {None, self.topic}:
+                await node.call(dead_letters.note_failed_messages, self.incarnation)
+            self._has_inspected = True
 
     async def _watch_topic(self) -> None:
         await wait_for_deletion(self.incarnation)
@@ -321,6 +337,7 @@ class AtomicProducerSession(BaseProducerSession):
 
     async def store(self, batches: Sequence[Accepted]) -> list[AppendResult]:
         """Store all batches or none, and return a result for each. Raises any error of an append."""
+        await self.inspect(batches)
         messages = sum(accepted.batch.header.count for accepted in batches)
         size_bytes = sum(len(accepted.publish.batch) for accepted in batches)
         self._throttle.spend(messages, size_bytes)

@@ -123,7 +123,9 @@ class ProduceSocket(PublishSocket):
         if self._session is None or any(publish.producer_id for publish in batches):
             raise FrameInvalid(problem="this endpoint does not accept a producer ID")
 
-        self._session.publish(await validate_all(batches))
+        validated = await validate_all(batches)
+        await self._session.inspect(validated)
+        self._session.publish(validated)
 
         while self._session.queued_bytes > MAX_QUEUED_BYTES and self.send_queue.close_request is None:
             self._responded.clear()
@@ -221,7 +223,7 @@ class ProducersSocket(PublishSocket):
 
         for producer_id, batches in by_producer.items():
             if producer := self._producers.get(producer_id):
-                producer.publish(batches)
+                await producer.publish(batches)
 
     async def closed(self) -> None:
         for producer in self._producers.values():
@@ -295,7 +297,9 @@ class SharedProducer:
         if request.primary:
             self._feed = feeds.join_incarnation(self, session.incarnation)
 
-    def publish(self, batches: list[Accepted | Invalid]) -> None:
+    async def publish(self, batches: list[Accepted | Invalid]) -> None:
+        if self._is_open:
+            await self._session.inspect(batches)
         if self._ended.is_set():
             return
 
