@@ -65,6 +65,13 @@ class Levels(NamedTuple):
     active_segments: int
 
 
+class ConsumerCounts(NamedTuple):
+    """How many consumers a subscription had at one instant, and how many were suggested. None is unknown."""
+
+    consumers: int | None
+    suggested: int | None
+
+
 class SubscriptionLevels(NamedTuple):
     """A subscription's backlog and lag, and its count of acknowledged messages by segment id.
 

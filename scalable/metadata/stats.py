@@ -54,7 +54,7 @@ from scalable.domain.subscriptions.jobs import (
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
-from scalable.metadata import presence, subscriptions
+from scalable.metadata import consumer_history, presence, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.dead_letters import count_dead_letters
 from scalable.metadata.name_search import match_subscription
@@ -598,6 +598,7 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
 
     consumer_counts = count_consumers(list(by_subscription), list(measurements))
     _store_subscriptions(by_subscription, consumer_counts, at_ms)
+    consumer_history.record([row.pk for row in rows], at_ms=at_ms)
 
 
 def _assign_measurement(row: TopicStats, measurement: Measurement) -> None:

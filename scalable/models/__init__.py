@@ -42,6 +42,7 @@ from scalable.models.reports.daily import DailyReport, LoadGap, TopicReport, Top
 from scalable.models.reports.usage_history import DeletedTopicStats, UsageStep
 from scalable.models.schemas import TopicSchema
 from scalable.models.stats import (
+    ConsumerPeriod,
     StatsGap,
     SubscriptionDelta,
     SubscriptionStats,
@@ -83,6 +84,7 @@ __all__ = [
     "ClassicTopic",
     "ClientConnection",
     "Clock",
+    "ConsumerPeriod",
     "ConsumerRegistration",
     "ControllerLease",
     "DailyReport",

@@ -132,6 +132,31 @@ class SubscriptionDelta(models.Model):
         return f"Subscription #{self.subscription_id} at {self.start_ms}"
 
 
+class ConsumerPeriod(models.Model):
+    """A period in which a subscription's consumers and its suggestion did not change. The last has no end.
+
+    It outlives the subscription, whose usage still counts. An attached topic has no suggestion.
+    """
+
+    subscription_key = models.BigIntegerField()
+    incarnation = models.BigIntegerField()
+    name = models.TextField()
+    from_ms = models.BigIntegerField()
+    to_ms = models.BigIntegerField(null=True)
+    consumers = models.PositiveIntegerField()
+    suggested = models.PositiveIntegerField(null=True)
+
+    class Meta:
+        indexes = [
+            models.Index(fields=["subscription_key", "from_ms"], name="consumer_period_by_start"),
+            models.Index(fields=["incarnation", "to_ms"], name="consumer_period_by_topic"),
+            models.Index(fields=["to_ms"], name="consumer_period_by_age"),
+        ]
+
+    def __str__(self) -> str:
+        return f"Consumers of subscription #{self.subscription_key} from {self.from_ms}"
+
+
 class StatsGap(models.Model):
     """A period in which the collector did not run. One row has no real end, and starts at the last run."""
 

@@ -127,6 +127,7 @@ _TABLES = {
     "scalable_subscriptiondelta": Bound("1 hour of samples, 1 day of 5 minutes and 7 days of hours"),
     "scalable_topicchange": Bound("1 hour of changes"),
     "scalable_topicdelta": Bound("1 hour of samples, 1 day of 5 minutes and 7 days of hours"),
+    "scalable_consumerperiod": Bound("7 days of changes"),
     "scalable_topicgap": Bound("7 days of gaps"),
 }
 _FILES = {

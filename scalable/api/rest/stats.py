@@ -346,6 +346,8 @@ def serialize_history(history: History) -> rest.StatsHistory:
             name: {
                 "msgBacklog": where_measured(backlog for backlog, _ in pairs),
                 "lagMs": where_measured(lag_ms for _, lag_ms in pairs),
+                "consumerCount": where_measured(counts.consumers for counts in history.consumers[name]),
+                "suggestedConsumers": where_measured(counts.suggested for counts in history.consumers[name]),
             }
             for name, pairs in history.subscriptions.items()
         },

@@ -156,6 +156,15 @@ class TopicHistory(NamedTuple):
     steps: Sequence[Step]
 
 
+class SubscriptionUsage(NamedTuple):
+    """A subscription's consumers during the `observed_hours` of one day in which their number is known."""
+
+    name: str
+    consumer_hours: float
+    observed_hours: float
+    peak_consumers: int
+
+
 class TopicDayUsage(NamedTuple):
     """A topic's usage on one day."""
 
@@ -174,6 +183,7 @@ class TopicDayUsage(NamedTuple):
     hourly_storage_bytes: Sequence[int]
     """The size at the end of each of the 24 hours. Hours that have not ended have the present size."""
     is_incomplete: bool = False
+    subscriptions: Sequence[SubscriptionUsage] = ()
 
 
 def summarize_day(

@@ -8,6 +8,7 @@ from scalable.domain.access import SYSTEM_TENANT
 from scalable.domain.quotas import Quota
 from scalable.domain.reports.usage_history import ExistingTopic, Step, TopicHistory, UsageSums
 from scalable.domain.stats import HOUR_MS, MIN_GAP_MS
+from scalable.metadata import consumer_history
 from scalable.metadata.clock import milliseconds, optional_milliseconds
 from scalable.models import (
     DeletedTopicStats,
@@ -47,7 +48,9 @@ def delete_old(*, before_ms: int) -> None:
     UsageStep.objects.filter(start_ms__lt=before_ms).delete()
 
     expired = DeletedTopicStats.objects.filter(deleted_at_ms__lt=before_ms)[:MAX_EXPIRED_TOPICS]
-    DeletedTopicStats.objects.filter(pk__in=expired.values("pk")).delete()
+    incarnations = list(expired.values_list("pk", flat=True))
+    consumer_history.expire(before_ms=before_ms, deleted_incarnations=incarnations)
+    DeletedTopicStats.objects.filter(pk__in=incarnations).delete()
 
 
 def read_installed_at_ms() -> int | None:
@@ -55,10 +58,17 @@ def read_installed_at_ms() -> int | None:
     return optional_milliseconds(Topic.objects.aggregate(first=Min("created_at"))["first"])
 
 
-def sum_unobserved_ms(*, from_ms: int, to_ms: int) -> int:
-    """Return how long the collector was stopped during a period that has ended."""
-    gaps = StatsGap.objects.filter(to_ms__gt=from_ms, from_ms__lt=to_ms - MIN_GAP_MS)
-    return sum(min(gap.to_ms, to_ms) - max(gap.from_ms, from_ms) for gap in gaps)
+def list_observed(*, from_ms: int, to_ms: int) -> list[range]:
+    """Return the times at which the collector ran during a period that has ended, oldest first."""
+    gaps = StatsGap.objects.filter(to_ms__gt=from_ms, from_ms__lt=to_ms - MIN_GAP_MS).order_by("from_ms")
+
+    observed = []
+    start_ms = from_ms
+    for gap in gaps:
+        observed.append(range(start_ms, gap.from_ms))
+        start_ms = max(start_ms, gap.to_ms)
+    observed.append(range(start_ms, to_ms))
+    return [period for period in observed if period]
 
 
 # Topics

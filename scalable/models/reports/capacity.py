@@ -40,6 +40,7 @@ class CapacityUsage(models.Model):
     Each week has the fields of `Usage`, in their order. `days` has those fields for each of the report's days
     in turn. With a row per day, 10,000 topics would need 280,000 rows each night.
     `incomplete_days` has a bit for each day, from the lowest. It is set if traffic went uncounted.
+    `subscriptions` is a list of `ConsumerUsage`.
     """
 
     report = models.ForeignKey(CapacityReport, on_delete=models.CASCADE, related_name="usage")
@@ -56,6 +57,7 @@ class CapacityUsage(models.Model):
     idle_days = models.PositiveIntegerField()
     unread_days = models.PositiveIntegerField()
     incomplete_days = models.IntegerField(db_default=0)
+    subscriptions = models.JSONField(db_default=[])
 
     def __str__(self) -> str:
         return f"{self.tenant}/{self.namespace}/{self.name}"

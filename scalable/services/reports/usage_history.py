@@ -29,7 +29,7 @@ from scalable.domain.reports.usage_history import (
     sustainable_cores,
 )
 from scalable.domain.stats import HOUR_MS, MAX_WINDOW_MS, step_start
-from scalable.metadata import attached_gaps, quotas
+from scalable.metadata import attached_gaps, consumer_history, quotas
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata.clock import database_now, milliseconds, to_datetime
 from scalable.metadata.reports import usage_history
@@ -78,7 +78,7 @@ def read_observed_ms(*, start_ms: int, now_ms: int) -> int:
     """Return for how much of a day the installation existed and its collector ran."""
     from_ms = max(start_ms, usage_history.read_installed_at_ms() or now_ms)
     to_ms = min(start_ms + DAY_MS, now_ms)
-    return max(0, to_ms - from_ms - usage_history.sum_unobserved_ms(from_ms=from_ms, to_ms=to_ms))
+    return sum(map(len, usage_history.list_observed(from_ms=from_ms, to_ms=to_ms)))
 
 
 def list_cluster_steps(*, start_ms: int) -> list[ClusterStep]:
@@ -89,6 +89,8 @@ def list_cluster_steps(*, start_ms: int) -> list[ClusterStep]:
 
 def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsage]]:
     """Yield the usage of the topics that existed on a day, including those that were deleted since."""
+    observed = usage_history.list_observed(from_ms=start_ms, to_ms=min(start_ms + DAY_MS, now_ms))
+
     last_incarnation = 0
     while topics := usage_history.list_histories(
         since_ms=start_ms, after=last_incarnation, limit=TOPICS_PER_PAGE
@@ -101,7 +103,10 @@ def read_topic_pages(*, start_ms: int, now_ms: int) -> Iterator[list[TopicDayUsa
             )
             for topic in topics
         )
-        yield [day for day in days if day is not None]
+
+        deletion_times_ms = {topic.incarnation: topic.deleted_at_ms for topic in topics}
+        subscriptions = consumer_history.add_up(deletion_times_ms, observed)
+        yield [day._replace(subscriptions=subscriptions.get(day.incarnation, ())) for day in days if day]
         last_incarnation = topics[-1].incarnation
 
 

@@ -14,6 +14,7 @@ from scalable.domain.errors import SubscriptionNotFound, TopicNotFound
 from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.domain.stats import (
     STEP_MS,
+    ConsumerCounts,
     Gap,
     Levels,
     Measurement,
@@ -26,7 +27,7 @@ from scalable.domain.stats import (
     reported_until_ms,
     step_start,
 )
-from scalable.metadata import access, attached_gaps, stats, stats_schedule, subscriptions
+from scalable.metadata import access, attached_gaps, consumer_history, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
 from scalable.services.access.authorization import visible_scopes
@@ -53,6 +54,9 @@ def record_traffic(*, traffic: Mapping[int, Traffic], at_ms: int) -> None:
 def collect_stats(*, seconds: float = WORK_SECONDS) -> int:
     """Expire old history, then measure the due topics for about `seconds`. Return their number."""
     stats_schedule.discover_topics()
+    if changed_topics := consumer_history.find_changed_topics():  # An idle topic is rarely due.
+        stats_schedule.schedule_measurement(changed_topics)
+
     started_at_ms = milliseconds(database_now())
     stats.expire_history(started_at_ms)
     attached_gaps.expire(started_at_ms)
@@ -111,11 +115,15 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Points, oldest first. `subscriptions` has a (backlog, lag in milliseconds) pair for each point."""
+    """Points, oldest first.
+
+    For each point, `subscriptions` has a (backlog, lag in milliseconds) pair, and `consumers` has the counts.
+    """
 
     step_ms: int
     points: Sequence[Point]
     subscriptions: Mapping[str, Sequence[tuple[int, int | None]]] = field(default_factory=dict)
+    consumers: Mapping[str, Sequence[ConsumerCounts]] = field(default_factory=dict)
 
 
 def topic_history(*, name: TopicName, window: TimeRange, subscription: str | None = None) -> History:
@@ -135,7 +143,11 @@ def topic_history(*, name: TopicName, window: TimeRange, subscription: str | Non
         subscription_name: stats.read_subscription_levels(subscription_id, steps)
         for subscription_name, subscription_id in selected.items()
     }
-    return History(steps.step, points, levels)
+    consumers = {
+        subscription_name: consumer_history.read_counts(subscription_id, steps)
+        for subscription_name, subscription_id in selected.items()
+    }
+    return History(steps.step, points, levels, consumers)
 
 
 def cluster_history(*, subject: Subject, namespace: NamespaceName | None, window: TimeRange) -> History:

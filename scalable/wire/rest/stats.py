@@ -389,13 +389,15 @@ class StatsPoint(TrafficRates):
 
 
 class SubscriptionHistory(TypedDict):
-    """A subscription's backlog and lag at each point of the topic's history.
+    """A subscription's backlog, lag and consumers at each point of the topic's history. Null is unknown.
 
-    For an attached topic, the lag may be only a lower bound.
+    For an attached topic, the lag may be only a lower bound, and no consumers are suggested.
     """
 
     msgBacklog: list[int | None]
     lagMs: list[int | None]
+    consumerCount: NotRequired[list[int | None]]
+    suggestedConsumers: NotRequired[list[int | None]]
 
 
 class StatsHistory(TypedDict):

@@ -70,6 +70,7 @@ KEPT = {
     "scalable_quotastamp",
     "scalable_statsgap",
     "scalable_topicgap",
+    "scalable_consumerperiod",
     "scalable_usagestep",
     "scalable_deletedtopicstats",
     "scalable_problem",  # The next diagnosis ends a deleted topic's problems.
