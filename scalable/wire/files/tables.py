@@ -1,0 +1,251 @@
+"""Read CSV as spreadsheets save it and as people type it. Each row becomes a JSON object.
+
+The header decides the delimiter, and whether spaces follow it. The first rows only confirm that choice.
+`csv.Sniffer` is not used, because its patterns can take minutes on a small file.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain, compress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from scalable.domain.schemas import Schema
+from scalable.wire.files.cells import build_converters
+from scalable.wire.files.lines import Text
+from scalable.wire.files.messages import BadInput, InputMessage, Remedy
+from scalable.wire.records.batch import Record
+
+DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+MAX_COLUMNS = 16_384
+"""As in Excel."""
+SAMPLE_LINES = 30
+SAMPLE_CHARACTERS = 256 * 1024
+TITLE_ADVICE = "If there is a title above the header, remove it"
+_EMPTY_LINE = re.compile(r'(?:[\s,;|]|"")*+')
+_DELIMITER_LINE = re.compile(r'"?sep=([^"\r\n])"?\s*+')  # Excel's way to state the delimiter
+
+type Line = tuple[int, str]
+
+
+class Row(NamedTuple):
+    line: int
+    cells: list[str]
+
+
+class Table:
+    """Reads and checks the header when it is created. Raises BadInput."""
+
+    def __init__(self, text: Text, lines: Iterator[Line], *, delimiter: str | None, is_live: bool) -> None:
+        csv.field_size_limit(2**31 - 1)  # That limit is the whole process's, so `_feed` has its own.
+        self._text = text
+
+        first = _skip_empty(lines)
+        if first and (stated := _DELIMITER_LINE.fullmatch(first[1])):
+            delimiter = delimiter or stated[1]
+            first = _skip_empty(lines)
+
+        # On a pipe, the first row must be sent without a wait for others.
+        sample, rest = _take_sample(chain([first] if first else [], lines), 2 if is_live else SAMPLE_LINES)
+        if first:
+            _check_header_text(text, *first)
+        self.delimiter = delimiter or _choose_delimiter(sample)
+
+        self._is_spaced = _has_spaces(sample, self.delimiter)
+        self._row_line = 0  # Where the current row starts, or 0 between rows.
+        self._rows = self._read_rows(chain(sample, rest))
+        self._header = Row(*next(self._rows, (1, [])))
+        self._lay_out(_split(sample, self.delimiter)[1:])
+
+        if len(self.columns) == 1:
+            _refuse_title(sample, [delimiter] if delimiter else list(DELIMITERS))
+
+    def _lay_out(self, first_rows: list[Row]) -> None:
+        """Decide which cells of a row are fields, and how many cells a row may have."""
+        line, cells = self._header
+        if len(cells) > MAX_COLUMNS:
+            raise BadInput(line, f"has more than {MAX_COLUMNS:,} columns")
+
+        names = [cell.strip() for cell in cells]
+        self._is_field = [bool(name) for name in names]
+        if first_rows and first_rows[0].cells[0].strip():
+            self._is_field[:1] = [True]  # pandas and R give their index no name.
+        self.columns = list(compress(names, self._is_field))
+
+        for name, uses in Counter(self.columns).items():
+            if uses > 1:
+                raise BadInput(line, f"repeats the column name {name[:100]!r}")
+
+        # An extra empty cell can come from a stray delimiter, unless the file has one on every row.
+        self._min_cells = _count_used(names)
+        self._max_cells = max(len(names), min((len(row.cells) for row in first_rows), default=0))
+
+        for row in first_rows:
+            if len(row.cells) == len(names):
+                self._select(row)
+
+    def read_messages(self, *, key_field: str | None, schema: Schema | None) -> Iterator[InputMessage]:
+        """An empty key cell means no key."""
+        columns = self.columns
+        if columns and key_field is not None and key_field not in columns:
+            problem = f"has no column {key_field!r}. The columns are {', '.join(columns)[:500]}"
+            raise BadInput(self._header.line, problem, remedy=Remedy.KEY_FIELD)
+
+        converters = [
+            (name, convert) for name, convert in build_converters(schema).items() if name in columns
+        ]
+        plain_width = len(columns) if all(self._is_field) else None
+        repeated_header = self._header.cells if len(columns) > 1 else None
+        encode = msgspec.json.Encoder().encode
+
+        for line, cells in self._rows:
+            if cells == repeated_header:
+                raise BadInput(line, "repeats the header")
+
+            values = cells if len(cells) == plain_width else self._select(Row(line, cells))
+            row: dict[str, Any] = dict(zip(columns, values, strict=True))
+            key = None if key_field is None else row[key_field] or None
+            for name, convert in converters:
+                row[name] = convert(row[name])
+            yield InputMessage(line, Record(key, encode(row)))
+
+    def _select(self, row: Row) -> list[str]:
+        """Return the cells of the named columns. The others must be empty."""
+        width = len(self._is_field)
+        if not self._min_cells <= len(row.cells) <= self._max_cells or _count_used(row.cells) > width:
+            problem = f"has {len(row.cells)} fields, but the header on line {self._header.line} has {width}"
+            is_near_header = row.line <= self._header.line + 2
+            raise BadInput(row.line, f"{problem}. {TITLE_ADVICE}" if is_near_header else problem)
+
+        for column, (cell, is_field) in enumerate(zip(row.cells, self._is_field, strict=False), start=1):
+            if not is_field and cell.strip():
+                problem = f"has a value in column {column}, which has no name on line {self._header.line}"
+                raise BadInput(row.line, f"{problem}. {TITLE_ADVICE}")
+        return list(compress(row.cells, self._is_field))
+
+    def _read_rows(self, lines: Iterator[Line]) -> Iterator[tuple[int, list[str]]]:
+        """Yield the rows that are not empty, each with the number of the line on which it starts."""
+        reader = csv.reader(
+            self._feed(lines), delimiter=self.delimiter, skipinitialspace=self._is_spaced, strict=True
+        )
+        try:
+            for cells in reader:
+                line, self._row_line = self._row_line, 0
+                if cells and (cells[0].strip() or "".join(cells).strip()):
+                    yield line, cells
+        except csv.Error as error:
+            reason = "a quote is not closed" if "end of data" in str(error) else error
+            raise BadInput(self._row_line, f"is not valid CSV: {reason}") from error
+
+    def _feed(self, lines: Iterator[Line]) -> Iterator[str]:
+        """Pass on the lines, and note where each row starts. Quoted cells can span lines."""
+        row_size = 0
+        for number, line in lines:
+            if not line.isascii():
+                self._text.check(number, line)
+
+            if not self._row_line:
+                self._row_line = number
+                row_size = 0
+            row_size += len(line)
+            if row_size > self._text.max_record_bytes:
+                problem = f"begins a row of more than {self._text.max_record_bytes:,} bytes"
+                raise BadInput(self._row_line, f"{problem}. Look for a quote that is not closed")
+            yield line
+
+
+def _skip_empty(lines: Iterator[Line]) -> Line | None:
+    return next((entry for entry in lines if not _EMPTY_LINE.fullmatch(entry[1])), None)
+
+
+def _take_sample(lines: Iterator[Line], count: int) -> tuple[list[Line], Iterator[Line]]:
+    """Return the first lines, and the rest. An error among them waits until the rows before it are read."""
+    sample: list[Line] = []
+    size = 0
+    try:
+        for number, line in lines:
+            sample.append((number, line))
+            size += len(line)
+            count -= bool(line.strip())
+            if not count or size > SAMPLE_CHARACTERS:
+                break
+    except BadInput as error:
+        return sample, _fail(error)
+    return sample, lines
+
+
+def _fail(error: BadInput) -> Iterator[Line]:
+    yield from ()
+    raise error
+
+
+def _split(sample: list[Line], delimiter: str) -> list[Row]:
+    """Return the sample's rows that are not empty. Bad quotes are left for the real reading to report."""
+    lines = (line for _, line in sample)
+    reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=_has_spaces(sample, delimiter))
+
+    rows = []
+    start = 0
+    for cells in reader:
+        if "".join(cells).strip():
+            rows.append(Row(sample[start][0], cells))
+        start = reader.line_num
+    return rows
+
+
+def _has_spaces(sample: list[Line], delimiter: str) -> bool:
+    """Return whether a space follows each delimiter of the header. If not, a cell's spaces are its own."""
+    if not sample or delimiter == " ":
+        return False
+
+    outside_quotes = "x".join(sample[0][1].split('"')[::2]).rstrip(f"{delimiter} \r\n")
+    return 0 < outside_quotes.count(delimiter) == outside_quotes.count(f"{delimiter} ")
+
+
+def _count_used(cells: list[str]) -> int:
+    """Return the number of cells up to the last one that is not empty."""
+    count = len(cells)
+    while count and not cells[count - 1].strip():
+        count -= 1
+    return count
+
+
+def _check_header_text(text: Text, number: int, line: str) -> None:
+    text.check(number, line)
+    if "\0" in line:
+        raise BadInput(number, "has zero bytes, as UTF-16 text does", remedy=Remedy.ENCODING)
+
+
+def _choose_delimiter(sample: list[Line]) -> str:
+    """Return the one delimiter that splits the header. A table with a single column has commas."""
+    tables = {delimiter: _split(sample, delimiter) for delimiter in DELIMITERS}
+    candidates = [delimiter for delimiter, rows in tables.items() if rows and len(rows[0].cells) > 1]
+
+    # A wrong delimiter cuts quoted names apart, or gives rows of other lengths than the header.
+    whole = [delimiter for delimiter in candidates if '"' not in "".join(tables[delimiter][0].cells)]
+    candidates = whole or candidates
+    even = [
+        delimiter for delimiter in candidates if len({len(row.cells) for row in tables[delimiter][:2]}) == 1
+    ]
+    candidates = even or candidates
+
+    if len(candidates) > 1:
+        names = " or by ".join(DELIMITERS[delimiter] for delimiter in candidates)
+        raise BadInput(sample[0][0], f"could be separated by {names}", remedy=Remedy.DELIMITER)
+    return candidates[0] if candidates else ","
+
+
+def _refuse_title(sample: list[Line], delimiters: list[str]) -> None:
+    """Refuse a header of one name if a later row has more cells, because that row may be the real header."""
+    for delimiter in delimiters:
+        rows = _split(sample, delimiter)
+        for line, cells in rows[1:]:
+            if sum(bool(cell.strip()) for cell in cells) > 1:
+                problem = f"names one column, but line {line} has {len(cells)}. {TITLE_ADVICE}"
+                remedy = None if len(delimiters) == 1 or delimiter == "," else Remedy.DELIMITER
+                raise BadInput(rows[0].line, problem, remedy=remedy)

@@ -1,0 +1,168 @@
+"""The reader of users' files."""
+
+import gzip
+import io
+import json
+import random
+import tracemalloc
+from itertools import chain, islice, repeat
+
+import pytest
+
+from scalable.domain.errors import ValueUnencodable
+from scalable.wire.files.messages import BadInput, ExpandsTooFar
+from scalable.wire.files.reader import FileReader, ReadOptions
+from scalable.wire.records.batch import Record
+from scalable.wire.schemas.values import build_decoder, build_encoder, parse_schema
+from tests.support.file_cases import CASES, generate_tables
+
+
+class Pipe:
+    """Gives one chunk for each read."""
+
+    def __init__(self, chunks):
+        self.chunks = iter(chunks)
+
+    def read(self, _size):
+        return next(self.chunks, b"")
+
+
+def read(stream, name, **options):
+    reader = FileReader(stream, name, ReadOptions(**options))
+    return [(message.record.key, message.record.value.decode()) for message in reader]
+
+
+def read_case(case, stream):
+    schema = case.schema and parse_schema(case.schema["type"], case.schema["schema"], {})
+    return read(stream, case.name, schema=schema, **case.options)
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
+def test_file_is_read_or_refused(case):
+    if case.refusal is None:
+        assert read_case(case, io.BytesIO(case.content)) == case.expected
+        assert read_case(case, Pipe(bytes([byte]) for byte in case.content)) == case.expected
+        return
+
+    with pytest.raises(BadInput) as refused:
+        read_case(case, io.BytesIO(case.content))
+    assert case.refusal.words in str(refused.value)
+    assert (refused.value.line, refused.value.remedy) == (case.refusal.line, case.refusal.remedy)
+
+
+def test_generated_tables_are_read_exactly():
+    for case in generate_tables(seed=1, count=500):
+        assert read_case(case, io.BytesIO(case.content)) == case.expected, case.id
+
+
+@pytest.mark.parametrize(
+    ("name", "typed"),
+    [("a", [b"a\n"]), ("a.jsonl", [b"1\n"]), ("a.csv", [b"a\n", b"1\r\n"]), ("a.csv", [b"a;b\n", b"1;2\n"])],
+)
+def test_typed_line_does_not_wait_for_the_next(name, typed):
+    pipe = Pipe([*typed, b"later"])
+
+    next(iter(FileReader(pipe, name, ReadOptions(is_live=True))))
+
+    assert pipe.read(1) == b"later"
+
+
+def test_rows_before_a_bad_byte_are_read():
+    messages = iter(FileReader(io.BytesIO(b"a,b\n1,2\n\xff,3\n"), "a.csv", ReadOptions()))
+
+    assert next(messages).line == 2
+    with pytest.raises(BadInput, match="Line 3 is not valid UTF-8"):
+        next(messages)
+
+
+def test_array_items_survive_every_cut_of_the_window():
+    generator = random.Random(2)
+    samples = ["-12.5e+10", "true", "null", r'"\ud83d\ude00 ],"', '{"a":[1,{}]}', "123456789012345678901234"]
+    items = [*generator.choices(samples, k=100_000), json.dumps("x" * 300_000)]
+    content = "[\n" + ",\n".join(items) + "\n]"
+
+    assert [value for _, value in read(io.BytesIO(content.encode()), "a.json")] == items
+    with pytest.raises(BadInput, match=r"Line 100003 is not valid JSON: .* \(column 1\)"):
+        read(io.BytesIO(content.encode()[:-1] + b"}"), "a.json")
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "record"),
+    [("a.json", b"[", b'{"a": "%s"},'), ("a.csv", b"a,b\n", b"1,%s\n"), ("a.jsonl", b"1\n", b'"%s"\n')],
+)
+def test_memory_does_not_grow_with_the_file(name, start, record):
+    endless = Pipe(chain([start], repeat(record % (b"x" * 10_000))))
+    reader = FileReader(endless, name, ReadOptions(max_record_bytes=100_000))
+
+    tracemalloc.start()
+    count = sum(1 for _ in islice(reader, 2_000))
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert (count, peak_bytes < 2_000_000) == (2_000, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "start", "filler"),
+    [
+        ("a", b"x", b"x"),
+        ("a.csv", b'a,b\n1,"', b"x\n"),
+        ("a.csv", b'a,b\n"', b'\n","'),
+        ("a.json", b'["', b"x"),
+        ("a.json", b"[[\n", b"1,\n"),
+        ("a.json", b'{"a": [\n', b"1,\n"),
+        ("a.json", b" ", b" "),
+    ],
+)
+def test_endless_record_is_refused(name, start, filler):
+    with pytest.raises(BadInput, match="100,000 bytes"):
+        read(Pipe(chain([start], repeat(filler * 1_000))), name, max_record_bytes=100_000)
+
+
+def test_gzip_is_not_expanded_beyond_the_limit():
+    bomb = Pipe(repeat(gzip.compress(b"x" * 10_000_000)))
+
+    with pytest.raises(ExpandsTooFar):
+        read(bomb, "a.gz", max_bytes=1_000_000)
+
+
+def test_deep_nesting_is_refused():
+    for name in ("a.json", "a.jsonl"):
+        with pytest.raises(BadInput, match="nested too deeply"):
+            read(io.BytesIO(b"[" * 1_000_000), name)
+
+
+def test_reader_tells_the_format_and_the_key_fields():
+    table = FileReader(io.BytesIO(b"a;b;\n1;2;\n"), "a.csv", ReadOptions())
+    documents = FileReader(io.BytesIO(b'[{"a": {"b": 1, "c": []}, "d": null}]'), "a.json", ReadOptions())
+
+    assert len([*table, *documents]) == 2
+    assert (table.format, table.delimiter, table.key_fields) == ("csv", ";", ["a", "b"])
+    assert (documents.format, documents.key_fields) == ("json", ["a.b", "d"])
+
+
+@pytest.mark.parametrize("options", [{"encoding": "hex"}, {"encoding": "punycode"}, {"delimiter": '"'}])
+def test_impossible_option_is_refused(options):
+    with pytest.raises(ValueError, match=next(iter(options))):
+        ReadOptions(**options)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    ["int", "long", "double", "boolean", "string", ["null", "long"], ["null", "string"], ["double", "long"]],
+)
+def test_cells_follow_a_json_schema_as_they_follow_avro(kind):
+    definition = json.dumps({"type": "record", "name": "R", "fields": [{"name": "a", "type": kind}]})
+
+    def store(schema_type, cell):
+        schema = parse_schema(schema_type, definition, {})
+        options = ReadOptions(schema=schema)
+        (message,) = FileReader(io.BytesIO(f"b;a\n1;{cell}\n".encode()), "a.csv", options)
+        value = json.dumps({"a": json.loads(message.record.value)["a"]}).encode()
+        try:
+            return repr(build_decoder(schema)(build_encoder(schema)(Record(None, value))))
+        except ValueUnencodable:
+            return "refused"
+
+    for cell in ("3", "-3", "007", "9.5", "9,5", "1e3", "TRUE", "0", "", "null", "x", str(2**40)):
+        assert store("JSON", cell) == store("AVRO", cell), cell
