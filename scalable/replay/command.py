@@ -7,6 +7,7 @@ import json
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields, replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -133,6 +134,14 @@ def _read_override(path: Path | None) -> dict[str, Any]:
         raise ValueError(f"{path.name} is not valid UTF-8 JSON: {error}") from None
 
 
+def _describe_span(trace: traces.Trace) -> str:
+    """Let the user see whether the file's times were understood."""
+    text = f"{trace.name}: {len(trace.values):,} points over {timedelta(seconds=round(trace.seconds[-1]))}"
+    if 1e8 <= trace.start_seconds <= MAX_START_SECONDS:  # Lower times count from the start of the recording.
+        text += f", from {datetime.fromtimestamp(trace.start_seconds, UTC):%Y-%m-%d %H:%M} UTC"
+    return text
+
+
 def _warn_if_truncated(trace: traces.Trace, config: ReplayConfig) -> None:
     limit, option = traces.point_limit(trace, config)
     total = len(trace.values)
@@ -197,5 +206,6 @@ def _read_load(
     trace_config = config if has_start else _start_with(trace, config)
 
     if is_file:
+        print(_describe_span(trace), file=sys.stderr)
         _warn_if_truncated(trace, config)
     return load, trace_config

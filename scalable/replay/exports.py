@@ -7,19 +7,20 @@ import math
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
+from scalable.replay.trace_times import MAX_UNIX_SECONDS, choose_time_parser, parse_time
+
 MAX_FILE_BYTES = 2**28
 MAX_POINTS = 1_000_000
-MAX_UNIX_SECONDS = 1e11
-"""A larger timestamp is in milliseconds."""
 DEFAULT_INTERVAL_SECONDS = 60
 SAMPLED_ROWS = 100
 TIME_NAMES = ("timestamp", "time", "datetime", "date", "ts")
 SEPARATORS = re.compile(r"[\s,;]+")
+THOUSANDS = re.compile(r"[1-9]\d{0,2}(,\d{3})+")
+_UNCLEAR_COMMA = "a comma may separate values or thousands; write the numbers without thousands separators"
 
 Row = tuple[int, list[str]]
 """A line number and its cells."""
@@ -71,12 +72,17 @@ def _split(text: str) -> Iterator[Row]:
     first_line, _, rest = text.strip().partition("\n")
     is_json_array = first_line.startswith("[") and rest.endswith("]") and "[" not in rest
     if not rest or is_json_array:
+        items = re.split(r",?[\s;]+", first_line.strip())
+        if not first_line.startswith("[") and len(items) > 1 and any(map(THOUSANDS.fullmatch, items)):
+            raise ValueError(_UNCLEAR_COMMA)
         for line, cells in enumerate(text.splitlines(), 1):
             yield from ((line, [cell]) for cell in SEPARATORS.split(cells.strip("[] ")) if cell)
         return
 
     unquoted = re.sub(r'"[^"]*"', "", first_line)
     delimiter = next((character for character in "\t;" if character in unquoted), ",")
+    if all(map(THOUSANDS.fullmatch, text.split(maxsplit=SAMPLED_ROWS)[:SAMPLED_ROWS])):
+        raise ValueError(f"{_UNCLEAR_COMMA}, or add a header such as time,value")
     rows = csv.reader(text.splitlines(keepends=True), delimiter=delimiter, skipinitialspace=True)
     yield from ((rows.line_num, [cell.strip() for cell in row]) for row in rows if any(row))
 
@@ -87,7 +93,7 @@ def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, 
         return
 
     _, first_row = sample[0]
-    has_header = not _all_parse(first_row[:1], _parse_time) and not _all_parse(first_row[-1:], float)
+    has_header = not _all_parse(first_row[:1], parse_time) and not _all_parse(first_row[-1:], float)
     if has_header:
         names = first_row
         del sample[0]
@@ -96,6 +102,8 @@ def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, 
 
     time_index, value_index = _choose_columns(names, [row for _, row in sample], form)
     interval_seconds = form.interval_seconds or DEFAULT_INTERVAL_SECONDS
+    times = [] if time_index is None else [row[time_index] for _, row in sample if len(row) == len(names)]
+    parse = choose_time_parser(times)
 
     for count, (line, row) in enumerate(chain(sample, rows)):
         if len(row) != len(names):  # A decimal comma fails here.
@@ -103,7 +111,7 @@ def _parse_rows(rows: Iterator[Row], form: ExportFormat) -> Iterator[tuple[int, 
         if not row[value_index]:
             continue
         try:
-            seconds = count * interval_seconds if time_index is None else _parse_time(row[time_index])
+            seconds = count * interval_seconds if time_index is None else parse(row[time_index])
             yield line, Point(seconds, _parse_value(row[value_index]))
         except ValueError as error:
             raise ValueError(f"line {line}: {error}") from None
@@ -132,7 +140,7 @@ def _choose_columns(
     if form.time_column:
         time_columns = named(form.time_column)
     else:
-        date_columns = [index for index in holding(_parse_time) if index not in number_columns]
+        date_columns = [index for index in holding(parse_time) if index not in number_columns]
         time_columns = named(*TIME_NAMES) or date_columns
         if not time_columns and names == ["1", "2"]:  # Two columns without a header are a time and a value.
             time_columns = [0]
@@ -161,18 +169,3 @@ def _parse_value(text: str) -> float:
     if not (_all_parse([text], float) and 0 <= float(text) < math.inf):
         raise ValueError(f"{text[:40]!r} is not a finite number of at least 0")
     return float(text)
-
-
-def _parse_time(text: str) -> float:
-    if _all_parse([text], float):
-        number = float(text)
-        if math.isfinite(number):
-            return number / 1000 if number > MAX_UNIX_SECONDS else number
-
-    try:
-        timestamp = datetime.fromisoformat(text.replace("/", "-"))
-    except ValueError:
-        raise ValueError(
-            f"{text[:40]!r} is not an ISO 8601 or Unix time; to ignore the times, pass --interval-seconds"
-        ) from None
-    return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()

@@ -18,7 +18,7 @@ from scalable.domain.autoscale.policy import (
     read_one_time_schedules,
     validate,
 )
-from scalable.domain.autoscale.schedules import admit_one_time_schedules
+from scalable.domain.autoscale.schedules import admit_one_time_schedules, parse_schedules, require_closing
 from scalable.domain.configuration.settings import RETENTION, Setting
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import Resolved, SettingSource, resolve
@@ -74,19 +74,21 @@ def preview_policy(*, scope: SettingScope, override: object) -> EffectivePolicy:
 def admit_windows(
     override: Mapping[str, Any], *, stored: Mapping[str, Any] | None, max_segments: int
 ) -> dict[str, Any]:
-    """Check the one-time schedules of a parsed override that replaces `stored`, and return what to store.
+    """Check the schedules of a parsed override that replaces `stored`, and return what to store.
 
     Raises ScalingWindowEnded, MalformedPolicy or PolicyInvalid.
     """
+    try:
+        recurring = parse_schedules((stored or {}).get("schedules", ()))
+        previous = read_one_time_schedules(stored or {})
+    except MALFORMED_POLICY_ERRORS:  # A corrupt policy must remain replaceable.
+        recurring = previous = ()
+    require_closing(parse_schedules(override.get("schedules", ())), stored=recurring)
+
     other_fields = {name: value for name, value in override.items() if name != "oneTimeSchedules"}
     schedules = read_one_time_schedules(override)
     if not schedules:
         return other_fields
-
-    try:
-        previous = read_one_time_schedules(stored or {})
-    except MALFORMED_POLICY_ERRORS:  # A corrupt policy must remain replaceable.
-        previous = ()
 
     now_ms = milliseconds(database_now())
     admitted = admit_one_time_schedules(schedules, stored=previous, max_segments=max_segments, now_ms=now_ms)

@@ -149,7 +149,9 @@ def run_job(name: str, options: argparse.Namespace, work: Callable[[SparkSession
 
 def write_csv(table: DataFrame, path: str) -> None:
     """Write standard CSV. By default Spark escapes quotes with backslashes and trims whitespace."""
-    writer = table.write.mode("overwrite")
+    # Without a byte order mark before the header, Excel does not read the file as UTF-8.
+    first_column = table.columns[0]
+    writer = table.withColumnRenamed(first_column, f"\ufeff{first_column}").write.mode("overwrite")
     writer.csv(path, header=True, escape='"', ignoreLeadingWhiteSpace=False, ignoreTrailingWhiteSpace=False)
 
 

@@ -6,10 +6,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import cache
-from typing import Any, TypeVar, get_args
+from typing import Annotated, Any, TypeVar, get_args
 
 import msgspec
 from django.http import QueryDict
+from msgspec import Meta
 
 from scalable.api.core.json_limits import (
     MESSAGES,
@@ -23,6 +24,11 @@ from scalable.api.core.json_limits import (
 from scalable.domain.errors import InvalidParameter, MalformedBody, UnknownField
 from scalable.domain.field_problems import describe_problem
 from scalable.domain.strict_json import DuplicateKey, reject_duplicate_keys
+from scalable.domain.unix_times import refuse_seconds
+from scalable.wire.load import MAX_TIME_MS
+
+TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS, extra={"unit": "Unix milliseconds"})]
+"""A point in time. As a query parameter, a value in seconds is refused."""
 
 _UNKNOWN_FIELD = "Object contains unknown field"
 _INTEGER = re.compile(r"-?[0-9]+")
@@ -88,7 +94,7 @@ def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
 
     _reject_coercions(values, shape)
     try:
-        return msgspec.convert(values, shape, strict=False)
+        query = msgspec.convert(values, shape, strict=False)
     except msgspec.ValidationError as error:
         _raise_unknown_field(error, shape)
         found = describe_problem(error)
@@ -99,6 +105,11 @@ def read_query(parameters: QueryDict, shape: type[_Query]) -> _Query:
             rule=found.rule,
             limit=found.limit,
         ) from error
+
+    for field in _list_fields(shape):
+        if field.encode_name in values and TimeMs in (field.type, *get_args(field.type)):
+            refuse_seconds(field.encode_name, getattr(query, field.name))
+    return query
 
 
 _list_fields = cache(msgspec.structs.fields)  # It evaluates the annotations on every call.

@@ -5,6 +5,7 @@ from typing import Annotated, TypeVar
 
 from msgspec import UNSET, Meta, UnsetType
 
+from scalable.api.core import parsing
 from scalable.api.core.parsing import Query
 from scalable.domain.access import Permission, Subject
 from scalable.domain.attached.topics import PulsarId
@@ -21,7 +22,6 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.stats import MAX_WINDOW_MS, TimeRange
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata.access import TopicSelector
-from scalable.metadata.clock import MAX_TIME_MS
 from scalable.node.cpu_accounting import REST_REQUEST_US
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
@@ -48,7 +48,7 @@ MAX_BIGINT = 2**63 - 1
 MAX_PAGE = 1_000
 MAX_NAMES_PAGE = 10_000
 Identifier = Annotated[int, Meta(ge=0, le=MAX_BIGINT)]
-TimeMs = Annotated[int, Meta(ge=0, le=MAX_TIME_MS)]
+TimeMs = parsing.TimeMs
 PageSize = Annotated[int, Meta(ge=1, le=MAX_PAGE)]
 FilterText = Annotated[str, Meta(max_length=1024, pattern=r"^[^\x00]*$")]
 """A filter value. PostgreSQL text cannot contain NUL."""

@@ -62,6 +62,7 @@ from scalable.domain.segments import Segment
 from scalable.domain.subscriptions.dead_letters import FAILURE_REASON, shorten_reason
 from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS
 from scalable.domain.transactions import parse_transaction_id
+from scalable.domain.unix_times import refuse_seconds
 from scalable.node import fairness
 from scalable.node.limits import Throttle
 from scalable.node.runtime import node
@@ -503,6 +504,7 @@ def _parse_messages(body: bytes, encoder: Encoder) -> list[NewMessage]:
 
 def _encode(json_message: JsonMessage, encoder: Encoder) -> NewMessage:
     """Build the message to store. By default, a structured value is encoded if the schema is binary."""
+    refuse_seconds("deliverAtMs", json_message.deliver_at_ms)
     message = NewMessage(json_message.to_record(), json_message.deliver_at_ms)
     version = json_message.schema_version
     if version is not None and encoder.find(version):

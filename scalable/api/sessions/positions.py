@@ -1,6 +1,7 @@
 """Convert the positions in a consumer's frames to those of the services."""
 
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.unix_times import refuse_seconds
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
 from scalable.wire.frames import CheckpointBody, Register, Subscribe
 
@@ -15,4 +16,8 @@ def parse_start(request: Register | Subscribe) -> Start:
         checkpoint = parse_checkpoint(request.checkpoint)
         return AtPositions(checkpoint.positions, checkpoint.incarnation, checkpoint.timeline)
 
-    return request.initial_position if request.start_time_ms is None else AtTime(request.start_time_ms)
+    if request.start_time_ms is None:
+        return request.initial_position
+
+    refuse_seconds("initial_position", request.start_time_ms)
+    return AtTime(request.start_time_ms)

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from scalable.domain.autoscale import cron
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules, size_violations
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, UnknownField
 from scalable.domain.keyspace import KEYSPACE_SIZE, MAX_PARTS
@@ -334,6 +335,8 @@ def _parse_field(name: str, value: object) -> Any:
 
     if problem:
         raise MalformedPolicy(field=name, value=_short_repr(value), problem=problem)
+    if name == "schedules":
+        return [{**entry, "cron": cron.normalize(entry["cron"])} for entry in _plain(value)]
     return _plain(value)
 
 

@@ -11,9 +11,10 @@ from typing import Annotated, NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
-from cronsim import CronSim, CronSimError
+from cronsim import CronSim
 from msgspec import Meta
 
+from scalable.domain.autoscale import cron
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid, ScalingWindowEnded
 from scalable.domain.field_problems import InvalidField, describe_problem
 from scalable.domain.load import MINUTE_MS
@@ -22,7 +23,6 @@ MAX_SCHEDULES = 20
 MAX_LISTED_ONE_TIME = 100
 """A list of one-time schedules may exceed MAX_SCHEDULES, because those that have ended do not count."""
 MAX_DURATION_SECONDS = 31 * 86_400
-CRON_FIELDS = 5
 LOCAL_TIME = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d", re.ASCII)
 
 Text = Annotated[str, Meta(max_length=200)]
@@ -51,7 +51,8 @@ class Schedule(
         if bool(self.cron) == bool(self.starts_at):
             raise ValueError("specify either cron or startsAt")
         if self.cron:
-            _check_cron(self.cron)
+            msgspec.structs.force_setattr(self, "cron", cron.normalize(self.cron))
+            cron.check(self.cron)
         else:
             _check_local_time(self.starts_at)
 
@@ -169,6 +170,19 @@ def admit_one_time_schedules(
     return [schedule for schedule in dict.fromkeys(schedules) if schedule in kept_schedules]
 
 
+def require_closing(schedules: Iterable[Schedule], *, stored: Collection[Schedule]) -> None:
+    """Raise MalformedPolicy for a recurring window that never closes, unless a stored one has its timing."""
+    stored_timings = {(schedule.cron, schedule.duration_seconds) for schedule in stored}
+    for schedule in schedules:
+        is_new = (schedule.cron, schedule.duration_seconds) not in stored_timings
+        if is_new and schedule.duration_seconds >= cron.longest_gap_seconds(schedule.cron):
+            problem = (
+                "the window would never close, because it lasts until it opens again."
+                " Shorten it, or raise the usual minimum instead"
+            )
+            raise MalformedPolicy(field="schedules", value=repr(schedule.label), problem=problem)
+
+
 def size_violations(schedules: Iterable[Schedule], max_segments: int, *, field: str) -> Iterator[str]:
     """Yield a message for each schedule of a policy field that needs more than `max_segments`."""
     for schedule in schedules:
@@ -231,18 +245,3 @@ def _check_local_time(text: str) -> None:
         datetime.fromisoformat(text)
     except ValueError as error:
         raise InvalidField("startsAt", f"startsAt {text!r} is invalid ({error})") from error
-
-
-@lru_cache(maxsize=1_024)
-def _check_cron(cron: str) -> None:
-    if len(cron.split()) != CRON_FIELDS:
-        raise InvalidField(
-            "cron", f"cron {cron!r} must have five fields: minute, hour, day, month and day of week"
-        )
-
-    try:
-        first = next(CronSim(cron, datetime(2000, 1, 1, tzinfo=UTC)), None)
-    except CronSimError as error:
-        raise InvalidField("cron", f"cron {cron!r} is invalid ({str(error).lower()})") from error
-    if first is None:
-        raise InvalidField("cron", f"cron {cron!r} never matches")

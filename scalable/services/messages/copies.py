@@ -7,6 +7,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import InvalidParameter, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import REDRIVE_OF
+from scalable.domain.unix_times import refuse_seconds
 from scalable.services.messages.browse import Filters, browse
 from scalable.services.messages.decoder import schema_key
 from scalable.services.messages.publish import NewMessage
@@ -35,6 +36,7 @@ def edit_message(copy: NewMessage, changes: MessageChanges, encoder: Encoder) ->
         }
         record = replace(record, properties=properties)
 
+    refuse_seconds("deliverAtMs", changes.deliver_at_ms)
     edited = copy._replace(record=record, deliver_at_ms=changes.deliver_at_ms)
     if not changes.has_value:
         return edited

@@ -1,6 +1,7 @@
 """The receiving side of a replication link. See docs/design/replication.md."""
 
 import logging
+import shlex
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -84,7 +85,7 @@ def authorize_source(
         installation = get_installation()
 
         if record and record.role not in ("", role):
-            command = f"scalable-topics replication rebind {name.path} {lineage_id} {role}"
+            command = shlex.join(["scalable-topics", "replication", "rebind", name.path, lineage_id, role])
             remedy = f"Check the peer's audit log. To accept this role there, run `{command}`."
             raise ReplicationSourceTaken(source=lineage_id, topic=str(name), remedy=remedy)
         is_id_taken = any(installation_id in source.installation_ids for source in other_sources.values())

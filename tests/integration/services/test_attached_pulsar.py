@@ -25,6 +25,7 @@ from tests.support.attached import poll
 from tests.support.pulsar import PulsarCluster
 from tests.support.rest.client import ROOT, Rest, complete_operation, drive, snapshot_rows
 from tests.support.scaling import evaluate_topic
+from tests.support.windows import OPEN_CRON
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -32,7 +33,7 @@ CLUSTER = "/admin/v2/scalable-attachments/prod"
 TOKEN = "a-secret-for-pulsar"
 ALWAYS_THREE = {
     "profile": "recommended",
-    "schedules": [{"cron": "* * * * *", "durationSeconds": 3_600, "minSegments": 3}],
+    "schedules": [{"cron": OPEN_CRON, "durationSeconds": 3_600, "minSegments": 3}],
 }
 
 

@@ -11,6 +11,7 @@ from scalable.services.diagnosis.runs import diagnose
 from tests.support.console import Console
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
+from tests.support.windows import OPEN_CRON
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow
@@ -91,13 +92,13 @@ async def test_schedule_a_window(console: Console) -> None:
     await expect(page.get_by_role("group", name="Recurring windows")).to_contain_text("bad hour")
     await console.screenshot("schedule-editor")
     await console.check_accessibility()
-    await cron.fill("* * * * *")
+    await cron.fill(OPEN_CRON)
     await expect(page.locator("#policy-preview")).to_contain_text("scaling window “sale” needs 4 segments")
     await click(page, "Review and save", "Save policy")
     await expect(page.get_by_text("unsaved change")).to_be_hidden()
     assert console.call("GET", POLICY)["schedules"][0]["timeZone"] == "Europe/Berlin"
     await click(page, "Remove recurring window", "Discard")
-    await expect(cron).to_have_value("* * * * *")
+    await expect(cron).to_have_value(OPEN_CRON)
 
     dialog = page.get_by_role("dialog")
     await click(page, "Add window…")
@@ -124,7 +125,7 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
         console.page.locator("#windows tbody tr"),
     )
     console.call("PUT", TOPIC)
-    always = {"name": "launch week", "cron": "0 * * * *", "durationSeconds": 7_200, "minSegments": 2}
+    always = {"name": "launch week", "cron": OPEN_CRON, "durationSeconds": 7_200, "minSegments": 2}
     console.call("POST", NAMESPACE_POLICY, {"schedules": [always]})
     console.call("POST", "namespaces/public/default/permissions/user:ada", ["admin"])
     await console.log_in("ada")

@@ -293,9 +293,8 @@ def compare_overloads(
 
         wait_for_next_phase()
         for namespace in namespaces:
-            admin.set_scaling_window(
-                namespace, "sale", cron="* * * * *", duration_seconds=3600, min_segments=4
-            )
+            opening = time.strftime("%M %H * * *", time.gmtime())
+            admin.set_scaling_window(namespace, "sale", cron=opening, duration_seconds=3600, min_segments=4)
 
         split = overload(node, admin, hot_topics.pop())
         installation.wait_until_caught_up()

@@ -8,9 +8,10 @@ from scalable.models import Operation, Topic
 from scalable.services import audit
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate, evaluate_topic
+from tests.support.windows import OPEN_CRON
 
 ORDERS = f"{NAMESPACE}/orders"
-ALWAYS = {"name": "sale", "cron": "* * * * *", "durationSeconds": 3_600, "minSegments": 2}
+ALWAYS = {"name": "sale", "cron": OPEN_CRON, "durationSeconds": 3_600, "minSegments": 2}
 HOUR_MS = 3_600_000
 
 

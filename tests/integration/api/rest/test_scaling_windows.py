@@ -5,6 +5,7 @@ from typing import Any
 
 from scalable.models import Topic
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.windows import OPEN_CRON
 
 ORDERS = f"{NAMESPACE}/orders"
 DEFAULT = "/admin/v2/namespaces/public/default"
@@ -28,7 +29,7 @@ def test_windows_are_listed_in_words_with_their_openings(rest: Rest) -> None:
     rest.call("PUT", ORDERS)
     rest.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
     rest.call("POST", f"{ORDERS}/scalingWindows", DAILY)
-    rest.call("POST", f"{DEFAULT}/scalingWindows", DAILY | {"cron": "* * * * *"})
+    rest.call("POST", f"{DEFAULT}/scalingWindows", DAILY | {"cron": OPEN_CRON})
     before_ms = time.time() * 1000
     always, daily = listed(rest)
     assert (always["scope"], always["open"], always["enabled"]) == ("public/default", True, True)
@@ -37,6 +38,19 @@ def test_windows_are_listed_in_words_with_their_openings(rest: Rest) -> None:
     assert daily["nextOpeningMs"] % DAY_MS == (7 * 60 + 45) * 60_000
     assert before_ms < daily["nextOpeningMs"] <= time.time() * 1000 + DAY_MS
     assert [each["id"] for each in listed(rest, "limit=1&offset=1")] == [daily["id"]]
+
+
+def test_endless_window_is_refused_unless_it_was_stored_before(rest):
+    endless = DAILY | {"durationSeconds": 3 * 86_400}
+    rest.call("PUT", ORDERS)
+    assert "never close" in rest.call("POST", f"{ORDERS}/scalingWindows", endless).json()["message"]
+
+    Topic.objects.filter(name="orders").update(auto_scale_policy={"schedules": [endless]})
+    weekend = DAILY | {"name": "weekend", "cron": "0 9 * * SAT-SUN"}
+    for _ in range(2):
+        assert rest.call("POST", f"{ORDERS}/scalingWindows", weekend).status_code < 300
+    descriptions = [each["description"] for each in listed(rest)]
+    assert descriptions == ["At 07:45 every day", "At 09:00 on Saturday through Sunday"]
 
 
 def test_edits_keep_the_rest_of_the_policy_and_reject_stale_ids(rest: Rest) -> None:

@@ -27,11 +27,12 @@ from tests.support.services.autoscale import (
     topic_with_policy,
 )
 from tests.support.topology import make_topic
+from tests.support.windows import OPEN_CRON
 
 pytestmark = pytest.mark.django_db
 
 TRICKLE = {"msgRateIn": 0.03, "bytesRateIn": 3.0, "msgRateOut": 0.03, "bytesRateOut": 3.0}
-WINDOW = {"schedules": [{"name": "sale", "cron": "* * * * *", "durationSeconds": 600, "minSegments": 4}]}
+WINDOW = {"schedules": [{"name": "sale", "cron": OPEN_CRON, "durationSeconds": 600, "minSegments": 4}]}
 
 
 def make_planned(count: int) -> list[TopicRecord]:

@@ -77,7 +77,7 @@ def test_replay_skips_corrupt_file(session: SparkSession, history: Path, tmp_pat
     result = policy_replay.run(session.newSession(), options)
     assert [policy["topics"] for policy in result["policies"]] == [2]
     assert result["unreadable"] == [DAMAGED]
-    rows = csv.DictReader(read_bytes(f"{result['results']}/results.csv").decode().splitlines())
+    rows = csv.DictReader(read_bytes(f"{result['results']}/results.csv").decode("utf-8-sig").splitlines())
     assert {row["unreadable_files"] for row in rows} == {"1"}
 
 

@@ -188,6 +188,7 @@ def test_worker_runs_every_job_kind(
     assert policies.keys() == {"pip-483", "early"}
     assert policies["early"]["actions"] > policies["pip-483"]["actions"] > 0
     results = admin.get_job_file(replay.body["jobId"], "results.csv").decode()
+    assert results.startswith("\ufefftopic,")
     assert {row["policy"] for row in csv.DictReader(io.StringIO(results))} == policies.keys()
 
 

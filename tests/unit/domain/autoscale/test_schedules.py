@@ -1,13 +1,15 @@
 """Schedule windows, their validation and the splits that they cause."""
 
-from datetime import datetime
+from datetime import UTC, datetime
+from itertools import islice
 from typing import Any
 
 import pytest
+from cronsim import CronSim
 
 from scalable.domain.autoscale.evaluate import Snapshot, Split, decide
 from scalable.domain.autoscale.policy import parse_override, resolve, validate
-from scalable.domain.autoscale.schedules import next_change_ms, open_window, parse_schedules
+from scalable.domain.autoscale.schedules import next_change_ms, open_window, parse_schedules, require_closing
 from scalable.domain.errors import MalformedPolicy, PolicyInvalid
 from scalable.domain.topics import Layout
 
@@ -104,6 +106,9 @@ def test_one_time_windows_add_to_the_inherited_ones_within_the_topics_limit() ->
         ({"cron": "0 0 30 2 *"}, "bad day-of-month"),
         ({"cron": "0 0 */31 * 1#5"}, "never matches"),
         ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "0 23-6 * * *"}, "write the hour 23-6 as 23-23,0-6"),
+        ({"cron": "0 9 * NOV-FEB *"}, "write the month NOV-FEB as NOV-12,1-FEB"),
+        ({"cron": "0 9 * * FRI-MON"}, "write the day of week FRI-MON as FRI-7,0-MON"),
         *(({"timeZone": zone}, "IANA") for zone in ("Mars/Base", "../etc", "Europe", "")),
         ({"durationSeconds": 0}, "durationSeconds"),
         ({"minSegments": True}, "minSegments"),
@@ -115,6 +120,39 @@ def test_one_time_windows_add_to_the_inherited_ones_within_the_topics_limit() ->
 def test_invalid_schedule_is_rejected_with_the_reason(fields: dict[str, Any], reason: str) -> None:
     with pytest.raises((MalformedPolicy, PolicyInvalid), match=reason):
         validate(resolve(parse_override({"schedules": [ALWAYS, ALWAYS | fields]})).policy)
+
+
+@pytest.mark.parametrize(
+    ("days", "weekdays"),
+    [("SAT-SUN", {5, 6}), ("mon-sun", set(range(7))), ("6-0,TUE", {1, 5, 6}), ("FRI-7,0-MON", {0, 4, 5, 6})],
+)
+def test_range_of_days_can_end_on_sunday(days, weekdays):
+    (stored,) = parse_override({"schedules": [ALWAYS | {"cron": f"0 9 * * {days}"}]})["schedules"]
+
+    starts = CronSim(stored["cron"], datetime(2027, 1, 1, tzinfo=UTC))
+    assert {start.weekday() for start in islice(starts, 14)} == weekdays
+
+
+@pytest.mark.parametrize(
+    ("cron", "gap_hours"),
+    [
+        ("0 9 * * *", 24),
+        ("0 9 * * MON-FRI", 72),
+        ("0 1,9,22 * * *", 13),
+        ("0 * * * *", 1),
+        ("0 0 1 * *", 744),
+    ],
+)
+def test_only_a_stored_window_may_stay_open_for_ever(cron, gap_hours):
+    shorter, endless = (
+        parse_schedules([ALWAYS | {"cron": cron, "durationSeconds": gap_hours * 3_600 - less}])
+        for less in (1, 0)
+    )
+
+    require_closing(shorter, stored=())
+    require_closing(endless, stored=endless)
+    with pytest.raises(MalformedPolicy, match="never close"):
+        require_closing(endless, stored=shorter)
 
 
 @pytest.mark.parametrize("profile", ["pip-483", "recommended"])
