@@ -1,6 +1,6 @@
 """Read and write webhooks and their deliveries. Functions that change deliveries need the webhook's lock."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, cast
@@ -8,10 +8,12 @@ from typing import Any, cast
 from django.db import connection
 from django.db.models import Count, Exists, F, OuterRef, Q, QuerySet
 
+from scalable.domain.access import Scope
 from scalable.domain.diagnosis.problems import KINDS, Problem, ProblemKind
 from scalable.domain.errors import WebhookNotFound
-from scalable.domain.webhooks import DeliveryState, EventType, Format
+from scalable.domain.webhooks import DeliveryState, EventType, Format, split_name
 from scalable.metadata import leases
+from scalable.metadata.access import visible_topics
 from scalable.metadata.clock import (
     ClockTimestamp,
     database_now,
@@ -23,18 +25,25 @@ from scalable.metadata.diagnosis import problems as diagnosis
 from scalable.metadata.leases import Lease
 from scalable.models.credentials import Credential
 from scalable.models.diagnosis import Problem as ProblemRow
-from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
+from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery, WebhookOrigin
 
 WebhookLease = Lease[Webhook]
 
 
 @dataclass(frozen=True, slots=True)
 class WebhookRecord:
-    """`muted_until_ms` is None unless the webhook is muted now."""
+    """`name` is the full name, which begins with the `owner`.
+
+    `muted_until_ms` is None unless the webhook is muted now. A team's webhook `is_blocked` while its `origin`
+    is not allowed.
+    """
 
     webhook_id: int
     name: str
+    owner: str
     url: Credential
+    origin: str
+    is_blocked: bool
     secret: Credential
     format: Format
     scope: str
@@ -49,7 +58,7 @@ class WebhookRecord:
 
     @property
     def sends_only_tests(self) -> bool:
-        return self.is_disabled or self.muted_until_ms is not None
+        return self.is_disabled or self.is_blocked or self.muted_until_ms is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +83,38 @@ def list_webhooks(*, lock: bool = False) -> list[WebhookRecord]:
     return _read(Webhook.objects.order_by("pk"), lock)
 
 
+def list_owned_within(scopes: Collection[str]) -> list[WebhookRecord]:
+    """Return the webhooks of these tenants and namespaces, and of the namespaces in these tenants."""
+    return _read(Webhook.objects.filter(_is_within("owner", scopes)), lock=False)
+
+
+def lock_reporting_on(scope: str) -> list[WebhookRecord]:
+    """Lock and return the webhooks whose scope is this tenant or namespace, or lies in it."""
+    return _read(Webhook.objects.filter(_is_within("scope", [scope])).order_by("pk"), lock=True)
+
+
+def _is_within(column: str, scopes: Collection[str]) -> Q:
+    inside = [(f"{column}__startswith", f"{scope}/") for scope in scopes]
+    return Q((f"{column}__in", scopes), *inside, _connector=Q.OR)
+
+
+def list_owners(tenant: str) -> list[str]:
+    """Return the owner of each webhook of a tenant's teams. The empty tenant stands for the superusers."""
+    return list(Webhook.objects.filter(_is_within("owner", [tenant])).values_list("owner", flat=True))
+
+
+def exists(name: str) -> bool:
+    return _named(name).exists()
+
+
+def _named(full_name: str) -> QuerySet[Webhook]:
+    owner, name = split_name(full_name)
+    return Webhook.objects.filter(owner=owner, name=name)
+
+
 def read(name: str, *, lock: bool = False) -> WebhookRecord:
     """Raises WebhookNotFound."""
-    for webhook in _read(Webhook.objects.filter(name=name), lock):
+    for webhook in _read(_named(name), lock):
         return webhook
     raise WebhookNotFound(webhook=name)
 
@@ -87,14 +125,18 @@ def _read(rows: QuerySet[Webhook], lock: bool) -> list[WebhookRecord]:
         return []
 
     now = database_now()
-    return [_to_record(row, now) for row in webhooks]
+    origins = list_origins() if any(row.owner for row in webhooks) else []
+    return [_to_record(row, now, origins) for row in webhooks]
 
 
-def _to_record(row: Webhook, now: datetime) -> WebhookRecord:
+def _to_record(row: Webhook, now: datetime, allowed_origins: Collection[str]) -> WebhookRecord:
     return WebhookRecord(
         webhook_id=row.pk,
-        name=row.name,
+        name=f"{row.owner}/{row.name}".removeprefix("/"),
+        owner=row.owner,
         url=row.url,
+        origin=row.origin,
+        is_blocked=bool(row.owner) and row.origin not in allowed_origins,
         secret=row.secret,
         format=cast(Format, row.format),
         scope=row.scope,
@@ -115,8 +157,9 @@ def lock_creation() -> None:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended('scalable.webhooks', 0))")
 
 
-def insert(name: str, **columns: Any) -> None:
-    Webhook.objects.create(name=name, **_encrypt(columns))
+def insert(full_name: str, **columns: Any) -> None:
+    owner, name = split_name(full_name)
+    Webhook.objects.create(owner=owner, name=name, **_encrypt(columns))
 
 
 def update(webhook_id: int, **columns: Any) -> None:
@@ -132,7 +175,37 @@ def delete(webhook_id: int) -> None:
     Webhook.objects.filter(pk=webhook_id).delete()
 
 
+# Origins
+
+
+def list_origins() -> list[str]:
+    return sorted(WebhookOrigin.objects.values_list("origin", flat=True))
+
+
+def insert_origin(origin: str) -> None:
+    WebhookOrigin.objects.create(origin=origin)
+
+
+def delete_origin(origin: str) -> bool:
+    """Return whether the origin was allowed."""
+    deleted, _ = WebhookOrigin.objects.filter(origin=origin).delete()
+    return deleted > 0
+
+
+def count_with_origin(origin: str) -> int:
+    return Webhook.objects.filter(origin=origin).count()
+
+
 # Announcements
+
+
+def list_troubled_scopes() -> set[tuple[str, str]]:
+    """Return the tenant and namespace of each problem. The namespace is empty for a tenant's own problem."""
+    return set(ProblemRow.objects.filter(is_open=True).values_list("tenant", "namespace").distinct())
+
+
+def list_ids_with_announcements() -> set[int]:
+    return set(AnnouncedProblem.objects.values_list("webhook_id", flat=True).distinct())
 
 
 def mark_silenced() -> None:
@@ -174,6 +247,12 @@ def enqueue_starts(webhook: WebhookRecord, *, limit: int) -> None:
         # But the outlook of a larger scope rests on topics that the receiver may not know.
         exactly_inside = Q(*names.items(), tenant=tenant)
         condition &= ~diagnosis.IS_OUTLOOK | exactly_inside
+
+    if webhook.owner:  # This is the rule by which the owner's admins read problems.
+        granted = [Scope(*webhook.owner.split("/"))]
+        condition &= diagnosis.affects(
+            diagnosis.Audience(visible_topics(granted), granted, with_cluster=False)
+        )
 
     _announce(webhook, "problem.started", diagnosis.list_matching(condition, limit=limit))
 

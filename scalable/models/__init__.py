@@ -68,7 +68,7 @@ from scalable.models.topics import (
     Topic,
     TopicTombstone,
 )
-from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery
+from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery, WebhookOrigin
 
 __all__ = [
     "AccessStamp",
@@ -157,4 +157,5 @@ __all__ = [
     "UsageStep",
     "Webhook",
     "WebhookDelivery",
+    "WebhookOrigin",
 ]

@@ -14,12 +14,16 @@ from scalable.models.credentials import CredentialField
 class Webhook(models.Model):
     """A receiver of notifications. An empty `scope` is the whole cluster, and empty `kinds` are all kinds.
 
+    `owner` is the tenant or namespace whose admins manage it, or empty for the superusers. A team's webhook
+    has the `origin` of its URL, and sends only while that is a `WebhookOrigin`.
     A worker holds the lease while it sends one delivery. Lock this row before you change its deliveries.
     A webhook `is_disabled` from a response with status 410 until its URL changes or a test succeeds.
     """
 
-    name = models.CharField(max_length=40, unique=True)
+    owner = models.TextField(blank=True, db_default="", default="")
+    name = models.CharField(max_length=40)
     url = CredentialField("URL")
+    origin = models.TextField(blank=True, db_default="", default="")
     secret = CredentialField()
     format = models.CharField(max_length=8)
     scope = models.TextField()
@@ -35,12 +39,22 @@ class Webhook(models.Model):
 
     class Meta:
         constraints = [
+            models.UniqueConstraint(fields=["owner", "name"], name="webhook_unique"),
             models.CheckConstraint(condition=Q(name__regex=f"^{NAME_PATTERN}$"), name="webhook_name"),
             models.CheckConstraint(condition=Q(format__in=get_args(Format)), name="webhook_format"),
         ]
 
     def __str__(self) -> str:
         return self.name
+
+
+class WebhookOrigin(models.Model):
+    """A scheme, host and port to which the webhooks of teams may send."""
+
+    origin = models.TextField(unique=True)
+
+    def __str__(self) -> str:
+        return self.origin
 
 
 class AnnouncedProblem(models.Model):

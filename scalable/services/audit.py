@@ -158,6 +158,7 @@ TENANT_SUBJECTS = frozenset(
         "grant",
         "replication",
         "silence",
+        "webhook",
     }
 )
 """The actions on these subjects have a target that starts with a tenant."""
@@ -173,6 +174,7 @@ ALWAYS_ALLOWED = frozenset(
         "subscription.resume",
         "topic.delete",
         "topic.loss",
+        "webhook.delete",
     }
 )
 """These remove access, free resources or report a loss.
@@ -278,9 +280,11 @@ def _find_budgets(actor: str, action: str, target: str) -> list[tuple[str, str]]
     tenant, *rest = target.removeprefix(TOPIC_SCHEME).split("/")
     if subject == "silence" and not tenant:  # Only operators can silence the cluster's problems.
         return []
+    if subject == "webhook" and len(rest) < 2:  # It is a superuser's webhook, or an origin.
+        return []
 
-    is_tenant_grant = subject == "grant" and len(rest) == 2
-    namespace = rest[0] if rest and not is_tenant_grant else ""
+    belongs_to_tenant = subject in {"grant", "webhook"} and len(rest) == 2
+    namespace = rest[0] if rest and not belongs_to_tenant else ""
     paths = limits.paths(tenant, namespace)
 
     role_budget = paths[0], actor

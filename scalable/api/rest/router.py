@@ -52,6 +52,7 @@ from scalable.domain.access import Level, Permission
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import InvalidParameter, NamespaceNotFound, ScalableError, TopicNotFound
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, validate_part
+from scalable.domain.webhooks import join_name
 
 _Body = TypeVar("_Body")
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -148,6 +149,10 @@ def _read_segment(request: Request, path: _Path) -> SegmentName:
     return SegmentName.parse(f"segment://{_read_topic(request, path).path}/{path['descriptor']}")
 
 
+def _read_webhook(request: Request, path: _Path) -> str:
+    return join_name([path[part] for part in ("tenant", "namespace") if part in path], path["webhook"])
+
+
 def _read_segment_id(parameter: str, request: Request, path: _Path) -> int:
     text = path[parameter]
     is_number = text.isascii() and text.isdigit() and len(text) <= 19
@@ -164,6 +169,7 @@ ARGUMENTS: Mapping[str, _Reader] = {
     "segment": _read_segment,
     "segment_id": partial(_read_segment_id, "segment_id"),
     "other_segment_id": partial(_read_segment_id, "other_segment_id"),
+    "webhook": _read_webhook,
     "subject": lambda request, path: get_subject(request),
     "request": lambda request, path: request,
 }

@@ -33,6 +33,7 @@ from scalable.domain.access import Scope
 from scalable.domain.errors import MalformedBody, ReadOnly
 from scalable.domain.names import TOPIC_SCHEME, TopicName
 from scalable.domain.replication import reject_reserved
+from scalable.domain.webhooks import format_audit_target
 from scalable.services import audit, audited_reads, capabilities
 from scalable.utils import log_context
 
@@ -163,6 +164,8 @@ def _audit_target(action: str, url_path: str, parameters: Mapping[str, str]) -> 
         return f"schedule://{parameters['schedule']}"
     if "transaction_id" in parameters:
         return f"transactions/{parameters['transaction_id']}"
+    if "webhook" in parameters:
+        return format_audit_target(f"{scope}/{parameters['webhook']}")
     if "role" in parameters:
         return f"{scope}/permissions/{parameters['role']}".removeprefix("/")
     if "topic" not in parameters:

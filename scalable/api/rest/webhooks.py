@@ -1,53 +1,63 @@
 """Manage the webhooks that report problems. No response contains a webhook's URL."""
 
+import re
+from dataclasses import replace
 from typing import Annotated
 
 from django.urls import get_script_prefix
 from msgspec import Meta, structs
 from rest_framework.request import Request
 
-from scalable.api.core.parsing import Body
-from scalable.api.rest.common import FilterText, PageQuery
+from scalable.api.core.endpoint import Endpoint
+from scalable.api.core.parsing import Body, Query
+from scalable.api.rest.common import NAMESPACE, TENANT, FilterText, PageQuery
 from scalable.api.rest.router import Accepted, Router
-from scalable.domain.access import Permission
+from scalable.domain.access import Level, Permission, Subject
 from scalable.domain.diagnosis.problems import ProblemKind
 from scalable.domain.errors import (
     NamespaceNotFound,
     SecretKeyRequired,
     TenantNotFound,
+    UpgradeIncomplete,
     WebhookConflict,
     WebhookNotFound,
+    WebhookOriginNotFound,
+    WebhookOriginRefused,
 )
 from scalable.domain.webhooks import MAX_MUTE_SECONDS, Format
 from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
-from scalable.services.webhooks import lifecycle
+from scalable.services.access import authorization
+from scalable.services.webhooks import lifecycle, origins
 from scalable.wire import rest
 
 api = Router("Webhooks", needs_topics=False)
 
 WEBHOOK = "admin/v2/webhooks/<str:webhook>"
-SETTING_ERRORS = (TenantNotFound, NamespaceNotFound, SecretKeyRequired)
+ORIGINS = "admin/v2/webhook-origins"
+SETTING_ERRORS = (TenantNotFound, NamespaceNotFound, SecretKeyRequired, WebhookOriginRefused)
 
 Url = Annotated[str, Meta(max_length=2_048)]
 Kinds = Annotated[list[ProblemKind], Meta(max_length=100)]
 
 
-@api.get("admin/v2/webhooks", Permission.SUPERUSER)
-def list_webhooks() -> rest.WebhookList:
-    """List the webhooks."""
-    webhooks = lifecycle.list_webhooks()
+@api.get("admin/v2/webhooks", Permission.AUTHENTICATED)
+def list_webhooks(subject: Subject) -> rest.WebhookList:
+    """List the webhooks that the caller manages."""
+    webhooks = lifecycle.list_webhooks(authorization.list_administered(subject=subject))
     return {"webhooks": [serialize_webhook(webhook, pending) for webhook, pending in webhooks]}
 
 
 def serialize_webhook(webhook: WebhookRecord, pending: int) -> rest.Webhook:
     return {
         "name": webhook.name,
+        "owner": webhook.owner,
         "format": webhook.format,
         "scope": webhook.scope,
         "kinds": webhook.kinds,
         "consoleUrl": webhook.console_url,
         "mutedUntilMs": webhook.muted_until_ms,
         "disabled": webhook.is_disabled,
+        "blocked": webhook.is_blocked,
         "pending": pending,
         "delivered": webhook.delivered,
         "failed": webhook.failed,
@@ -56,9 +66,10 @@ def serialize_webhook(webhook: WebhookRecord, pending: int) -> rest.Webhook:
 
 
 class CreateWebhookBody(Body):
-    """`scope` is a tenant, namespace or topic, or empty for the cluster. Empty `kinds` select all kinds.
+    """`scope` is a tenant, namespace or topic. If empty, it is the webhook's owner, or else the cluster.
 
-    Notifications link to the console at `consoleUrl`. The default is the address of this request.
+    Empty `kinds` select all kinds. Notifications link to the console at `consoleUrl`.
+    The default is the address of this request.
     """
 
     url: Url
@@ -71,7 +82,7 @@ class CreateWebhookBody(Body):
 @api.put(
     WEBHOOK,
     Permission.SUPERUSER,
-    errors=[WebhookConflict, *SETTING_ERRORS],
+    errors=[WebhookConflict, UpgradeIncomplete, *SETTING_ERRORS],
     audit="webhook.create",
     replayable=False,
 )
@@ -157,3 +168,65 @@ def serialize_delivery(delivery: DeliveryRecord) -> rest.WebhookDelivery:
         "status": delivery.status,
         "error": delivery.error,
     }
+
+
+# The webhooks of teams
+
+
+def _for_owner(endpoint: Endpoint, route: str, level: Level) -> Endpoint:
+    """Derive an endpoint for a team's admins, such as `muteTenantWebhook` from `muteWebhook`."""
+    return replace(
+        endpoint,
+        route=endpoint.route.replace("admin/v2", route),
+        operation_id=re.sub("(?=[A-Z])", level.title(), endpoint.operation_id, count=1),
+        summary=re.sub("a (webhook|test)", rf"a {level}'s \1", endpoint.summary),
+        permission=Permission.ADMIN,
+        level=level,
+        attached=True,
+    )
+
+
+api.endpoints += [
+    _for_owner(endpoint, route, level)
+    for route, level in ((TENANT, Level.TENANT), (NAMESPACE, Level.NAMESPACE))
+    for endpoint in api.endpoints
+    if endpoint.route.startswith(WEBHOOK)
+]
+
+
+@api.get(ORIGINS, Permission.AUTHENTICATED)
+def list_webhook_origins(subject: Subject) -> rest.WebhookOriginList:
+    """List the origins that the webhooks of teams may use (none for a caller who can have no webhook)."""
+    owners = authorization.list_administered(subject=subject)
+    if owners == []:
+        return {"origins": []}
+
+    users: dict[str, list[str]] = {origin: [] for origin in origins.list_origins()}
+    for webhook, _ in lifecycle.list_webhooks(owners):
+        if webhook.origin in users:
+            users[webhook.origin].append(webhook.name)
+    return {"origins": [{"origin": origin, "webhooks": names} for origin, names in users.items()]}
+
+
+class WebhookOriginBody(Body):
+    """`origin` is a scheme, a host and an optional port, such as `https://hooks.slack.com`."""
+
+    origin: Url
+
+
+@api.post(ORIGINS, Permission.SUPERUSER, errors=[UpgradeIncomplete], audit="webhook.allow_origin")
+def allow_webhook_origin(body: WebhookOriginBody) -> None:
+    """Let the webhooks of teams send to an origin."""
+    origins.allow_origin(origin=body.origin)
+
+
+class WebhookOriginQuery(Query):
+    """`origin` is required."""
+
+    origin: Url = ""
+
+
+@api.delete(ORIGINS, Permission.SUPERUSER, errors=[WebhookOriginNotFound], audit="webhook.remove_origin")
+def remove_webhook_origin(query: WebhookOriginQuery) -> None:
+    """Remove an origin, which blocks the webhooks of teams that use it."""
+    origins.remove_origin(origin=query.origin)

@@ -12,10 +12,11 @@ from scalable.cli.invocation import Invocation, with_admin
 from scalable.cli.params import DURATION, TEXT_FILE, TIMEOUT, read_text, yes_option
 from scalable.client import Admin
 from scalable.domain.diagnosis.problems import ProblemKind
+from scalable.domain.errors import Forbidden
 from scalable.domain.webhooks import Format
 from scalable.wire import rest
 
-COLUMNS = ("name", "format", "scope", "kinds", "mutedUntilMs", "pending", "lastError")
+COLUMNS = ("name", "format", "scope", "kinds", "mutedUntilMs", "blocked", "pending", "lastError")
 DELIVERY_COLUMNS = ("createdAtMs", "type", "resource", "kind", "state", "attempts", "error")
 MAX_URL_CHARACTERS = 4_096
 MAX_DELIVERIES = 1_000
@@ -40,7 +41,7 @@ format_option = click.option(
     type=click.Choice(get_args(Format)),
     help="The payload. A new webhook uses json.",
 )
-scope_option = click.option("--scope", help="Report only this tenant, namespace or topic. / is the cluster.")
+scope_option = click.option("--scope", help="Report only this tenant, namespace or topic. / is everything.")
 kind_option = click.option(
     "--kind",
     "kinds",
@@ -53,7 +54,10 @@ console_option = click.option("--console-url", help="The console's address, for 
 
 @click.group()
 def webhooks() -> None:
-    """Notify other systems when problems start and end."""
+    """Notify other systems when problems start and end.
+
+    A team's NAME begins with its tenant or namespace, as in acme/shop/on-call. Others need a superuser.
+    """
 
 
 @webhooks.command()
@@ -82,14 +86,19 @@ def create(
     if receiver_url is None:
         receiver_url = click.prompt("The receiver's URL", hide_input=True, err=True)
 
-    created = admin.create_webhook(
-        name,
-        receiver_url,
-        payload_format=format_name or "json",
-        scope=scope or "",
-        kinds=kinds,
-        console_url=console_url,
-    )
+    try:
+        created = admin.create_webhook(
+            name,
+            receiver_url,
+            payload_format=format_name or "json",
+            scope=scope or "",
+            kinds=kinds,
+            console_url=console_url,
+        )
+    except Forbidden:
+        if "/" not in name:
+            invocation.output.note(f"For your team's webhook, use the name TENANT/NAMESPACE/{name}.")
+        raise
     _show_secret(invocation, created)
 
 
@@ -152,7 +161,7 @@ def delete(invocation: Invocation, admin: Admin, name: str, yes: bool) -> None:
 @webhooks.command("list")
 @with_admin
 def list_webhooks(invocation: Invocation, admin: Admin) -> None:
-    """List the webhooks."""
+    """List the webhooks that you manage."""
     invocation.output.rows(admin.list_webhooks(), COLUMNS, empty="No webhooks.")
 
 
@@ -220,3 +229,34 @@ def deliveries(invocation: Invocation, admin: Admin, name: str, limit: int) -> N
 def _flatten(delivery: rest.WebhookDelivery) -> Mapping[str, object]:
     problem: Mapping[str, object] = delivery["problem"] or {}
     return {**delivery, "resource": problem.get("resource"), "kind": problem.get("kind")}
+
+
+@webhooks.command("origins")
+@with_admin
+def list_origins(invocation: Invocation, admin: Admin) -> None:
+    """List the origins to which the webhooks of teams may send."""
+    invocation.output.rows(admin.list_webhook_origins(), ("origin", "webhooks"), empty="No origins.")
+
+
+@webhooks.command("allow-origin")
+@click.argument("origin")
+@with_admin
+def allow_origin(invocation: Invocation, admin: Admin, origin: str) -> None:
+    """Let teams send to an origin, such as https://hooks.slack.com."""
+    admin.allow_webhook_origin(origin)
+    invocation.output.done(f"Allowed {origin}", origin=origin)
+
+
+@webhooks.command("remove-origin")
+@click.argument("origin")
+@yes_option
+@with_admin
+def remove_origin(invocation: Invocation, admin: Admin, origin: str, yes: bool) -> None:
+    """Remove an origin, which blocks the teams' webhooks that use it."""
+    if not yes:
+        users = {allowed["origin"]: allowed["webhooks"] for allowed in admin.list_webhook_origins()}
+        blocked = users.get(origin.lower().rstrip("/"))
+        effect = f"blocks {', '.join(blocked)}" if blocked else "blocks any team's webhook that uses it"
+        click.confirm(f"Remove {origin}? This {effect}.", abort=True, err=True)
+    admin.remove_webhook_origin(origin)
+    invocation.output.done(f"Removed {origin}", origin=origin)

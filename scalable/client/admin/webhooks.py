@@ -7,14 +7,21 @@ from collections.abc import Sequence
 from scalable.client.admin.http import RestClient, join_path, page_items
 from scalable.client.credentials import mask
 from scalable.domain.diagnosis.problems import ProblemKind
-from scalable.domain.webhooks import Format
+from scalable.domain.webhooks import Format, join_name
 from scalable.wire import rest
 
 WEBHOOK_ROOT = "/admin/v2/webhooks"
+ORIGINS = "/admin/v2/webhook-origins"
+OWNER_ROOTS = ("/admin/v2", "/admin/v2/tenants", "/admin/v2/namespaces")
+"""By the number of parts in the owner's name."""
 
 
 class WebhookAdmin(RestClient):
-    """Webhook methods of `Admin`. They require a superuser."""
+    """Webhook methods of `Admin`.
+
+    A name such as `acme/on-call` or `acme/shop/on-call` needs `admin` on that tenant or namespace, which owns
+    the webhook. A name without an owner needs a superuser.
+    """
 
     def create_webhook(
         self,
@@ -29,16 +36,19 @@ class WebhookAdmin(RestClient):
         """Create a webhook that reports when problems start and end, and return its signing secret.
 
         Args:
-            name: Up to 40 lowercase letters, digits, hyphens and underscores.
+            name: Up to 40 lowercase letters, digits, hyphens and underscores. A team puts its tenant or
+                namespace first, as in `acme/shop/on-call`.
             url: The receiver's HTTP or HTTPS address. The server never returns it.
             payload_format: `json`, or `slack` for Slack's incoming webhooks and compatible services.
-            scope: A tenant, `tenant/namespace` or full topic name. The default is the whole cluster.
+            scope: A tenant, `tenant/namespace` or full topic name. The default is the webhook's owner, or
+                else the whole cluster.
             kinds: The kinds of problem to report. The default is all of them.
             console_url: The console's address for links. The default is this client's server URL.
 
         Raises:
             WebhookConflict: The name is in use, or there are too many webhooks.
-            InvalidParameter: A URL is malformed.
+            WebhookOriginRefused: A superuser has not allowed teams to use the URL's origin.
+            InvalidParameter: A URL is malformed, or the scope lies outside the owner.
             TenantNotFound: The scope's tenant does not exist.
             NamespaceNotFound: The scope's namespace does not exist.
         """
@@ -76,7 +86,7 @@ class WebhookAdmin(RestClient):
         self._call("DELETE", _webhook_path(name))
 
     def list_webhooks(self) -> list[rest.Webhook]:
-        """Return the webhooks, ordered by name."""
+        """Return the webhooks that the caller manages, ordered by owner and name."""
         return page_items(self._json("GET", WEBHOOK_ROOT), "webhooks")
 
     def rotate_webhook_secret(self, name: str) -> rest.WebhookSecret:
@@ -123,6 +133,28 @@ class WebhookAdmin(RestClient):
         page = self._json("GET", _webhook_path(name, "deliveries"), params={"limit": limit, "offset": offset})
         return page_items(page, "deliveries")
 
+    def list_webhook_origins(self) -> list[rest.WebhookOrigin]:
+        """Return the origins that the webhooks of teams may use, each with the caller's webhooks that do."""
+        return page_items(self._json("GET", ORIGINS), "origins")
 
-def _webhook_path(*parts: str) -> str:
-    return f"{WEBHOOK_ROOT}/{join_path(*parts)}"
+    def allow_webhook_origin(self, origin: str) -> None:
+        """Let the webhooks of teams send to an origin, such as `https://hooks.slack.com`. Needs a superuser.
+
+        Raises:
+            InvalidParameter: The origin has more than a scheme, a host and a port.
+        """
+        self._call("POST", ORIGINS, json={"origin": origin})
+
+    def remove_webhook_origin(self, origin: str) -> None:
+        """Remove an origin. The teams' webhooks that use it send nothing until it is allowed again.
+
+        Raises:
+            WebhookOriginNotFound: The origin is not allowed.
+        """
+        self._call("DELETE", ORIGINS, params={"origin": origin})
+
+
+def _webhook_path(full_name: str, *suffix: str) -> str:
+    *owner, name = full_name.split("/", 2)
+    join_name(owner, name)  # An empty part would select another endpoint.
+    return f"{OWNER_ROOTS[len(owner)]}/{join_path(*owner, 'webhooks', name, *suffix)}"

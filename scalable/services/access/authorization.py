@@ -266,6 +266,17 @@ def visible_scopes(*, subject: Subject) -> frozenset[Scope] | None:
     return frozenset(rules.current().grants_of(subject)) - {INSTALLATION}
 
 
+def list_administered(*, subject: Subject) -> list[str] | None:
+    """Return the tenants and namespaces on which the subject is granted `admin`, or None for a superuser."""
+    if subject.superuser:
+        return None
+    return [
+        "/".join(filter(None, (scope.tenant, scope.namespace)))
+        for scope, permissions in rules.current().grants_of(subject).items()
+        if Permission.ADMIN in permissions and not scope.topic
+    ]
+
+
 def sign(claims: dict[str, Any]) -> str:
     """Return a JWT signed with the installation's secret. A user's token also gets its time of issue."""
     if find_username(str(claims.get("sub"))):

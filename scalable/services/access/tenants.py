@@ -11,6 +11,7 @@ from scalable.metadata import access
 from scalable.metadata.access import TenantRecord
 from scalable.services import audit
 from scalable.services.access import authorization, grants
+from scalable.services.webhooks import lifecycle as webhooks
 
 
 def create_tenant(*, tenant: str, admin_roles: Sequence[str] = ()) -> None:
@@ -54,6 +55,7 @@ def delete_tenant(*, tenant: str, actor: str) -> None:
 
         grants.delete_within(scope=Scope(tenant))
         access.delete_tenant(tenant)
+        webhooks.delete_within(scope=tenant, actor=actor)
         audit.record("tenant.delete", tenant, actor=actor, before={"adminRoles": list(before)})
         authorization.publish_rules_change()
 

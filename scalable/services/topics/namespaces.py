@@ -28,6 +28,7 @@ from scalable.metadata.namespaces import NamespaceRecord
 from scalable.services import audit, limits
 from scalable.services.access import grants
 from scalable.services.topics.lifecycle import delete_topic
+from scalable.services.webhooks import lifecycle as webhooks
 
 logger = logging.getLogger(__name__)
 
@@ -115,7 +116,7 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
         page = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
         if not page:
-            return _delete_row(namespace)
+            return _delete_row(namespace, actor)
 
         for name, incarnation in page:
             with suppress(TopicNotFound, TopicDeleted):  # Another process may have deleted the topic.
@@ -125,7 +126,7 @@ def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
     return False
 
 
-def _delete_row(namespace: NamespaceRecord) -> bool:
+def _delete_row(namespace: NamespaceRecord, actor: str) -> bool:
     with transaction.atomic():
         try:
             locked = namespace_metadata.lock(namespace.tenant, namespace.name)
@@ -134,5 +135,6 @@ def _delete_row(namespace: NamespaceRecord) -> bool:
         if locked.namespace_id == namespace.namespace_id:
             namespace_metadata.delete(locked.namespace_id)
             grants.delete_within(scope=Scope(namespace.tenant, namespace.name))
+            webhooks.delete_within(scope=str(locked), actor=actor)
             events.publish(events.NamespaceChanged(namespace.tenant, namespace.name))
         return True

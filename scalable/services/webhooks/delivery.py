@@ -19,6 +19,7 @@ from scalable.domain.errors import CredentialUnreadable, LeaseLost, WebhookNotFo
 from scalable.domain.webhooks import Retry, are_alike, build_payload, parse_retry_after, plan_retry, sign
 from scalable.metadata import webhooks
 from scalable.metadata.webhooks import DeliveryRecord, WebhookLease, WebhookRecord
+from scalable.services.webhooks.origins import find_origin
 from scalable.wire.certificates import RenewingContext, TlsFiles
 from scalable.wire.transport import allow_private_cas
 
@@ -33,6 +34,7 @@ GONE_ERROR = (
     "The receiver responded with status 410, which disables a webhook."
     " Change the URL, or repair the receiver and send a test."
 )
+BLOCKED_ERROR = "The URL's origin is no longer allowed. Change the URL, or ask a superuser to allow it."
 
 
 @transaction.atomic
@@ -47,7 +49,20 @@ def announce() -> None:
 
     webhooks.mark_silenced()
     pending_counts = webhooks.count_pending()
+    busy_ids = pending_counts.keys() | webhooks.list_ids_with_announcements()
+    troubled_scopes = webhooks.list_troubled_scopes()
+    troubled_tenants = {tenant for tenant, _ in troubled_scopes}
+
     for webhook in records:
+        # Thousands of teams can have webhooks, so those with nothing to hear must cost no statement.
+        tenant, namespace, *_ = f"{webhook.scope}/".split("/")
+        if namespace:
+            may_have_news = not troubled_scopes.isdisjoint([(tenant, namespace), (tenant, "")])
+        else:
+            may_have_news = not tenant or tenant in troubled_tenants
+        if not may_have_news and webhook.webhook_id not in busy_ids:
+            continue
+
         webhooks.enqueue_ends(webhook)
         room = MAX_PENDING - pending_counts.get(webhook.webhook_id, 0)
         if room > 0 and not webhook.sends_only_tests:
@@ -88,8 +103,10 @@ def start_sending(*, name: str) -> threading.Thread | None:
 
 
 def start_sending_to_all() -> None:
+    pending_counts = webhooks.count_pending()
     for webhook in webhooks.list_webhooks():
-        start_sending(name=webhook.name)
+        if webhook.webhook_id in pending_counts:
+            start_sending(name=webhook.name)
 
 
 @transaction.atomic
@@ -187,10 +204,14 @@ def _attempt(webhook: WebhookRecord, deliveries: list[DeliveryRecord]) -> _Outco
     body = json.dumps(payload).encode()
 
     try:
+        url = webhook.url.reveal()
+        if webhook.owner and (webhook.is_blocked or find_origin(httpx.URL(url)) != webhook.origin):
+            return _Outcome(BLOCKED_ERROR)
+
         secret = webhook.secret.reveal()
         now_seconds = int(time())
         headers = sign(secret, message_id=first.message_id, time_seconds=now_seconds, body=body)
-        return asyncio.run(_post(webhook.url.reveal(), body, headers))
+        return asyncio.run(_post(url, body, headers))
     except CredentialUnreadable as error:
         return _Outcome(f"{error.reason} {error.hint}")
     except TimeoutError:
@@ -208,7 +229,8 @@ async def _post(url: str, body: bytes, headers: dict[str, str]) -> _Outcome:
     # The timeouts of httpx apply to each read, so a receiver could evade them by sending single bytes.
     async with (
         asyncio.timeout(TIMEOUT_SECONDS),
-        httpx.AsyncClient(verify=_load_certificates(), timeout=None) as client,
+        # A redirect could leave the allowed origin.
+        httpx.AsyncClient(verify=_load_certificates(), timeout=None, follow_redirects=False) as client,
         client.stream("POST", url, content=body, headers=headers) as response,
     ):
         status = response.status_code

@@ -1,76 +1,92 @@
-"""Create, change, mute and test webhooks. Each function that takes a name can raise WebhookNotFound."""
+"""Create, change, mute and test webhooks. A function that takes a full name can raise WebhookNotFound."""
 
 import base64
-import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
-import httpx
 from django.db import transaction
 
 from scalable import events
 from scalable.domain.diagnosis.problems import CLUSTER_ONLY_KINDS, ProblemKind
-from scalable.domain.errors import InvalidName, InvalidParameter, WebhookConflict
+from scalable.domain.errors import InvalidParameter, WebhookConflict
 from scalable.domain.names import TOPIC_SCHEME, validate_part
-from scalable.domain.webhooks import NAME_PATTERN, SECRET_PREFIX
+from scalable.domain.webhooks import SECRET_PREFIX, format_audit_target, is_within, split_name
 from scalable.metadata import access, namespaces, webhooks
 from scalable.metadata.clock import seconds_from_now
 from scalable.metadata.webhooks import DeliveryRecord, WebhookRecord
 from scalable.services import audit
+from scalable.services.webhooks import origins
 
 MAX_WEBHOOKS = 50
-MAX_PORT = 65_535
+"""For the superusers, and for each tenant with its namespaces."""
+MAX_PER_NAMESPACE = 10
+"""One team must not use up its tenant's limit."""
 
 
-def list_webhooks() -> list[tuple[WebhookRecord, int]]:
-    """Return the webhooks by name, each with its number of pending deliveries."""
+def list_webhooks(owners: Collection[str] | None = None) -> list[tuple[WebhookRecord, int]]:
+    """Return the webhooks of the teams within `owners`, or all for None, each with its pending deliveries."""
     pending = webhooks.count_pending()
-    records = sorted(webhooks.list_webhooks(), key=lambda webhook: webhook.name)
+    records = webhooks.list_webhooks() if owners is None else webhooks.list_owned_within(owners)
+    records.sort(key=lambda webhook: split_name(webhook.name))
     return [(webhook, pending.get(webhook.webhook_id, 0)) for webhook in records]
 
 
 def list_deliveries(*, name: str, limit: int, offset: int) -> list[DeliveryRecord]:
     """Return the pending and logged deliveries, newest first."""
-    return webhooks.list_deliveries(webhooks.read(_parse_name(name)).webhook_id, limit=limit, offset=offset)
+    return webhooks.list_deliveries(webhooks.read(name).webhook_id, limit=limit, offset=offset)
 
 
 @transaction.atomic
 def create_webhook(*, name: str, **values: Any) -> str:
     """Create a webhook from a `url`, `format`, `scope`, `kinds` and `console_url`. Return its signing secret.
 
-    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, WebhookConflict or
-    SecretKeyRequired.
+    Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, WebhookConflict,
+    WebhookOriginRefused, UpgradeIncomplete or SecretKeyRequired.
     """
-    _parse_name(name)
-    columns = _parse_settings(**values)
+    owner, _ = split_name(name)
+    if owner:
+        origins.require_support()
+    columns = _parse_settings(owner, **values)
     _check_kinds(columns["scope"], columns["kinds"])
 
     webhooks.lock_creation()
-    taken_names = [webhook.name for webhook in webhooks.list_webhooks()]
-    if name in taken_names:
-        raise WebhookConflict(webhook=name, problem="the name is in use")
-    if len(taken_names) >= MAX_WEBHOOKS:
-        raise WebhookConflict(webhook=name, problem=f"the limit is {MAX_WEBHOOKS} webhooks")
+    _check_room(name)
 
     secret = _create_secret()
     webhooks.insert(name, secret=secret, **columns)
-    audit.record("webhook.create", _target(name), after=_describe(webhooks.read(name)))
+    audit.record("webhook.create", format_audit_target(name), after=_describe(webhooks.read(name)))
     return secret
+
+
+def _check_room(name: str) -> None:
+    if webhooks.exists(name):
+        raise WebhookConflict(webhook=name, problem="the name is in use")
+
+    owner, _ = split_name(name)
+    tenant, _, namespace = owner.partition("/")
+    owners = webhooks.list_owners(tenant)
+    if namespace and owners.count(owner) >= MAX_PER_NAMESPACE:
+        raise WebhookConflict(
+            webhook=name, problem=f"the limit is {MAX_PER_NAMESPACE} webhooks per namespace"
+        )
+    if len(owners) >= MAX_WEBHOOKS:
+        unit = "webhooks per tenant" if tenant else "webhooks"
+        raise WebhookConflict(webhook=name, problem=f"the limit is {MAX_WEBHOOKS} {unit}")
 
 
 @transaction.atomic
 def update_webhook(*, name: str, **changes: Any) -> None:
     """Change the values of `create_webhook` that are not None, and retry a waiting delivery at once."""
+    columns = _parse_settings(webhooks.read(name).owner, **changes)
     before = _lock(name)
-    columns = _parse_settings(**changes)
     _check_kinds(columns.get("scope", before.scope), columns.get("kinds", before.kinds))
 
     if "url" in columns:
         columns["is_disabled"] = False
     webhooks.update(before.webhook_id, **columns)
     after = _describe(webhooks.read(name)) | {"urlChanged": "url" in columns}
-    audit.record("webhook.update", _target(name), before=_describe(before), after=after)
+    audit.record("webhook.update", format_audit_target(name), before=_describe(before), after=after)
 
     webhooks.end_backoff(before.webhook_id)
     events.publish(events.WebhookDue(name))
@@ -79,9 +95,7 @@ def update_webhook(*, name: str, **changes: Any) -> None:
 @transaction.atomic
 def delete_webhook(*, name: str) -> None:
     """Delete a webhook with its pending deliveries and its log."""
-    webhook = _lock(name)
-    webhooks.delete(webhook.webhook_id)
-    audit.record("webhook.delete", _target(name), before=_describe(webhook))
+    _delete(_lock(name))
 
 
 @transaction.atomic
@@ -89,8 +103,18 @@ def delete_webhooks_of_tenants(*, prefix: str, actor: str) -> None:
     """Delete the webhooks whose scope is in a tenant whose name begins with `prefix`."""
     for webhook in webhooks.list_webhooks(lock=True):
         if webhook.scope.startswith(prefix):
-            webhooks.delete(webhook.webhook_id)
-            audit.record("webhook.delete", _target(webhook.name), actor=actor, before=_describe(webhook))
+            _delete(webhook, actor)
+
+
+def delete_within(*, scope: str, actor: str) -> None:
+    """Delete the webhooks of a deleted tenant or namespace, or they would report on the next of its name."""
+    for webhook in webhooks.lock_reporting_on(scope):
+        _delete(webhook, actor)
+
+
+def _delete(webhook: WebhookRecord, actor: str = "") -> None:
+    webhooks.delete(webhook.webhook_id)
+    audit.record("webhook.delete", format_audit_target(webhook.name), actor=actor, before=_describe(webhook))
 
 
 @transaction.atomic
@@ -98,7 +122,7 @@ def rotate_secret(*, name: str) -> str:
     """Replace the signing secret, and return the new one."""
     secret = _create_secret()
     webhooks.update(_lock(name).webhook_id, secret=secret)
-    audit.record("webhook.rotate_secret", _target(name))
+    audit.record("webhook.rotate_secret", format_audit_target(name))
     return secret
 
 
@@ -106,7 +130,7 @@ def rotate_secret(*, name: str) -> str:
 def mute(*, name: str, seconds: float) -> None:
     """Send nothing but tests for this long. 0 ends a mute."""
     webhooks.update(_lock(name).webhook_id, muted_until=seconds_from_now(seconds) if seconds else None)
-    audit.record("webhook.mute", _target(name), after={"seconds": seconds})
+    audit.record("webhook.mute", format_audit_target(name), after={"seconds": seconds})
     events.publish(events.WebhookDue(name))
 
 
@@ -118,61 +142,60 @@ def send_test(*, name: str) -> DeliveryRecord:
     if delivery is None:
         delivery = webhooks.enqueue(webhook_id, "webhook.test", [None])[0]
 
-    audit.record("webhook.test", _target(name))
+    audit.record("webhook.test", format_audit_target(name))
     events.publish(events.WebhookDue(name))
     return delivery
 
 
 def _lock(name: str) -> WebhookRecord:
-    return webhooks.read(_parse_name(name), lock=True)
+    return webhooks.read(name, lock=True)
 
 
 def _create_secret() -> str:
     return SECRET_PREFIX + base64.b64encode(secrets.token_bytes(32)).decode()
 
 
-def _parse_name(name: str) -> str:
-    if not re.fullmatch(NAME_PATTERN, name):
-        problem = "it must have up to 40 lowercase letters, digits, hyphens and underscores"
-        raise InvalidName(field="webhook", value=name[:100], problem=problem)
-    return name
-
-
-def _parse_settings(**values: Any) -> dict[str, Any]:
+def _parse_settings(owner: str, **values: Any) -> dict[str, Any]:
+    """This locks the scope, which must precede the lock of a webhook."""
     parsers: dict[str, Any] = {
-        "url": lambda text: _parse_url(text, "url"),
-        "console_url": lambda text: _parse_url(text, "consoleUrl").rstrip("/"),
+        "url": lambda text: str(origins.parse_url(text, "url")),
+        "console_url": lambda text: str(origins.parse_url(text, "consoleUrl")).rstrip("/"),
         "format": str,
-        "scope": _parse_scope,
+        "scope": lambda text: _lock_scope(_parse_scope(text, owner)),
         "kinds": lambda kinds: sorted(set(kinds)),
     }
-    return {name: parsers[name](value) for name, value in values.items() if value is not None}
+    columns = {name: parsers[name](value) for name, value in values.items() if value is not None}
+
+    if owner and "url" in columns:
+        columns["origin"] = origins.require_allowed(columns["url"])
+    return columns
 
 
-def _parse_url(text: str, parameter: str) -> str:
-    try:
-        url = httpx.URL(text.strip())
-        is_valid = url.scheme in {"http", "https"} and url.host and 0 <= (url.port or 0) <= MAX_PORT
-    except httpx.InvalidURL, ValueError:
-        is_valid = False
-    if not is_valid or " " in text.strip():
-        # The error omits the value, because a webhook's URL is often its only credential.
-        raise InvalidParameter(parameter=parameter, value="***", problem="it must be an http or https URL")
-    return str(url)
-
-
-def _parse_scope(text: str) -> str:
-    """A mistyped tenant or namespace would silently match nothing. A topic may be created later."""
+def _parse_scope(text: str, owner: str) -> str:
     if text in {"", "/"}:
-        return ""
+        return owner
     parts = text.removeprefix(TOPIC_SCHEME).split("/", 2)
     for field, part in zip(("tenant", "namespace", "topic"), parts, strict=False):
         validate_part(part, field)
 
-    access.read_tenant(parts[0])
-    if len(parts) > 1:
-        namespaces.read(parts[0], parts[1])
-    return "/".join(parts)
+    scope = "/".join(parts)
+    if owner and not is_within(scope, owner):
+        raise InvalidParameter(parameter="scope", value=scope, problem=f"it must lie in {owner}")
+    return scope
+
+
+def _lock_scope(scope: str) -> str:
+    """A mistyped tenant or namespace would silently match nothing. A topic may be created later.
+
+    The lock makes a concurrent deletion of the scope wait, so that it finds the webhook.
+    """
+    tenant, namespace, *_ = f"{scope}/".split("/")
+    if namespace:
+        access.read_tenant(tenant)
+        namespaces.lock(tenant, namespace)
+    elif tenant:
+        access.prevent_tenant_deletion(tenant)
+    return scope
 
 
 def _check_kinds(scope: str, kinds: Sequence[ProblemKind]) -> None:
@@ -182,9 +205,6 @@ def _check_kinds(scope: str, kinds: Sequence[ProblemKind]) -> None:
             raise InvalidParameter(parameter="kinds", value=kind, problem=problem)
 
 
-def _target(name: str) -> str:
-    return f"webhooks/{name}"
-
-
 def _describe(webhook: WebhookRecord) -> dict[str, Any]:
-    return {"format": webhook.format, "scope": webhook.scope, "kinds": webhook.kinds}
+    origin = {"origin": webhook.origin} if webhook.owner else {}
+    return {"format": webhook.format, "scope": webhook.scope, "kinds": webhook.kinds, **origin}

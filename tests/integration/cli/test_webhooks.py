@@ -10,7 +10,7 @@ from scalable.models import TopicStats
 from scalable.services.diagnosis.runs import diagnose
 from scalable.services.stats.collector import collect_stats
 from tests.support.cli import Command
-from tests.support.receiver import Receiver, receive_webhooks
+from tests.support.receiver import SECRET_PATH, Receiver, receive_webhooks
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.usefixtures("transactional_db", "celery_worker_process")
@@ -56,3 +56,22 @@ def test_manage_a_webhook_that_reports_a_problem(command: Command, tmp_path: Pat
     assert command("--output", "json", "webhooks", "list").body[0]["mutedUntilMs"] is None
     command("webhooks", "delete", "ops", "--yes")
     assert "No webhooks" in command("webhooks", "list").err
+
+
+@pytest.mark.slow
+def test_webhook_of_a_team_needs_its_origin(command: Command, tmp_path: Path) -> None:
+    name = "public/default/ops"
+    with receive_webhooks() as receiver:
+        origin = receiver.url.removesuffix(SECRET_PATH)
+        url_file = tmp_path / "url.txt"
+        url_file.write_text(receiver.url)
+        assert "Ask a superuser" in command("webhooks", "create", name, "--url-file", str(url_file)).err
+
+        command("webhooks", "allow-origin", origin)
+        command("webhooks", "create", name, "--url-file", str(url_file))
+        assert command("webhooks", "test", name, "--wait", "200").status == 0
+        assert name in command("webhooks", "origins").out
+
+        command("webhooks", "remove-origin", origin, "--yes")
+        assert "no longer allowed" in command("webhooks", "test", name, "--wait", "200").err
+        assert len(receiver.requests) == 1

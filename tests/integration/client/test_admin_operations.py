@@ -30,7 +30,7 @@ BODY = (
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
     b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], '
     b'"redriven": 0, "discarded": 0, "skipped": 0, "scanned": 0, "remaining": 0, '
-    b'"windows": [], "schedules": [], "migrations": [], '
+    b'"windows": [], "schedules": [], "migrations": [], "origins": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 
@@ -301,6 +301,11 @@ CALLS: dict[str, Call] = {
     "muteWebhook": lambda admin: admin.mute_webhook("w", 60),
     "sendTestNotification": lambda admin: admin.send_test_notification("w"),
     "listWebhookDeliveries": lambda admin: admin.list_webhook_deliveries("w"),
+    "deleteTenantWebhook": lambda admin: admin.delete_webhook("acme/w"),
+    "muteNamespaceWebhook": lambda admin: admin.mute_webhook("acme/shop/w", 60),
+    "listWebhookOrigins": lambda admin: admin.list_webhook_origins(),
+    "allowWebhookOrigin": lambda admin: admin.allow_webhook_origin("https://receiver"),
+    "removeWebhookOrigin": lambda admin: admin.remove_webhook_origin("https://receiver"),
     "attachCluster": lambda admin: admin.attach_cluster("c", "http://pulsar:8080"),
     "updateAttachedCluster": lambda admin: admin.update_attached_cluster("c", mode="advise"),
     "detachCluster": lambda admin: admin.detach_cluster("c", force=True),

@@ -24,7 +24,7 @@ PATHS = {
     .replace("<str:topic>", "nothing")
     for page in pages
 }
-SUPERUSER_PAGES = {"cluster", "access", "audit", "migrations", "pulsar", "notifications"}
+SUPERUSER_PAGES = {"cluster", "access", "audit", "migrations", "pulsar"}
 GRANTED = {"producer": "produce", "consumer": "consume", "reader": "lookup", "owner": "admin"}
 
 

@@ -1,16 +1,6 @@
 /** Dialogs that create, change and delete tenants and namespaces. */
 
-import {
-  actionDialog,
-  api,
-  banner,
-  can,
-  h,
-  mergeItems,
-  pageUrl,
-  parseList,
-  parseName,
-} from "../kit/index.js";
+import { actionDialog, api, banner, h, mergeItems, pageUrl, parseList, parseName } from "../kit/index.js";
 import { conflictError, reviewDialog } from "./change_list.js";
 import { describeNamespaceDependents, whenLoaded } from "./dependents.js";
 import { parseGrantee } from "./grants.js";
@@ -113,7 +103,7 @@ export function openAdminRoles(tenant, roles) {
 export function openDeleteTenant(tenant) {
   actionDialog({
     title: "Delete tenant",
-    description: `This deletes ${tenant} and its grants. Delete its namespaces first: you cannot force the deletion of a whole tenant.`,
+    description: `This deletes ${tenant} with its grants and webhooks. Delete its namespaces first: you cannot force the deletion of a whole tenant.`,
     confirmText: tenant,
     request: () => ({ method: "DELETE", path: api.path("tenants", tenant) }),
     cli: () => ["tenants", "delete", tenant],
@@ -151,10 +141,8 @@ async function describeWebhooks(namespace) {
   const names = webhooks
     .filter(({ scope }) => `${scope}/`.startsWith(`${namespace}/`))
     .map(({ name }) => name);
-  const text =
-    "Change or delete them under Notifications, or they will report on a new namespace of this name.";
   return (
-    names.length > 0 && banner({ tone: "warning", title: `These webhooks stay: ${names.join(", ")}`, text })
+    names.length > 0 && banner({ tone: "warning", text: `It deletes these webhooks: ${names.join(", ")}` })
   );
 }
 
@@ -164,9 +152,9 @@ export function openDeleteNamespace(namespace) {
     description: h(
       "div",
       { class: "stack" },
-      `This deletes ${namespace} with its settings and grants. You cannot undo this.`,
+      `This deletes ${namespace} with its settings, grants and webhooks. You cannot undo this.`,
       whenLoaded(describeNamespaceDependents(namespace)),
-      can("superuser") && whenLoaded(describeWebhooks(namespace)),
+      whenLoaded(describeWebhooks(namespace)),
     ),
     fields: [
       {

@@ -1,19 +1,25 @@
-/** The webhooks. The `webhook` parameter selects the one whose deliveries are shown. */
+/** The webhooks and the origins of teams. The `webhook` parameter selects the webhook whose deliveries are shown. */
 
 import { scopeUrl } from "../admin/scopes.js";
 import {
+  asOwner,
+  canHaveWebhooks,
   FORMATS,
   KINDS,
   muteRequest,
+  openAllowOrigin,
   openDeleteWebhook,
   openMute,
+  openRemoveOrigin,
   openRotateSecret,
   openWebhook,
+  webhookPath,
 } from "../admin/webhooks.js";
 import {
   api,
   button,
   byId,
+  can,
   emptyState,
   format,
   h,
@@ -40,9 +46,15 @@ const EVENTS = {
 /** @type {Api.Webhook[]} */
 let webhooks = [];
 const findSelected = () => webhooks.find(({ name }) => name === params.get("webhook")) ?? webhooks[0];
-const change = (label, options) => button(label, { permission: "superuser", ...options });
 const addButton = () =>
-  change("Add webhook", { icon: "plus", variant: "primary", onclick: () => openWebhook() });
+  button("Add webhook", {
+    icon: "plus",
+    variant: "primary",
+    permission: "admin",
+    scope: null,
+    disabledReason: !canHaveWebhooks() && "Requires the admin permission on a tenant or namespace.",
+    onclick: () => openWebhook(),
+  });
 const withNote = (content, note) => [content, note && h("p", { class: "prose muted small" }, note)];
 
 async function send(name, request, message) {
@@ -68,7 +80,8 @@ function selectionLink({ name }) {
 }
 
 /** @param {Api.Webhook} webhook */
-function status({ disabled, mutedUntilMs, lastError, delivered }) {
+function status({ blocked, disabled, mutedUntilMs, lastError, delivered }) {
+  if (blocked) return withNote(pill("Blocked", "danger"), "The URL's origin is no longer allowed.");
   if (disabled) return withNote(pill("Disabled", "danger"), "Change the URL, or send a test.");
   if (mutedUntilMs) return withNote(pill("Muted", "warning"), `Until ${format.dateTime(mutedUntilMs)}`);
   if (lastError) return withNote(pill("Failing", "danger"), lastError);
@@ -77,9 +90,10 @@ function status({ disabled, mutedUntilMs, lastError, delivered }) {
 
 /** @param {Api.Webhook} webhook */
 function actions(webhook) {
-  const { name } = webhook;
+  const { name, owner } = webhook;
+  const change = (label, options) => button(label, { ...asOwner(owner), ...options });
   /** @type {Api.Request} */
-  const test = { method: "POST", path: api.path("webhooks", name, "test") };
+  const test = { method: "POST", path: webhookPath(name, "test") };
   return h(
     "div",
     { class: "row nowrap form-buttons" },
@@ -121,7 +135,9 @@ const table = localTable(byId("webhooks"), {
     emptyState({
       icon: "bell",
       title: "No webhooks yet",
-      text: "Add one to hear about lag, overload and failed services in Slack or in your own system.",
+      text: canHaveWebhooks()
+        ? "Add one to hear about lag, overload and other problems in Slack or in your own system."
+        : "The admins of a tenant or namespace manage its webhooks.",
       actions: addButton(),
     }),
 });
@@ -146,7 +162,7 @@ const deliveries = remoteTable(byId("deliveries"), {
   key: ({ id }) => id,
   async load(query) {
     if (!findSelected()) return { rows: [] };
-    const page = await api.get(api.path("webhooks", findSelected().name, "deliveries"), query);
+    const page = await api.get(webhookPath(findSelected().name, "deliveries"), query);
     return { ...page, rows: page.deliveries };
   },
   /** @type {import("../kit/table.js").Column<Api.WebhookDelivery>[]} */
@@ -159,6 +175,31 @@ const deliveries = remoteTable(byId("deliveries"), {
   ],
   empty: () =>
     emptyState({ icon: "send", title: "No deliveries yet", text: "Send a test to check the receiver." }),
+});
+
+const origins = localTable(byId("origins"), {
+  label: "Origins for teams",
+  prefix: "origins-",
+  key: ({ origin }) => origin,
+  pageSize: 10,
+  /** @type {import("../kit/table.js").Column<Api.WebhookOrigin>[]} */
+  columns: [
+    { label: "Origin", fullText: ({ origin }) => origin, cell: ({ origin }) => origin },
+    { label: "Webhooks", numeric: true, cell: (row) => format.number(row.webhooks.length) },
+    {
+      label: "Actions",
+      numeric: true,
+      cell: (row) => button("Remove…", { permission: "superuser", onclick: () => openRemoveOrigin(row) }),
+    },
+  ],
+  empty: () =>
+    emptyState({
+      icon: "globe",
+      title: "No origins yet",
+      text: can("superuser")
+        ? "Allow one, and the admins of tenants and namespaces can add their own webhooks."
+        : "Ask a superuser to allow your receiver's scheme, host and port. You can then add a webhook.",
+    }),
 });
 
 function show() {
@@ -182,5 +223,20 @@ poll({
     if (findSelected()?.name !== before) deliveries.refresh();
   },
 });
+if (canHaveWebhooks()) {
+  byId("origins-card").hidden = false;
+  render(
+    byId("origins-header"),
+    h("h2", {}, "Origins for teams"),
+    h("span", { class: "muted grow" }, "A tenant's or namespace's webhook can send only to these"),
+    button("Allow origin…", { permission: "superuser", onclick: openAllowOrigin }),
+  );
+  poll({
+    element: byId("origins"),
+    intervalMs: 10_000,
+    load: () => api.get("webhook-origins"),
+    show: (response) => origins.update(response.origins),
+  });
+}
 params.subscribe(["webhook"], show);
 render(byId("actions"), addButton());
