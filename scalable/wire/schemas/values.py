@@ -363,7 +363,7 @@ def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
     if schema.type is not SchemaType.AVRO:
         return lambda _: None
 
-    from scalable.wire.schemas.avro.decoding import read_choices
+    from scalable.wire.schemas.avro.decoding import build_choice_reader
     from scalable.wire.schemas.avro.definitions import Definition
 
     definition = Definition(schema.data.decode())
@@ -372,10 +372,11 @@ def _build_loss_finder(schema: Schema) -> Callable[[bytes], str | None]:
 
     decode = _build_decoder(schema)
     encode = _build_encoder(schema)
+    read_choices = build_choice_reader(definition)
 
     def find(value: bytes) -> str | None:
         copy = encode(_JSON.encode(decode(value)).encode())
-        is_same = copy == value or read_choices(definition, copy) == read_choices(definition, value)
+        is_same = copy == value or read_choices(copy) == read_choices(value)
         return None if is_same else "the original's branch of a union"
 
     return find

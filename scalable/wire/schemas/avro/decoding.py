@@ -19,7 +19,9 @@ from scalable.wire.schemas.avro.resolution import Resolution
 STEPS_PER_BYTE = 8
 MAX_RECORDS = 2_000_000
 """Each becomes a dict of about 200 bytes, even if it occupies none in the value."""
-_WIDTHS = {"null": 0, "boolean": 1, "float": 4, "double": 8}
+_WIDTHS = {"null": 0, "boolean": 1, "float": 4, "double": 8, "string": None, "bytes": None}
+_MAX_LONG_BYTES = 10
+_TOO_LARGE = "the value expands to too many objects"
 _TOO_SHORT = "the value is shorter than its schema describes"
 
 
@@ -36,9 +38,11 @@ def build_avro_decoder(
     if expected is not None and (expected != written or writer.alternatives):
         resolution = Resolution(writer=writer, reader=Definition(expected))
 
+    check = _Checker(writer, resolution).check
+
     def decode(value: bytes) -> Any:
         if len(value) <= max_checked_bytes:
-            _Checker(writer, value, resolution).skip(writer.root)
+            check(value)
 
         source = io.BytesIO(value)
         if resolution:
@@ -53,82 +57,168 @@ def build_avro_decoder(
     return decode
 
 
-def read_choices(definition: Definition, value: bytes) -> list[int]:
-    """Return the index of each union branch and enum symbol in a value. Raises ValueError."""
-    checker = _Checker(definition, value)
-    checker.skip(definition.root)
-    return checker.choices
+def build_choice_reader(definition: Definition) -> Callable[[bytes], list[int]]:
+    """The function lists the index of each union branch and enum symbol in a value. Raises ValueError."""
+    return _Checker(definition).check
+
+
+class _Walk:
+    """What one value may still expand to, and the choices that it has made."""
+
+    __slots__ = ("choices", "records_left", "steps_left")
+
+    def __init__(self, steps: int) -> None:
+        self.steps_left = steps
+        self.records_left: float = MAX_RECORDS
+        self.choices: list[int] = []
+
+
+_Skip = Callable[[bytes, int, _Walk], int]
+"""Returns the offset after the part of a value that starts at an offset. Raises IndexError at its end."""
 
 
 class _Checker:
-    """Walks over a value without building it. Raises ValueError if it is malformed or expands too far."""
+    """Prepares a function for each type of a schema, which walks over a value without building it.
 
-    def __init__(self, definition: Definition, value: bytes, resolution: Resolution | None = None) -> None:
-        self._resolve = definition.resolve
-        self._value = value
-        self._offset = 0
+    Every part of a value costs a step, which the function of its enclosing type pays.
+    """
 
-        self._steps_left = definition.expanded_types + STEPS_PER_BYTE * len(value)
-        self._records_left: float = MAX_RECORDS
+    def __init__(self, definition: Definition, resolution: Resolution | None = None) -> None:
+        self._definition = definition
         self._has_labels = resolution is not None
         self._default_costs = resolution.default_costs if resolution else {}
-        self.choices: list[int] = []
+        self._records: dict[str, _Skip] = {}
+        self._skip = self._build(definition.root)
 
-    def skip(self, node: Any) -> None:
-        self._steps_left -= 1
-        if self._steps_left < 0 or self._records_left < 0:
-            raise ValueError("the value expands to too many objects")
+    def check(self, value: bytes) -> list[int]:
+        """Return a value's choices. Raises ValueError if it is malformed or expands too far."""
+        walk = _Walk(self._definition.expanded_types - 1 + STEPS_PER_BYTE * len(value))
+        try:
+            self._skip(value, 0, walk)
+        except IndexError:
+            raise ValueError(_TOO_SHORT) from None
+        return walk.choices
 
-        kind, node = self._resolve(node)
+    def _build(self, node: Any) -> _Skip:
+        kind, node = self._definition.resolve(node)
         if kind in {"int", "long"}:
-            self._read_long()
-        elif kind in {"string", "bytes"}:
-            self._skip_bytes(self._read_long(), node)
-        elif kind in RECORDS:
-            self._records_left -= 1 + self._default_costs.get(node["name"], 0)
-            for field in node["fields"]:
-                self.skip(field["type"])
-        elif kind == "union":
-            if self._has_labels and is_choice(node):  # `Resolution` wraps each branch in a record.
-                self._records_left -= 1
-            self.skip(self._choose(node))
-        elif kind == "enum":
-            self._choose(node["symbols"])
-        elif kind in {"array", "map"}:
-            self._skip_blocks([node["items"]] if kind == "array" else ["string", node["values"]])
-        else:
-            self._skip_bytes(node["size"] if kind == "fixed" else _WIDTHS[kind], node)
+            return _skip_long
+        if kind in RECORDS:
+            return self._records.get(node["name"]) or self._build_record(node)
+        if kind == "union":
+            # `Resolution` wraps each branch in a record.
+            return _build_union(list(map(self._build, node)), records=self._has_labels and is_choice(node))
+        if kind == "enum":
+            return _build_enum(len(node["symbols"]))
+        if kind == "array":
+            return _build_blocks([self._build(node["items"])])
+        if kind == "map":
+            return _build_blocks([self._build("string"), self._build(node["values"])])
+        return _build_bytes(node["size"] if kind == "fixed" else _WIDTHS[kind], node)
 
-    def _skip_blocks(self, parts: Sequence[Any]) -> None:
-        while count := self._read_long():
+    def _build_record(self, node: Any) -> _Skip:
+        records = 1 + self._default_costs.get(node["name"], 0)
+        steps = len(node["fields"])
+
+        def skip(value: bytes, offset: int, walk: _Walk) -> int:
+            walk.records_left -= records
+            walk.steps_left -= steps
+            if steps and (walk.steps_left < 0 or walk.records_left < 0):
+                raise ValueError(_TOO_LARGE)
+
+            for skip_field in fields:
+                offset = skip_field(value, offset, walk)
+            return offset
+
+        self._records[node["name"]] = skip  # A field can refer to it.
+        fields = [self._build(field["type"]) for field in node["fields"]]
+        return skip
+
+
+def _build_union(branches: Sequence[_Skip], *, records: int) -> _Skip:
+    def skip(value: bytes, offset: int, walk: _Walk) -> int:
+        index, offset = _choose(value, offset, walk, len(branches))
+        walk.records_left -= records
+        walk.steps_left -= 1
+        if walk.steps_left < 0 or walk.records_left < 0:
+            raise ValueError(_TOO_LARGE)
+        return branches[index](value, offset, walk)
+
+    return skip
+
+
+def _build_enum(symbols: int) -> _Skip:
+    return lambda value, offset, walk: _choose(value, offset, walk, symbols)[1]
+
+
+def _build_blocks(parts: Sequence[_Skip]) -> _Skip:
+    def skip(value: bytes, offset: int, walk: _Walk) -> int:
+        while True:
+            count, offset = _read_long(value, offset)
+            if not count:
+                return offset
             if count < 0:  # The block's size follows.
-                self._read_long()
-            for _ in range(abs(count)):
-                for part in parts:
-                    self.skip(part)
+                offset = _skip_long(value, offset, walk)
 
-    def _skip_bytes(self, size: int, node: Any) -> None:
-        if not 0 <= size <= len(self._value) - self._offset:
+            for _ in range(abs(count)):
+                for skip_part in parts:
+                    walk.steps_left -= 1
+                    if walk.steps_left < 0 or walk.records_left < 0:
+                        raise ValueError(_TOO_LARGE)
+                    offset = skip_part(value, offset, walk)
+
+    return skip
+
+
+def _build_bytes(width: int | None, node: Any) -> _Skip:
+    """Without a `width`, the size precedes the bytes."""
+    is_decimal = node.get("logicalType") == "decimal"
+
+    def skip(value: bytes, offset: int, _: _Walk) -> int:
+        if width is not None:
+            size = width
+        elif (byte := value[offset]) & 0x81:
+            size, offset = _read_long(value, offset)
+        else:  # A short text, whose size is one positive byte
+            size = byte >> 1
+            offset += 1
+
+        end = offset + size
+        if size < 0 or end > len(value):
+            raise ValueError(_TOO_SHORT)
+        if is_decimal:
+            check_decimal(value[offset:end], node)
+        return end
+
+    return skip
+
+
+def _choose(value: bytes, offset: int, walk: _Walk, count: int) -> tuple[int, int]:
+    index, offset = _read_long(value, offset)
+    if not 0 <= index < count:
+        raise ValueError(f"a union or an enum has no index {index}")
+    walk.choices.append(index)
+    return index, offset
+
+
+def _skip_long(value: bytes, offset: int, _: _Walk) -> int:
+    last = offset
+    while value[last] >= 0x80:
+        last += 1
+        if last - offset == _MAX_LONG_BYTES:
+            raise ValueError(_TOO_SHORT)
+    return last + 1
+
+
+def _read_long(value: bytes, offset: int) -> tuple[int, int]:
+    """Read a zigzag-encoded number. Each of its bytes has seven bits, and a flag that another follows."""
+    number = shift = 0
+    while (byte := value[offset]) >= 0x80:
+        number |= (byte & 0x7F) << shift
+        shift += 7
+        offset += 1
+        if shift == 7 * _MAX_LONG_BYTES:
             raise ValueError(_TOO_SHORT)
 
-        start = self._offset
-        self._offset += size
-        if node.get("logicalType") == "decimal":
-            check_decimal(self._value[start : self._offset], node)
-
-    def _choose(self, choices: Sequence[Any]) -> Any:
-        index = self._read_long()
-        if not 0 <= index < len(choices):
-            raise ValueError(f"a union or an enum has no index {index}")
-        self.choices.append(index)
-        return choices[index]
-
-    def _read_long(self) -> int:
-        """Read a zigzag-encoded number. Each of its bytes has seven bits, and a flag that another follows."""
-        number = 0
-        for index, byte in enumerate(self._value[self._offset : self._offset + 10]):
-            number |= (byte & 0x7F) << (7 * index)
-            if byte < 0x80:
-                self._offset += index + 1
-                return (number >> 1) ^ -(number & 1)
-        raise ValueError(_TOO_SHORT)
+    number |= byte << shift
+    return (number >> 1) ^ -(number & 1), offset + 1

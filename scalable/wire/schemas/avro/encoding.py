@@ -9,13 +9,13 @@ import dataclasses
 import io
 import math
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from enum import Enum, auto
 from itertools import starmap
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 from uuid import UUID
 
 import fastavro
@@ -37,6 +37,9 @@ _TYPES: dict[str, Any] = {
     "fixed": bytes,
     "bytes": bytes,
 }
+_PLAIN_TYPES = {"string": str, "boolean": bool, "int": int, "long": int, "double": float, "bytes": bytes}
+"""A value of exactly this class needs no conversion."""
+_INTEGER_BOUNDS = {"int": 2**31, "long": 2**63}
 _RANKS = {kind: rank for rank, kind in enumerate(_TYPES)}
 """A union takes the branch that changes a value least."""
 _LOGICAL_TYPES: dict[str, Any] = {
@@ -60,97 +63,137 @@ class Form(Enum):
     """A value of a `JSON` schema. It can have other fields, and any notation for bytes and logical types."""
 
 
+Convert = Callable[[Any], object]
+"""Returns a value as fastavro takes it, or raises `_Mismatch`."""
+
+
 class _Mismatch(ValueError):
-    def __init__(self, path: str, problem: str) -> None:
-        super().__init__(f"the field {path.removeprefix('.')} {problem}" if path else f"the value {problem}")
+    """Each enclosing value adds its part to `path`, so that only an error pays for it."""
+
+    def __init__(self, problem: str, path: str = "") -> None:
+        super().__init__(problem)
+        self.problem = problem
         self.path = path
+
+    def __str__(self) -> str:
+        subject = f"the field {self.path.removeprefix('.')}" if self.path else "the value"
+        return f"{subject} {self.problem}"
 
 
 class AvroEncoder:
-    """Both methods raise ValueError."""
+    """Prepares a function for each type of a schema. Both public methods raise ValueError."""
 
     def __init__(self, definition: str, form: Form) -> None:
         self._definition = Definition(definition)
         self._form = form
+        self._records: dict[str, Convert] = {}
+        self._convert = self._build(self._definition.root)
 
     def check(self, value: object) -> object:
         """Return the value as fastavro takes it."""
-        return self._convert(value, self._definition.root, "")
+        return self._convert(value)
 
     def encode(self, value: object) -> bytes:
         target = io.BytesIO()
-        fastavro.schemaless_writer(target, self._definition.root, self.check(value))
+        fastavro.schemaless_writer(target, self._definition.root, self._convert(value))
         return target.getvalue()
 
-    def _convert(self, value: Any, node: Any, path: str) -> object:
+    def _build(self, node: Any) -> Convert:
         kind, node = self._definition.resolve(node)
         if kind == "union":
-            return self._choose(value, node, path)
+            return self._build_union(node)
         if kind in RECORDS:
-            fields = _read_fields(value)
-            if fields is not None:
-                return self._convert_record(fields, node, path)
-        if kind == "array" and isinstance(value, list | tuple):
-            return [
-                self._convert(item, node["items"], f"{path}[{index}]") for index, item in enumerate(value)
-            ]
-        if kind == "map" and isinstance(value, Mapping):
-            return {key: self._convert(item, node["values"], f"{path}.{key}") for key, item in value.items()}
+            return self._records.get(node["name"]) or self._build_record(kind, node)
+        if kind == "array":
+            return _build_array(self._build(node["items"]), node)
+        if kind == "map":
+            return _build_map(self._build(node["values"]), node)
+        return self._build_scalar(kind, node)
 
-        if kind in _TYPES:
-            with suppress(ValueError, ArithmeticError, msgspec.ValidationError):
-                return self._convert_scalar(value.value if isinstance(value, Enum) else value, kind, node)
-        raise _Mismatch(path, f"must be {_describe(kind, node)}")
-
-    def _convert_record(self, values: Mapping[str, Any], node: Any, path: str) -> dict[str, object]:
+    def _build_record(self, kind: str, node: Any) -> Convert:
         fields = {field["name"]: field for field in node["fields"]}
-        if self._form is not Form.JSON:
-            unknown_names = values.keys() - fields.keys()
-            if unknown_names:
-                raise _Mismatch(f"{path}.{min(unknown_names)}", "is not in the schema")
+        names = fields.keys()
+        optional_names = {name for name, field in fields.items() if _is_optional(field)}
+        allows_others = self._form is Form.JSON
 
-        converted = {}
-        for name, field in fields.items():
-            if name in values:
-                converted[name] = self._convert(values[name], field["type"], f"{path}.{name}")
-                continue
+        def convert(value: Any) -> object:
+            values = value if type(value) is dict else _read_fields(value)
+            if values is None:
+                raise _Mismatch(f"must be {_describe(kind, node)}")
+            if not allows_others and not values.keys() <= names:
+                raise _Mismatch("is not in the schema", f".{min(values.keys() - names)}")
 
-            is_nullable = isinstance(field["type"], list) and "null" in field["type"]
-            if "default" not in field and not is_nullable:
-                raise _Mismatch(f"{path}.{name}", "is missing")
-        return converted
+            converted = {}
+            try:
+                for name, convert_field in converters:
+                    if name in values:
+                        converted[name] = convert_field(values[name])
+                    elif name not in optional_names:
+                        raise _Mismatch("is missing")
+            except _Mismatch as error:
+                error.path = f".{name}{error.path}"
+                raise
+            return converted
 
-    def _choose(self, value: object, union: list[Any], path: str) -> object:
-        """Return the name of the union's branch for a value, and the value as that branch takes it.
+        self._records[node["name"]] = convert  # A field can refer to it.
+        converters = [(name, self._build(field["type"])) for name, field in fields.items()]
+        return convert
+
+    def _build_union(self, union: list[Any]) -> Convert:
+        """The function returns the name of the branch for a value, and the value as that branch takes it.
 
         The first branch that fits wins. But if the value's name or fields point to some of several records,
         only those are tried, and exactly one must fit.
         """
-        branches = sorted(map(self._definition.resolve, union), key=_rank_branch)
-        intended_branches = []
-        if self._definition.alternatives and self._form is not Form.JSON:
-            intended_branches = _find_intended(value, branches)
+        types = sorted(map(self._definition.resolve, union), key=_rank_branch)
+        branches = [
+            _Branch(node.get("name", kind), kind, node, self._build(node or kind)) for kind, node in types
+        ]
+        # Most unions are optional values, and should not pay for an error from their null branch.
+        other_branches = [branch for branch in branches if branch.kind != "null" or branch.node]
+        is_nullable = "null" in union
+        has_alternatives = bool(self._definition.alternatives) and self._form is not Form.JSON
 
-        fitting: dict[str, object] = {}
-        nested_error = None  # An error within the value says more than "must be one of these types".
-        for kind, node in intended_branches or branches:
-            try:
-                fitting[node.get("name", kind)] = self._convert(value, node or kind, path)
-            except _Mismatch as error:
-                if nested_error is None and error.path != path:
-                    nested_error = error
-            if fitting and not intended_branches:
-                break
+        def convert(value: Any) -> object:
+            if value is None and is_nullable:
+                return "null", None
 
-        if len(fitting) > 1:
-            raise _Mismatch(
-                path, f"could be {' or '.join(fitting)}. Only a class of that name can select one"
-            )
-        if fitting:
-            return fitting.popitem()
-        if value == "" and self._form is Form.SHOWN and "null" in union:  # An empty cell of a CSV file
-            return None
-        raise nested_error or _Mismatch(path, "must be " + " or ".join(starmap(_describe, branches)))
+            intended_branches = _find_intended(value, branches) if has_alternatives else None
+            candidates = intended_branches or (branches if isinstance(value, Enum) else other_branches)
+            fitting: dict[str, object] = {}
+            nested_error = None  # An error within the value says more than "must be one of these types".
+            for name, _, _, convert_branch in candidates:
+                try:
+                    fitting[name] = convert_branch(value)
+                except _Mismatch as error:
+                    nested_error = nested_error or (error if error.path else None)
+                if fitting and not intended_branches:
+                    break
+
+            if len(fitting) > 1:
+                raise _Mismatch(f"could be {' or '.join(fitting)}. Only a class of that name can select one")
+            if fitting:
+                return fitting.popitem()
+            if value == "" and self._form is Form.SHOWN and is_nullable:  # An empty cell of a CSV file
+                return None
+            raise nested_error or _Mismatch("must be " + " or ".join(starmap(_describe, types)))
+
+        return convert
+
+    def _build_scalar(self, kind: str, node: Any) -> Convert:
+        plain_type = None if "logicalType" in node else _PLAIN_TYPES.get(kind)
+        bound = _INTEGER_BOUNDS.get(kind)
+
+        def convert(value: Any) -> object:
+            if type(value) is plain_type and (bound is None or -bound <= value < bound):
+                return value
+
+            with suppress(ValueError, ArithmeticError, msgspec.ValidationError):
+                if kind in _TYPES:
+                    return self._convert_scalar(value.value if isinstance(value, Enum) else value, kind, node)
+            raise _Mismatch(f"must be {_describe(kind, node)}")
+
+        return convert
 
     def _convert_scalar(self, value: Any, kind: str, node: Any) -> object:
         """Raises ValueError, ArithmeticError or ValidationError if the value does not fit."""
@@ -182,6 +225,51 @@ class AvroEncoder:
         return value
 
 
+class _Branch(NamedTuple):
+    name: str
+    kind: str
+    node: Any
+    convert: Convert
+
+
+def _build_array(convert_item: Convert, node: Any) -> Convert:
+    def convert(value: Any) -> object:
+        if not isinstance(value, (list, tuple)):
+            raise _Mismatch(f"must be {_describe('array', node)}")
+
+        converted: list[object] = []
+        try:
+            for item in value:
+                converted.append(convert_item(item))  # noqa: PERF401
+        except _Mismatch as error:
+            error.path = f"[{len(converted)}]{error.path}"
+            raise
+        return converted
+
+    return convert
+
+
+def _build_map(convert_item: Convert, node: Any) -> Convert:
+    def convert(value: Any) -> object:
+        if not isinstance(value, Mapping):
+            raise _Mismatch(f"must be {_describe('map', node)}")
+
+        converted = {}
+        try:
+            for key, item in value.items():
+                converted[key] = convert_item(item)
+        except _Mismatch as error:
+            error.path = f".{key}{error.path}"
+            raise
+        return converted
+
+    return convert
+
+
+def _is_optional(field: Any) -> bool:
+    return "default" in field or (isinstance(field["type"], list) and "null" in field["type"])
+
+
 def _check_range(value: Any, kind: str, node: Any) -> None:
     """Raise ValueError or OverflowError for a scalar that has the right type, but does not fit its schema."""
     if kind == "float":
@@ -201,23 +289,18 @@ def _rank_branch(branch: tuple[str, Any]) -> int:
     return _RANKS.get(kind, 0)
 
 
-def _find_intended(value: object, branches: list[tuple[str, Any]]) -> list[tuple[str, Any]]:
+def _find_intended(value: object, branches: list[_Branch]) -> list[_Branch]:
     """Return the records with the name of the value or its class, or else those with exactly its fields."""
-    if (fields := _read_fields(value)) is None:
+    records = [branch for branch in branches if branch.kind in RECORDS]
+    if not records or (fields := _read_fields(value)) is None:
         return []
 
-    records = [(kind, node) for kind, node in branches if kind in RECORDS]
     name = value.name if isinstance(value, NamedRecord) else type(value).__name__
-
-    matches = [(kind, node) for kind, node in records if node["name"] == name]
-    if not matches:
-        matches = [(kind, node) for kind, node in records if short_name(node["name"]) == short_name(name)]
-    if matches:
-        return matches
-
-    return [
-        (kind, node) for kind, node in records if {field["name"] for field in node["fields"]} == set(fields)
-    ]
+    return (
+        [record for record in records if record.name == name]
+        or [record for record in records if short_name(record.name) == short_name(name)]
+        or [record for record in records if {field["name"] for field in record.node["fields"]} == set(fields)]
+    )
 
 
 def _read_fields(value: Any) -> Mapping[str, Any] | None:
