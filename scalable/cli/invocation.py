@@ -57,6 +57,8 @@ def read_config(path: Path, output: Output, *, required: bool) -> dict[str, str]
 
     try:
         values = tomllib.loads(path.read_text(encoding="utf-8-sig"))
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"{path} is not valid UTF-8. Save it in that encoding.") from error
     except (OSError, ValueError, RecursionError) as error:
         raise click.UsageError(f"Cannot read {path}: {error}") from error
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -27,6 +27,7 @@ from scalable.wire import rest
 
 PIPE_WIDTH = 240
 """Line width when stdout is not a terminal, wide enough to avoid wrapping."""
+_EVENT_ENCODER = json.JSONEncoder(ensure_ascii=False)
 
 
 class Output:
@@ -76,6 +77,16 @@ class Output:
         """Print one item of a stream and flush."""
         _echo(json.dumps(body, ensure_ascii=False) if self.as_json else line)
         sys.stdout.flush()
+
+    def events[T](
+        self, items: Iterable[T], to_json: Callable[[T], object], to_line: Callable[[T], str]
+    ) -> int:
+        """Print several items of a stream with one write, flush, and return the number of characters."""
+        lines = map(_EVENT_ENCODER.encode, map(to_json, items)) if self.as_json else map(to_line, items)
+        text = "\n".join(lines)
+        _echo(text)
+        sys.stdout.flush()
+        return len(text) + 1
 
     def done(self, message: str, **fields: Any) -> None:
         """Confirm a successful change."""

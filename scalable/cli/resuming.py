@@ -10,18 +10,21 @@ from __future__ import annotations
 import pickle
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime, timedelta
 from tempfile import TemporaryFile
 from typing import IO
 
 import click
+from msgspec.structs import replace
 
 from scalable.cli.exit_codes import USAGE
-from scalable.cli.input_formats import InputMessage
+from scalable.wire.files.messages import InputMessage
 
 CHECKSUM_BITS = 20
 """The ids of a batch may differ by 32 bits, so more bits would make the batches small."""
 FIRST_SEQUENCE = 2**52
 """Far above the ids that a producer assigns itself, and still exact in JavaScript."""
+EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 class InputDiffers(click.ClickException):
@@ -31,13 +34,16 @@ class InputDiffers(click.ClickException):
         super().__init__(f"Nothing was sent, because {problem}. Use a new --name for another input.")
 
 
-def to_sequence(position: int, checksum: int) -> int:
-    return FIRST_SEQUENCE + (position << CHECKSUM_BITS) + checksum % (1 << CHECKSUM_BITS)
+def get_sequence(message: InputMessage, repetition: int) -> int:
+    """Return the id of one repetition of a message from `check_resumed`. Its record has that of the first."""
+    return message.record.sequence + (repetition << CHECKSUM_BITS)
 
 
-def list_positions(message: InputMessage, repeat: int) -> range:
-    """Return the position of each repetition of a message."""
-    return range((message.line - 1) * repeat, message.line * repeat)
+def get_delivery_time(message: InputMessage) -> datetime | None:
+    if not message.deliver_at_ms:
+        return None
+    # The extra half millisecond keeps the producer's conversion from rounding down.
+    return EPOCH + timedelta(milliseconds=message.deliver_at_ms, microseconds=500)
 
 
 def check_resumed(
@@ -47,12 +53,12 @@ def check_resumed(
     get_last_sequence: Callable[[], int],
     open_file: Callable[[IO[bytes]], IO[bytes]],
 ) -> Iterator[InputMessage]:
-    """Yield the messages with their checksums, but none before the stored part has proved to be the same.
+    """Yield the messages with their sequence ids, but none before the stored part has proved to be the same.
 
     That part must be sent again, because a crash can leave gaps in it. Meanwhile it waits in a temporary
     file, which is read through `open_file`. Raises InputDiffers.
     """
-    remaining = _with_checksums(messages, repeat)
+    remaining = _with_sequences(messages, repeat)
     last_sequence = get_last_sequence()
 
     if last_sequence >= 0:
@@ -68,17 +74,22 @@ def check_resumed(
     yield from remaining
 
 
-def _with_checksums(messages: Iterable[InputMessage], repeat: int) -> Iterator[InputMessage]:
+def _with_sequences(messages: Iterable[InputMessage], repeat: int) -> Iterator[InputMessage]:
     checksum = repeat
     for message in messages:
         record = message.record
         properties = sorted(record.properties.items())
         size = None if record.value is None else len(record.value)
-        labels = message.line, record.key, size, properties, record.event_time_ms, str(message.deliver_at)
+        deliver_at = str(get_delivery_time(message))
+        labels = message.line, record.key, size, properties, record.event_time_ms, deliver_at
 
         checksum = zlib.crc32(ascii(labels).encode(), checksum)
         checksum = zlib.crc32(record.value or b"", checksum)
-        yield message._replace(checksum=checksum)
+
+        position = (message.line - 1) * repeat
+        sequence = FIRST_SEQUENCE + (position << CHECKSUM_BITS) + checksum % (1 << CHECKSUM_BITS)
+        message.record = replace(record, sequence=sequence)
+        yield message
 
 
 def _spool_stored(messages: Iterator[InputMessage], spool: IO[bytes], last_sequence: int, repeat: int) -> int:
@@ -89,8 +100,9 @@ def _spool_stored(messages: Iterator[InputMessage], spool: IO[bytes], last_seque
 
     for count, message in enumerate(messages, start=1):
         pickle.dump(message, spool)
-        if list_positions(message, repeat).stop > last_position:
-            if to_sequence(last_position, message.checksum) == last_sequence:
+        repetition = last_position - (message.line - 1) * repeat
+        if repetition < repeat:
+            if repetition >= 0 and get_sequence(message, repetition) == last_sequence:
                 return count
             raise InputDiffers(
                 f"the input up to {message.unit} {message.line} is not what this name has stored"

@@ -7,12 +7,14 @@ from contextlib import suppress
 from functools import cache, cached_property
 from typing import NamedTuple
 
-from scalable.cli.input_formats import BadLine, InputMessage, PrintedMessage
 from scalable.cli.invocation import Invocation
+from scalable.client import ConnectionLost
 from scalable.client.schemas import copy_history, register_copied_schema
-from scalable.domain.errors import SchemaInvalid, SchemaNotFound, ValueUnencodable
+from scalable.domain.errors import ScalableError, SchemaInvalid, SchemaNotFound, ValueUnencodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
+from scalable.wire.files.messages import BadInput, InputMessage, SchemaSource
+from scalable.wire.records.batch import Record
 from scalable.wire.rest import SchemaHistory, SchemaInfo
 from scalable.wire.schemas.values import build_encoder, format_definition, parse_schema, read_schema
 
@@ -36,54 +38,91 @@ class TargetSchemas:
         self._target_versions: dict[int, int] = {}
 
         self._get_copy = cache(self._copy)
-        self._get_schema = cache(self._fetch)
+        self._schemas: dict[int, SchemaInfo] = {}
         self._get_encoder = cache(lambda version: build_encoder(read_schema(self._get_schema(version))))
 
     def _fetch(self, version: int | None) -> SchemaInfo:
         with self._invocation.admin() as admin:
             return admin.get_schema(self._topic, version)
 
+    def _get_schema(self, version: int) -> SchemaInfo:
+        if version not in self._schemas:
+            self._schemas[version] = self._fetch(version)
+        return self._schemas[version]
+
     def require(self, version: int) -> None:
         """Raise SchemaNotFound unless the topic has this version."""
         self._get_schema(version)
 
+    def find(self, version: int | None) -> Schema | None:
+        """Return a version, or else the latest one if the topic has any."""
+        version = self._latest_version if version is None else version
+        return None if version is None else read_schema(self._get_schema(version))
+
+    @cached_property
+    def _latest_version(self) -> int | None:
+        with suppress(SchemaNotFound):
+            latest = self._fetch(None)
+            self._schemas[latest["version"]] = latest
+            return latest["version"]
+        return None
+
     def encode(self, messages: Iterable[InputMessage]) -> Iterator[InputMessage]:
         """Encode the values that a person has written, with their own schema version or else the latest."""
-        latest_version = None
-        with suppress(SchemaNotFound):
-            latest_version = self._get_schema(None)["version"]
+        latest_version = self._latest_version  # Before an export adds its own versions.
 
         for message in messages:
             version = latest_version if message.schema_version is None else message.schema_version
-            if version is None or message.is_encoded or message.record.value is None:
-                yield message
-                continue
+            if version is not None and not message.is_encoded and message.record.value is not None:
+                message.record = self._encode(message, version)
+                message.schema_version = version
+            yield message
 
-            try:
-                record = self._get_encoder(message.schema_version)(message.record)
-            except ValueUnencodable as error:
-                problem = f"does not match schema version {version}: {error.problem}"
-                raise BadLine(
-                    message.line, f"{problem}. To send it unchanged, pass --raw", message.unit
-                ) from error
-            yield message._replace(record=record, schema_version=version)
+    def check(self, messages: Iterable[InputMessage], version: int | None) -> Iterator[InputMessage]:
+        """Pass on the messages that `encode` would accept, unchanged and without registering a schema.
 
-    def renumber(self, message: PrintedMessage) -> int | None:
-        """Return the version that an exported message's schema has in this topic.
-
-        If the input has no definition of the schema, the message keeps its version number.
+        An exported message with its own version is not checked, because the topic may not have that yet.
         """
-        version = message.schema_version
-        if history := message.schema_history:
-            self._import(history)
+        version = self._latest_version if version is None else version
+
+        for message in messages:
+            is_typed = message.schema_version is None and not message.is_encoded
+            if version is not None and is_typed and message.record.value is not None:
+                self._encode(message, version)
+            yield message
+
+    def _encode(self, message: InputMessage, version: int) -> Record:
+        try:
+            return self._get_encoder(version)(message.record)
+        except ValueUnencodable as error:
+            problem = f"does not match schema version {version}: {error.problem}"
+            raise BadInput(
+                message.line, f"{problem}. To send it unchanged, pass --raw", message.unit
+            ) from error
+
+    def renumber(self, messages: Iterable[InputMessage]) -> Iterator[InputMessage]:
+        """Give each exported message the version that its schema has in this topic."""
+        for message in messages:
+            if message.schema_version is not None or message.schema_source:
+                try:
+                    message.schema_version = self._renumber(message.schema_version, message.schema_source)
+                except (ScalableError, ConnectionLost) as error:
+                    problem = f"needs schema version {message.schema_version}: {error}"
+                    raise BadInput(message.line, problem, message.unit) from error
+            yield message
+
+    def _renumber(self, version: int | None, source: SchemaSource | None) -> int | None:
+        """If the input has no definition of the schema, the message keeps its version number."""
+        if source and source.history:
+            self._import(source.history)
         if version is None:
             return None
 
-        source = TopicName.resolve(message.topic) if message.topic else self._topic
-        if source != self._topic:
-            return self._get_copy(source, version)
+        topic = TopicName.resolve(source.topic) if source and source.topic else self._topic
+        if topic != self._topic:
+            return self._get_copy(topic, version)
 
-        if definition := message.schema:
+        if source and (definition := source.definition):
             schema = parse_schema(definition.type, definition.data, definition.properties)
             self._exported[version] = ExportedVersion(schema, is_deleted=False)
             self._target_versions.pop(version, None)

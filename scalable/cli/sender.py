@@ -1,7 +1,7 @@
 """Send parsed input through a producer, and account for every message that was read.
 
-The parsers are synchronous. The event loop runs whenever they need more input, so a message is submitted
-before the command waits for the next line, and a slow server stops the command from reading.
+The parsers are synchronous. The event loop runs whenever they have filled a batch or need more input, so a
+message is submitted before the command waits for the next line, and a slow server stops the reading.
 """
 
 from __future__ import annotations
@@ -10,27 +10,36 @@ import asyncio
 import io
 import signal
 import time
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import IO, Any
+from itertools import chain
+from typing import IO, Any, cast
 
 import click
 
-from scalable.cli.input_formats import BadLine, InputMessage
-from scalable.cli.resuming import list_positions, to_sequence
+from scalable.cli.input_errors import InputRefused
+from scalable.cli.resuming import get_delivery_time, get_sequence
 from scalable.cli.signals import handling_signals
-from scalable.client import AsyncProducer, ConnectionLost, MessageId
+from scalable.client import AsyncProducer, ConnectionLost, MessageId, OutgoingMessage
+from scalable.client.producer.receipts import AsyncBatchReceipt
 from scalable.client.threads import DaemonExecutor
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, ScalableError
+from scalable.wire.files.messages import BadInput, InputMessage
+from scalable.wire.records.batch import NO_SEQUENCE
 
+BATCH_MESSAGES = 1_000
+BATCH_BYTES = 1024 * 1024
 READ_BYTES = 64 * 1024
 POLL_INTERVAL_SECONDS = 0.1
 LAST_READ_SECONDS = 0.5
 """How long to wait for input after a signal."""
 SEND_ERRORS = (ScalableError, ConnectionLost, TimeoutError)
+
+type Batch = list[tuple[InputMessage, int]]
+"""Messages, each with the number of its repetition."""
+type Receipt = AsyncBatchReceipt[list[MessageId]]
 
 
 class _Stopped(Exception):
@@ -45,7 +54,6 @@ class Sender:
         producer: AsyncProducer,
         *,
         repeat: int,
-        deduplicate: bool,
         timeout_seconds: float,
         flush_seconds: float,
         on_progress: Callable[[int], None],
@@ -59,7 +67,6 @@ class Sender:
 
         self._producer = producer
         self._repeat = repeat
-        self._deduplicate = deduplicate
         self._timeout_seconds = timeout_seconds
         self._flush_seconds = flush_seconds
         self._on_progress = on_progress
@@ -67,10 +74,13 @@ class Sender:
         self._runner = asyncio.Runner()
         # Windows cannot poll a pipe or a console, so a thread waits for the input.
         self._input_thread = DaemonExecutor(1, "scalable-input")
-        self._parsed: deque[InputMessage] = deque()  # Read, but not yet submitted.
-        self._unconfirmed: dict[int, int] = {}  # The input line of each position.
-        self._progress = 0  # One more than the highest confirmed position.
-        self._waiting_since: float | None = None  # When the wait for the next receipt began.
+        self._parsed: Batch = []  # Read, but not yet submitted.
+        self._parsed_bytes = 0
+        self._submitted: dict[Receipt, Batch] = {}  # Not yet confirmed in full.
+        self._submitted_count = 0
+        self._progress = 0  # The lines up to the last confirmed one, times their repetitions.
+        self._answered_count = 0
+        self._answered_at = time.monotonic()  # When a receipt last came, or none was due.
 
         self._flush_deadline: float | None = None  # Set by the first signal.
         self._input_closed = False
@@ -78,7 +88,7 @@ class Sender:
     @property
     def unconfirmed_lines(self) -> list[int]:
         """The input lines that were read but are not known to be stored."""
-        return sorted({*self._unconfirmed.values(), *(message.line for message in self._parsed)})
+        return sorted({message.line for message, _ in chain(self._parsed, *self._submitted.values())})
 
     def open(self, source: IO[bytes]) -> IO[bytes]:
         """Wrap the input, so that sending continues while a read waits."""
@@ -98,19 +108,33 @@ class Sender:
                 error = self.error or input_error
                 with suppress(*SEND_ERRORS):  # `unconfirmed_lines` reports these messages.
                     self._runner.run(self._producer.close(POLL_INTERVAL_SECONDS))
-        self.error = error
+
+        self._count_partial_batches()
+        self.error = InputRefused(error) if isinstance(error, BadInput) else error
 
     def _parse(self, messages: Iterable[InputMessage]) -> Exception | None:
         """Queue the messages until the input ends, and return the error that ended it, if any."""
         try:
             with suppress(_Stopped):
                 for message in messages:
-                    self._parsed.append(message)
                     self.last_line = message.line
                     self.unit = message.unit
-        except (click.ClickException, OSError, *SEND_ERRORS) as error:
+                    self._queue(message)
+        except (BadInput, click.ClickException, OSError, *SEND_ERRORS) as error:
             return error
         return None
+
+    def _queue(self, message: InputMessage) -> None:
+        for repetition in range(self._repeat):
+            self._parsed.append((message, repetition))
+            self._parsed_bytes += len(message.record.value or b"")
+
+            if len(self._parsed) >= BATCH_MESSAGES or self._parsed_bytes >= BATCH_BYTES:
+                self._run(self._submit_parsed())
+                if self.error:
+                    raise _Stopped
+            if self.signal_number:
+                break
 
     def _read(self, source: IO[bytes], size_bytes: int) -> bytes:
         self._run(self._submit_parsed())
@@ -141,58 +165,61 @@ class Sender:
                 await self._producer.flush(POLL_INTERVAL_SECONDS)
 
     async def _submit_parsed(self) -> None:
+        size = len(self._parsed)
+        self._parsed_bytes = 0
+
         while self._parsed and not self.error:
-            message = self._parsed[0]
-            for position in list_positions(message, self._repeat):
-                await self._submit(message, position)
-                if self.error or self.signal_number:
-                    break
-            self._parsed.popleft()
+            batch = self._parsed[:size]
+            try:
+                future = await self._producer.submit_batch([_to_outgoing(*entry) for entry in batch])
+            except (BatchInvalid, MessageTooLarge) as error:
+                # None of a refused batch is queued, so halving it sends the lines before the bad one.
+                size = len(batch) // 2
+                if size:
+                    continue
+                message, _ = batch[0]
+                raise BadInput(message.line, f"cannot be sent: {error.reason}", message.unit) from error
 
-    async def _submit(self, message: InputMessage, position: int) -> None:
-        record = message.record
-        try:
-            receipt = await self._producer.submit(
-                record.key,
-                record.value,
-                properties=record.properties,
-                event_time_ms=record.event_time_ms,
-                deliver_at=message.deliver_at,
-                schema_version=message.schema_version,
-                sequence=to_sequence(position, message.checksum) if self._deduplicate else None,
-            )
-        except (BatchInvalid, MessageTooLarge) as error:
-            raise BadLine(message.line, f"cannot be sent: {error.reason}", message.unit) from error
+            receipt = cast(Receipt, future)
+            del self._parsed[:size]
+            self._submitted[receipt] = batch
+            self._submitted_count += len(batch)
+            receipt.add_done_callback(self._on_receipt)
 
-        if not self._unconfirmed:
-            self._waiting_since = time.monotonic()
-        self._unconfirmed[position] = message.line
-        receipt.add_done_callback(partial(self._on_receipt, position))
-
-    def _on_receipt(self, position: int, receipt: asyncio.Future[MessageId]) -> None:
+    def _on_receipt(self, receipt: Receipt) -> None:
         if error := receipt.exception():
             self.error = self.error or error
             return
 
-        del self._unconfirmed[position]
-        self._progress = max(self._progress, position + 1)
-        self._waiting_since = time.monotonic()
-        if receipt.result().duplicate:
-            self.duplicates += 1
-        else:
-            self.stored += 1
+        message, repetition = self._submitted.pop(receipt)[-1]
+        self._progress = max(self._progress, (message.line - 1) * self._repeat + repetition + 1)
+        self._count(receipt.result())
+
+    def _count(self, message_ids: list[MessageId]) -> None:
+        duplicates = sum([message_id.duplicate for message_id in message_ids])
+        self.duplicates += duplicates
+        self.stored += len(message_ids) - duplicates
+
+    def _count_partial_batches(self) -> None:
+        """Some segments may have stored their part of a batch that has failed or is overdue."""
+        for receipt, batch in self._submitted.items():
+            message_ids = receipt.known_ids
+            self._count([message_id for message_id in message_ids if message_id is not None])
+            batch[:] = [entry for entry, known in zip(batch, message_ids, strict=True) if known is None]
 
     def _run(self, step: Coroutine[Any, Any, None]) -> None:
         try:
             self._runner.run(self._supervise(step))
-        except (BadLine, *SEND_ERRORS) as error:
+        except (BadInput, *SEND_ERRORS) as error:
             self.error = self.error or error
 
     async def _supervise(self, step: Coroutine[Any, Any, None]) -> None:
         """Run a step until it finishes, the server stalls or the time to flush runs out."""
+        self._note_answers()
         task = asyncio.create_task(step)
         while True:
             await asyncio.wait([task], timeout=POLL_INTERVAL_SECONDS)
+            self._note_answers()
             self._on_progress(self._progress)
             if task.done():
                 return task.result()
@@ -204,15 +231,41 @@ class Sender:
         now = time.monotonic()
         if self._flush_deadline is not None and now > self._flush_deadline:
             return True
-        if not self._unconfirmed or self._waiting_since is None:
-            return False
-        return now > self._waiting_since + self._timeout_seconds
+        return now > self._answered_at + self._timeout_seconds
+
+    def _note_answers(self) -> None:
+        """Restart the timeout at any receipt, because a throttled batch can take longer as a whole."""
+        pending_count = self._producer.pending_messages
+        answered_count = self._submitted_count - pending_count
+        if answered_count > self._answered_count or not pending_count:
+            self._answered_count = answered_count
+            self._answered_at = time.monotonic()
 
     def _on_signal(self, number: int) -> None:
         # A repeated signal does not shorten the flush: `timeout` and similar wrappers send two.
         if self._flush_deadline is None:
             self._flush_deadline = time.monotonic() + self._flush_seconds
         self.signal_number = number
+
+
+def _to_outgoing(
+    message: InputMessage, repetition: int
+) -> OutgoingMessage[bytes] | tuple[str | None, bytes | None]:
+    record = message.record
+    has_sequence = record.sequence != NO_SEQUENCE
+    has_labels = record.properties or record.event_time_ms or message.deliver_at_ms
+    if not has_sequence and not has_labels and message.schema_version is None:
+        return record.key, record.value  # The producer handles pairs much faster.
+
+    return OutgoingMessage(
+        record.key,
+        record.value,
+        properties=record.properties or None,
+        event_time_ms=record.event_time_ms,
+        sequence=get_sequence(message, repetition) if has_sequence else None,
+        deliver_at=get_delivery_time(message),
+        schema_version=message.schema_version,
+    )
 
 
 class _CallbackReader(io.RawIOBase):

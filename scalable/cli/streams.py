@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, TextIO
+from typing import IO, TYPE_CHECKING, TextIO
 
 if TYPE_CHECKING:
     from collections.abc import Buffer
@@ -95,6 +95,14 @@ def _wrap_stderr(stream: TextIO | None) -> TextIO:
 def _choose_encoding(stream: TextIO | None) -> str:
     """Only a terminal keeps its own encoding. For a file or a pipe, Windows would use a legacy code page."""
     return stream.encoding if stream is not None and stream.isatty() else "utf-8"
+
+
+def get_file_mode(stream: IO[str]) -> int:
+    """Return the `st_mode`, which tells a file from a pipe. It is 0 for a stream that only Python knows."""
+    try:
+        return os.fstat(stream.fileno()).st_mode
+    except OSError:
+        return 0
 
 
 def drop_unwritten() -> None:

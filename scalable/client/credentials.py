@@ -54,7 +54,11 @@ class TokenFile:
         object.__setattr__(self, "path", Path(self.path).expanduser().absolute())
 
     def __call__(self) -> str:
-        return Path(self.path).read_text(encoding="utf-8-sig").strip()
+        try:
+            return Path(self.path).read_text(encoding="utf-8-sig").strip()
+        except UnicodeDecodeError:
+            # The decoder's error holds the file's bytes, which are secret.
+            raise ValueError(f"{self.path} is not valid UTF-8. Save it in that encoding") from None
 
 
 def environment_token() -> Token:

@@ -1,7 +1,6 @@
 """The JSON form of a message, shared by the REST API and the CLI's export files."""
 
 import base64
-from contextlib import suppress
 from typing import Annotated
 
 import msgspec
@@ -105,12 +104,20 @@ def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> Messa
         return {"value": None}
 
     shown = value[:max_bytes]
-    control_characters = len(shown.translate(None, _NOT_CONTROL))
-    if control_characters <= max(MAX_CONTROL_CHARACTERS, len(shown) // 5):
-        with suppress(UnicodeDecodeError):
-            value.decode()  # The whole value must be text, although `shown` can end within a character.
-            return {"value": shown.decode(errors="ignore")}
+    if len(shown) <= MAX_CONTROL_CHARACTERS or _has_few_control_characters(shown):
+        try:
+            text = (
+                value.decode()
+            )  # The whole value must be text, although `shown` can end within a character.
+        except UnicodeDecodeError:
+            pass
+        else:
+            return {"value": text if len(shown) == len(value) else shown.decode(errors="ignore")}
     return {"valueBase64": base64.b64encode(shown).decode()}
+
+
+def _has_few_control_characters(value: bytes) -> bool:
+    return len(value.translate(None, _NOT_CONTROL)) <= max(MAX_CONTROL_CHARACTERS, len(value) // 5)
 
 
 def page_bytes(record: Record) -> int:

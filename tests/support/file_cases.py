@@ -197,6 +197,7 @@ CASES = [
     ),
     refused("JSON as a table", "a.csv", '{"a":1}\n{"a":2}\n', 1, "JSON document", "format"),
     refused("JSON as lines", "a.txt", '[\n  {"a": 1}\n]\n', 1, "JSON document", "format"),
+    refused("array as JSON Lines", "a.jsonl", '[\n  {"a": 1}\n]\n', 1, "JSON document", "format"),
     refused("cut gzip", "a.csv.gz", gzip.compress(CLEAN.encode())[:-4], None, "end is missing"),
     refused("workbook", "a.xlsx", zipped("xl/workbook.xml"), None, "Excel workbook"),
     refused("old workbook", "a.xls", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1\n", None, "Excel workbook"),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import stat
 import sys
 from functools import partial
@@ -24,6 +23,7 @@ from scalable.cli.params import (
     pairs_to_dict,
     yes_option,
 )
+from scalable.cli.streams import get_file_mode
 from scalable.client import (
     AcknowledgementOverdue,
     Admin,
@@ -49,7 +49,12 @@ TYPES = ("stream", "queue", "checkpoint")
 AUTO_COMMIT_SECONDS = 1.0
 ERROR_CHECK_SECONDS = 1.0
 INTERRUPTED_SECONDS = 10.0  # Bounds the final commit after Ctrl-C.
+MAX_BATCH_MESSAGES = 1_000
+FILE_WRITE_CHARACTERS = 256 * 1024
+PIPE_WRITE_CHARACTERS = 4 * 1024
+"""A slow program frees a pipe by pages, so such a write blocks no longer than that of one message."""
 
+MULTI_TOPIC_MESSAGES = (MultiTopicMessage, MultiTopicQueueMessage)
 AnyConsumer = (
     AsyncStreamConsumer
     | AsyncQueueConsumer
@@ -163,10 +168,7 @@ def consume(
 
 def _prints_into_pipe() -> bool:
     """Some shells and runtimes connect their programs with a socket instead."""
-    try:
-        mode = os.fstat(sys.stdout.fileno()).st_mode
-    except OSError:  # The output is not a file of the operating system.
-        return False
+    mode = get_file_mode(sys.stdout)
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 
 
@@ -310,11 +312,17 @@ async def _read(
     invocation: Invocation, consumer: AnyConsumer, *, count: int | None, idle: float | None, acknowledge: bool
 ) -> int:
     count_read = 0
+    batch_size = 1
+    write_size = FILE_WRITE_CHARACTERS if stat.S_ISREG(get_file_mode(sys.stdout)) else PIPE_WRITE_CHARACTERS
+
     async with consumer:
         _raise_topic_error(consumer, only_final=True)
         while count is None or count_read < count:
+            limit = batch_size if count is None else min(batch_size, count - count_read)
             try:
-                message: Any = await consumer.receive(ERROR_CHECK_SECONDS if idle is None else idle)
+                messages: Any = await consumer.receive_batch(
+                    limit, ERROR_CHECK_SECONDS if idle is None else idle
+                )
             except TimeoutError:
                 if idle is None:  # Topics can also appear or fail after the start.
                     _raise_topic_error(consumer, only_final=True)
@@ -327,10 +335,13 @@ async def _read(
                 await _commit(consumer, min(invocation.timeout_seconds, INTERRUPTED_SECONDS))
                 raise
 
-            invocation.output.event(*_format_message(message))
+            printed_size = invocation.output.events(messages, _to_json, _to_line)
             if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
-                consumer.acknowledge(message)
-            count_read += 1
+                consumer.acknowledge_batch(messages)
+            count_read += len(messages)
+
+            fitting_count = len(messages) * write_size // printed_size
+            batch_size = max(1, min(fitting_count, MAX_BATCH_MESSAGES))
 
         await _commit(consumer, invocation.timeout_seconds)
     return count_read
@@ -367,8 +378,7 @@ def _raise_topic_error(consumer: AnyConsumer, *, only_final: bool = False) -> No
     raise ConnectionLost(1006, f"{topic}: {error}") from error
 
 
-def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], str]:
-    """Return the JSON and text forms of a message."""
+def _to_json(message: Message | QueueMessage) -> dict[str, Any]:
     message_id = message.message_id
     body: dict[str, Any] = {
         "topic": str(message.topic),
@@ -383,8 +393,18 @@ def _format_message(message: Message | QueueMessage) -> tuple[dict[str, Any], st
     }
     if isinstance(message, QueueMessage):
         body["deliveries"] = message.deliveries
+    return body
 
-    line = format_message(body)
-    if isinstance(message, MultiTopicMessage | MultiTopicQueueMessage):
-        line = f"{message.topic}\t{line}"
-    return body, line
+
+def _to_line(message: Message | QueueMessage) -> str:
+    message_id = message.message_id
+    line = format_message(
+        {
+            "segmentId": message_id.segment_id,
+            "offset": message_id.offset,
+            "key": message.key,
+            "encrypted": message.encrypted,
+            **value_to_json(message.value),
+        }
+    )
+    return f"{message.topic}\t{line}" if isinstance(message, MULTI_TOPIC_MESSAGES) else line

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -15,8 +16,11 @@ from math import inf
 from typing import IO, Any
 
 import click
+import msgspec
 
 from scalable.cli.commands.produce import (
+    dry_run_option,
+    encoding_option,
     flush_option,
     name_option,
     produce,
@@ -37,9 +41,11 @@ from scalable.cli.params import (
     topic_argument,
     yes_option,
 )
+from scalable.cli.streams import get_file_mode
 from scalable.cli.terminal import escaping
 from scalable.client import Admin
 from scalable.domain.names import TopicName
+from scalable.wire.files.exports import CSV_COLUMNS
 from scalable.wire.json_messages import JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest import (
@@ -124,7 +130,6 @@ def format_message(message: Mapping[str, Any]) -> str:
 # The `messages` commands
 
 EXPORTED_FIELDS = frozenset(JsonMessage.__struct_encode_fields__)
-CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
 DECODED_PAGE_SIZE = 100
 MAX_REASONS = 10_000
 
@@ -515,6 +520,9 @@ def export(
     output = private_file(path) if path and path != "-" else nullcontext(escaping(sys.stdout))
     with output as file:
         if file_format == "csv":
+            # Excel needs the byte order mark to read a file as UTF-8. A program on a pipe does not expect it.
+            if stat.S_ISREG(get_file_mode(file)):
+                file.write("\ufeff")
             decoded = read(count=MAX_PAGE_SIZE, decode=True)
             exported = _write_csv(file, _report_undecoded(decoded, invocation.output.warn, warnings))
         else:
@@ -582,8 +590,14 @@ def _write_json_lines(
             if version < version_count:  # A producer can state any version.
                 fields["schemaHistory"] = history
 
-        file.write(json.dumps(fields) + "\n")
+        file.write(_to_ascii_json(fields) + "\n")
     return count
+
+
+def _to_ascii_json(fields: Mapping[str, Any]) -> str:
+    """Like `json.dumps`, but faster. An export in ASCII survives a shell that converts its pipes."""
+    encoded = msgspec.json.format(msgspec.json.encode(fields), indent=0)
+    return encoded.decode() if encoded.isascii() else json.dumps(fields)
 
 
 def _write_csv(file: IO[str], browsed: Iterable[BrowsedMessage]) -> int:
@@ -620,6 +634,8 @@ def _choose_value(message: BrowsedMessage) -> tuple[str, object]:
 @click.option(
     "-f", "--file", "source", type=click.File("rb"), default="-", help="Read a file instead of stdin."
 )
+@encoding_option
+@dry_run_option
 @name_option
 @resume_option
 @flush_option

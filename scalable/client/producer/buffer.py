@@ -47,7 +47,7 @@ class BatchResults:
         self.remaining_bytes = sum([entry.size for entry in entries])
         self.added_at = 0.0
 
-        self._ids: list[MessageId | None] = [None] * self.remaining
+        self.ids: list[MessageId | None] = [None] * self.remaining
         self._rejection: Exception | None = None
         if not entries:
             future.set_result([])
@@ -64,12 +64,12 @@ class BatchResults:
         elif not isinstance(result, MessageId):
             _fail_future(self.future, result)
         elif isinstance(entry, Entry):
-            self._ids[entry.result_index] = result
+            self.ids[entry.result_index] = result
         else:
             # `result` is the id of the run's first message. The others follow it, and `ids` is endless.
             ids = map(MessageId, repeat(result.segment_id), count(result.offset), count(result.index))
             for index, message_id in zip(entry.result_indexes, ids, strict=False):
-                self._ids[index] = message_id
+                self.ids[index] = message_id
 
         if not self.remaining:
             self._resolve_future()
@@ -80,7 +80,7 @@ class BatchResults:
             _fail_future(self.future, self._rejection)
         else:
             with suppress(*_ALREADY_DONE):
-                self.future.set_result(self._ids)
+                self.future.set_result(self.ids)
 
 
 Pending = Entry | BatchResults

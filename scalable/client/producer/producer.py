@@ -39,7 +39,7 @@ from scalable.client.names import resolve_topic
 from scalable.client.producer.accumulator import BLOCKED_ERRORS, MessageAccumulator
 from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run, Submitted
 from scalable.client.producer.buffer import BatchResults, SendBuffer
-from scalable.client.producer.receipts import AsyncReceipt
+from scalable.client.producer.receipts import AsyncBatchReceipt, AsyncReceipt
 from scalable.client.producer.sender import Sender
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
 from scalable.client.producer.tracing import trace_send
@@ -444,8 +444,9 @@ class AsyncProducer(Generic[SentT]):
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
         entries = make_submitted(self._buffer.limits, self._serializer, messages)
-        future: asyncio.Future[list[MessageId]] = AsyncReceipt(loop=self._loop)
+        future: AsyncBatchReceipt[list[MessageId]] = AsyncBatchReceipt(loop=self._loop)
         results = BatchResults(entries, future)
+        future.known_ids = results.ids
 
         if entries:
             await self._add(entries, results, transaction)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import OrderedDict
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from concurrent.futures import Future
 from typing import Any, TypeVar
+
+from scalable.client.producer.batches import MessageId
 
 T = TypeVar("T")
 
@@ -30,6 +32,13 @@ class AsyncReceipt(asyncio.Future[T]):
     def __await__(self) -> Generator[Any, None, T]:
         self.is_seen = True
         return super().__await__()
+
+
+class AsyncBatchReceipt(AsyncReceipt[T]):
+    """The future of a batch. After a failure, the CLI reports which of its messages were stored."""
+
+    known_ids: Sequence[MessageId | None] = ()
+    """The id of each message, or None while it is not confirmed."""
 
 
 def peek_error(future: AnyFuture) -> BaseException | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import re
+from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import chain, count
 from typing import Any, NoReturn
@@ -50,7 +51,7 @@ def read_json_lines(text: Text, lines: Lines) -> Iterator[Document]:
             yield number, "line", text.check(number, source), _parse(number, source)
 
 
-def read_json(text: Text, number: int, first_line: str) -> Iterator[Document]:
+def read_json(text: Text, number: int, first_line: str, *, checks_first: bool) -> Iterator[Document]:
     """Yield each item of an array, or else the one document.
 
     Many tools write JSON Lines to a .json file, so more text after a complete first line means that format.
@@ -67,7 +68,13 @@ def read_json(text: Text, number: int, first_line: str) -> Iterator[Document]:
             return
 
     if is_array:
-        yield from _ArrayReader(text, number, first_line).read_items()
+        start = first_line + text.read(text.max_record_bytes) if checks_first else first_line
+        is_whole = checks_first and len(start) <= text.max_record_bytes
+        if is_whole and not is_json(start):
+            deque(
+                _ArrayReader(text, number, start).read_items(), maxlen=0
+            )  # This raises the error with its place.
+        yield from _ArrayReader(text, number, start).read_items()
     else:
         source = _join(text, number, first_line).strip(BLANKS)
         yield number, "line", text.check(number, source), _parse(number, source)

@@ -54,6 +54,7 @@ class ReadOptions:
         max_bytes: The limit on the content, after gzip has expanded it.
         max_record_bytes: The limit on a line, a row or an item, and thus on memory.
         is_live: Whether the input is a pipe or a terminal, where a row must not wait for later ones.
+        checks_array_first: Whether a broken JSON array gives no items, if it fits into `max_record_bytes`.
     """
 
     format: FileFormat | None = None
@@ -65,6 +66,7 @@ class ReadOptions:
     max_bytes: int | None = None
     max_record_bytes: int = MAX_RECORD_BYTES
     is_live: bool = False
+    checks_array_first: bool = False
 
     def __post_init__(self) -> None:
         if self.format is not None:
@@ -148,7 +150,8 @@ class FileReader:
                 self.key_fields = [name for name in table.columns if name][:MAX_KEY_FIELDS]
                 yield from table.read_messages(key_field=options.key_field, schema=options.schema)
             case FileFormat.JSON:
-                yield from self._read_documents(documents.read_json(text, number, line))
+                items = documents.read_json(text, number, line, checks_first=options.checks_array_first)
+                yield from self._read_documents(items)
             case FileFormat.JSON_LINES:
                 yield from self._read_documents(documents.read_json_lines(text, lines))
             case FileFormat.MESSAGES:
@@ -157,19 +160,21 @@ class FileReader:
     def _recognize(self, number: int, line: str) -> None:
         """Look for a first line that would be misread in the expected format."""
         exports.refuse_csv_export(line)
-        if self.format not in {FileFormat.LINES, FileFormat.CSV}:
-            return
-
-        if exports.is_printed_message(line.encode(errors="replace")):
+        is_json_expected = self.format not in {FileFormat.LINES, FileFormat.CSV}
+        if not is_json_expected and exports.is_printed_message(line.encode(errors="replace")):
             self._switch_to_messages()
-            return
-
-        if self.format is FileFormat.CSV:
-            is_document = bool(OBJECT_START.match(line))
-        else:
-            is_document = bool(DOCUMENT_START.match(line)) and not documents.is_json(line)
-        if is_document:
+        elif self._begins_document(line):
             raise BadInput(number, "begins a JSON document", remedy=Remedy.FORMAT, suggestion=FileFormat.JSON)
+
+    def _begins_document(self, line: str) -> bool:
+        match self.format:
+            case FileFormat.LINES:
+                return bool(DOCUMENT_START.match(line)) and not documents.is_json(line)
+            case FileFormat.CSV:
+                return bool(OBJECT_START.match(line))
+            case FileFormat.JSON_LINES:
+                return line.strip(BLANKS) in {"[", "{"}
+        return False
 
     def _read_documents(self, remaining: Iterator[documents.Document]) -> Iterator[InputMessage]:
         first = next(remaining, None)

@@ -73,7 +73,7 @@ def test_produce_sends_whole_json_values(command: Command, tmp_path: Path) -> No
     for name, content, problem in (
         ("a.json", '\n[\n  {"id": 6},\n  {"id" 7}\n]', "Input line 4 is not valid JSON"),
         ("a.json", '[\n  {"id": 6}\n]\n[]', "Input line 4 is not valid JSON"),
-        ("a.json", "[1, NaN]", "Input line 1 begins an array that is not valid JSON"),
+        ("a.json", "[1, NaN]", "Input item 2 is not valid JSON"),
         ("a.txt", indented, "Input line 1 begins a JSON document"),
         ("a.txt", '[{"id": 6},\n{"id": 7}]', "Input line 1 begins a JSON document"),
     ):

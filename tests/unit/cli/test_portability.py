@@ -10,11 +10,12 @@ from pathlib import Path
 import click
 import pytest
 
-from scalable.cli import input_formats, root
+from scalable.cli import root
 from scalable.cli.exit_codes import USAGE
 from scalable.cli.invocation import read_config
 from scalable.cli.output import Output, private_file
 from scalable.client import TokenFile
+from scalable.wire.files.reader import FileReader, ReadOptions
 from tests.support.fixed_answers import answering
 from tests.support.paths import ROOT
 from tests.support.windows import CLI, windows_python
@@ -45,9 +46,7 @@ def test_settings_may_have_a_byte_order_mark_and_crlf(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("content", "values"), [(b"a\r\nb\r\n", [b"a", b"b"]), (b"", [])])
 def test_byte_order_mark_is_no_part_of_a_value(content: bytes, values: list[bytes]) -> None:
-    lines = input_formats.read_lines(io.BytesIO(codecs.BOM_UTF8 + content))
-
-    messages = input_formats.parse_plain(lines, key_separator=None)
+    messages = FileReader(io.BytesIO(codecs.BOM_UTF8 + content), "a.txt", ReadOptions())
 
     assert [message.record.value for message in messages] == values
 
@@ -70,6 +69,17 @@ def test_utf16_file_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
     assert status == USAGE
     assert "order.avsc is not valid UTF-8" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("option", ["--config", "--token-file"])
+def test_utf16_setting_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str) -> None:
+    path = tmp_path / "setting"
+    path.write_text("secret", encoding="utf-16")
+
+    status = root.run([option, str(path), "topics", "list"])
+
+    assert status == USAGE
+    assert "setting is not valid UTF-8. Save it in that encoding" in capsys.readouterr().err
 
 
 def test_pipe_gets_utf8_with_plain_line_ends() -> None:
