@@ -4,8 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from scalable.domain.credential_expiry import Validity, describe_expiry
+from scalable.domain.credential_expiry import describe_expiry
 from scalable.domain.diagnosis.problems import Finding, Resource
+from scalable.domain.validity import Validity
 
 UNUSABLE_WAIT_MS = 30_000
 """A renewal writes several files, so they may disagree for a moment."""

@@ -5,41 +5,17 @@ working renewal raises nothing.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Literal
 
 from scalable.domain.diagnosis.problems import Finding, Resource
+from scalable.domain.validity import Validity
 
 DAY_MS = 86_400_000
-MAX_WARNING_MS = 14 * DAY_MS
 MIN_TOKEN_LIFETIME_MS = DAY_MS
 """A program renews a token that lasts less than this, or its job ends. It gets no warning."""
 
 CredentialType = Literal["certificate", "token", "peer_token", "pulsar_token"]
-
-
-@dataclass(frozen=True, slots=True)
-class Validity:
-    """The period in which a certificate or token is accepted."""
-
-    starts_at_ms: int
-    expires_at_ms: int
-
-    @property
-    def lifetime_ms(self) -> int:
-        return self.expires_at_ms - self.starts_at_ms
-
-    def is_expiring(self, now_ms: int) -> bool:
-        """Return whether the last tenth of the lifetime is running. Regular renewals come before that."""
-        warning_ms = min(self.lifetime_ms // 10, MAX_WARNING_MS)
-        return self.expires_at_ms - warning_ms <= now_ms < self.expires_at_ms
-
-    def needs_renewal(self, now_ms: int) -> bool:
-        return self.is_expiring(now_ms) or self.has_expired(now_ms)
-
-    def has_expired(self, now_ms: int) -> bool:
-        return now_ms >= self.expires_at_ms
 
 
 def describe_expiry(

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field, replace
 from typing import Self
 
-from scalable.domain.credential_expiry import Validity
+from scalable.domain.validity import Validity
 
 RETRY_MS = 30_000
 MIN_RETRIES_PER_LIFETIME = 6

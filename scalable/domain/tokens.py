@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Literal
 
-from scalable.domain.credential_expiry import MIN_TOKEN_LIFETIME_MS, Validity, describe_expiry
+from scalable.domain.credential_expiry import MIN_TOKEN_LIFETIME_MS, describe_expiry
 from scalable.domain.diagnosis.problems import Finding
+from scalable.domain.validity import Validity
 
 TokenStatus = Literal["active", "expired", "revoked"]
 TokenSort = Literal["created", "role", "expires", "lastUsed"]

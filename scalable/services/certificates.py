@@ -8,8 +8,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from django.conf import settings
 
 from scalable.domain.certificates import Certificate, TlsStatus
-from scalable.domain.credential_expiry import Validity
 from scalable.domain.errors import CredentialUnreadable
+from scalable.domain.validity import Validity
 from scalable.metadata import certificates
 from scalable.metadata.clock import milliseconds
 

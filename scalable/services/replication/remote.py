@@ -15,9 +15,9 @@ from scalable.client.admin.http import namespace_path, topic_path
 from scalable.client.admin.replication import INSTALLATION_PATH, PEERS_PATH, rule_path
 from scalable.client.credentials import validate_token
 from scalable.domain.access import Permission
-from scalable.domain.credential_expiry import Validity
 from scalable.domain.errors import PeerInvalid, ReplicationNotFound, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.validity import Validity
 from scalable.metadata import topics
 from scalable.metadata.replication import peers
 from scalable.metadata.replication.peers import PeerRecord, get_installation

@@ -2,7 +2,8 @@
 
 import pytest
 
-from scalable.domain.credential_expiry import DAY_MS, Validity
+from scalable.domain.credential_expiry import DAY_MS
+from scalable.domain.validity import Validity
 
 
 @pytest.mark.parametrize(("lifetime_days", "warning_days"), [(1, 0.1), (90, 9), (140, 14), (3_650, 14)])
