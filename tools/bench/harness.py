@@ -71,9 +71,9 @@ class Bench:
 
     def start_background_tasks(self, **environment: str) -> ManagedProcess:
         """Start a worker and beat, which trim messages and free their space. Return the worker."""
-        worker = self.processes.worker(concurrency=4, **environment)
+        self.worker = self.processes.worker(concurrency=4, **environment)
         self.processes.beat(**environment)
-        return worker
+        return self.worker
 
     def flush_disk(self) -> None:
         """Write out what earlier rounds left in memory, so that the next round does not pay for it."""

@@ -31,7 +31,7 @@ class Versions:
     def __init__(self, bench: Bench, release: Connection) -> None:
         self._bench = bench
         self._release = release
-        self._node = _start_node(bench)
+        self.node = _start_node(bench)
 
     def interleave(
         self, label: str, measure: Callable[[Bench, LiveNode], T], *, warm_up_rounds: int = 1
@@ -43,7 +43,7 @@ class Versions:
             return cast(T, self._release.recv())
 
         return self._bench.interleave(
-            label, measure_release, lambda: measure(self._bench, self._node), warm_up_rounds=warm_up_rounds
+            label, measure_release, lambda: measure(self._bench, self.node), warm_up_rounds=warm_up_rounds
         )
 
 
