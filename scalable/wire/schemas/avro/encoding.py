@@ -181,7 +181,7 @@ class AvroEncoder:
         return convert
 
     def _build_scalar(self, kind: str, node: Any) -> Convert:
-        plain_type = None if "logicalType" in node else _PLAIN_TYPES.get(kind)
+        plain_type: Any = None if "logicalType" in node else _PLAIN_TYPES.get(kind)
         bound = _INTEGER_BOUNDS.get(kind)
 
         def convert(value: Any) -> object:

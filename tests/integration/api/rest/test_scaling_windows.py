@@ -43,7 +43,7 @@ def test_windows_are_listed_in_words_with_their_openings(rest: Rest) -> None:
 def test_endless_window_is_refused_unless_it_was_stored_before(rest):
     endless = DAILY | {"durationSeconds": 3 * 86_400}
     rest.call("PUT", ORDERS)
-    assert "never close" in rest.call("POST", f"{ORDERS}/scalingWindows", endless).json()["message"]
+    assert "never close" in rest.call("POST", f"{ORDERS}/scalingWindows", endless).json()["reason"]
 
     Topic.objects.filter(name="orders").update(auto_scale_policy={"schedules": [endless]})
     weekend = DAILY | {"name": "weekend", "cron": "0 9 * * SAT-SUN"}

@@ -26,7 +26,7 @@ def test_query_takes_milliseconds_and_zero_but_no_seconds(rest, method, path):
     rest.call("PUT", ORDERS)
     rest.call("PUT", f"{ORDERS}/subscriptions/billing")
 
-    assert f"such as {SECONDS}000" in rest.call(method, f"{path}{SECONDS}").json()["message"]
+    assert f"such as {SECONDS}000" in rest.call(method, f"{path}{SECONDS}").json()["reason"]
     assert [rest.call(method, f"{path}{time_ms}").status_code < 300 for time_ms in (0, SECONDS * 1000)] == [
         True
     ] * 2
@@ -38,7 +38,7 @@ def test_delivery_time_in_seconds_stores_nothing(rest):
     response = rest.call(
         "POST", f"{ORDERS}/messages", [{"value": "a"}, {"value": "b", "deliverAtMs": SECONDS}]
     )
-    assert "looks like seconds" in response.json()["message"]
+    assert "looks like seconds" in response.json()["reason"]
     assert rest.json(f"{ORDERS}/messages")["messages"] == []
 
 

@@ -96,6 +96,7 @@ async def test_start_or_restore_before_deleted_messages_fails_every_time(live_no
         assert tolerant.skipped == [Skipped(0, (0,))]
         with pytest.raises(CheckpointDataLoss):
             await member(live_node, topic, initial_position=saved).start()
+        await tolerant.commit(tolerant.checkpoint())
 
     async with member(live_node, topic) as consumer:
         with pytest.raises(CheckpointDataLoss):
