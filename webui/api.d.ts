@@ -30,6 +30,8 @@ interface RequestOptions {
   body?: unknown;
   /** JSON to send as written, instead of `body`. */
   bodyText?: string;
+  /** The body of an upload. Only `sendFile` sends it. */
+  file?: File;
   headers?: Record<string, string>;
   timeoutMs?: number;
 }

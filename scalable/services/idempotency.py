@@ -100,12 +100,7 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
     # This is a retry, the key has expired, or the role is at its limit.
     stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
     if stored is None and not has_room:
-        raise Throttled(
-            resource=f"role {role}",
-            limit_name="idempotency key",
-            limit=MAX_KEYS,
-            retry_after_seconds=RECOUNT_SECONDS,
-        )
+        raise _refuse(role)
 
     if stored is None or stored.is_reusable or _take_over(role=role, key=key, fingerprint=fingerprint):
         row_id = idempotency_metadata.begin(
@@ -120,6 +115,21 @@ def begin(*, role: str, key: str, fingerprint: str) -> int | RequestRecord:
 
         stored = idempotency_metadata.read(role, key, retention_seconds=RETENTION_SECONDS)
     return _stored_response(stored, key=key, fingerprint=fingerprint)
+
+
+def admit_key(role: str) -> None:
+    """Count a key that is stored elsewhere, as for an upload. Raises Throttled."""
+    if not _spend_credit(role):
+        raise _refuse(role)
+
+
+def _refuse(role: str) -> Throttled:
+    return Throttled(
+        resource=f"role {role}",
+        limit_name="idempotency key",
+        limit=MAX_KEYS,
+        retry_after_seconds=RECOUNT_SECONDS,
+    )
 
 
 def activate(row_id: int, *, key: str) -> None:

@@ -194,6 +194,11 @@ def run_within(cpu_seconds: float, function: Callable[[], Result]) -> Result:
         raise LimitExceeded from None
 
 
+def extend_call() -> None:
+    """In the child, give the running call its full CPU time again, because it has made progress."""
+    signal.setitimer(signal.ITIMER_PROF, MAX_CALL_CPU_SECONDS)
+
+
 def serve() -> None:
     """Answer calls until the parent is gone."""
     signal.signal(signal.SIGVTALRM, _interrupt)

@@ -78,7 +78,13 @@ ingress:
   enabled: false
   host: ""
   className: ""
-  annotations: {}
+  # These let an uploaded file through the two NGINX controllers. Other controllers ignore them.
+  annotations:
+    nginx.ingress.kubernetes.io/proxy-body-size: 257m
+    nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
+    nginx.ingress.kubernetes.io/proxy-read-timeout: "3600"
+    nginx.org/client-max-body-size: 257m
+    nginx.org/proxy-read-timeout: 3600s
   # Its certificate must cover <host> and *.<host>.
   tlsSecretName: ""
   # The addresses or networks of the ingress controller, whose X-Forwarded-For headers the nodes trust.

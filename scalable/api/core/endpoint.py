@@ -100,6 +100,9 @@ class Endpoint:
     headers: Mapping[str, str] = field(default_factory=dict)
     """Descriptions of the response headers, by name."""
 
+    progress: Any = None
+    """The type of the lines that a `Transfer` may send before the response."""
+
     preview_permission: Permission | None = None
     """Replaces `permission` for a request with `preview=true`."""
 

@@ -6,6 +6,7 @@ and view. That takes longer than most REST views do, and nothing limits those th
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from contextvars import copy_context
 from functools import partial
 from io import BytesIO
@@ -26,10 +27,11 @@ from django.urls import set_script_prefix
 from django.utils.module_loading import import_string
 
 from scalable.api.core.authentication import API_PREFIXES, has_bearer_token
-from scalable.api.core.request import NodeRequest, has_body, is_probe
+from scalable.api.core.request import NodeRequest, has_body, is_probe, is_upload
+from scalable.api.core.transfer import TRANSFER_KEY, NodeTransfer
 from scalable.node import fairness, memory
 from scalable.node.executor import WAITING_PER_THREAD, ServiceExecutor, drop_if_hung_up
-from scalable.node.fairness import FairPool, Reservation
+from scalable.node.fairness import FairPool, Metered, Reservation
 from scalable.utils.limited_process import cpu_time
 from scalable.utils.threads import on_release
 
@@ -125,6 +127,9 @@ class HttpHandler(ASGIHandler):
             probe_response = await self._prober.call(self._get_response_to, scope, BytesIO())
             await self.send_response(probe_response, send)
             return
+        if is_upload(scope):
+            await self._serve_upload(scope, receive, send)
+            return
 
         try:
             body = await self.read_body(receive) if has_body(scope) else BytesIO()
@@ -135,6 +140,17 @@ class HttpHandler(ASGIHandler):
 
         with memory.outgoing.reservation() as unsent:
             unsent.resize(len(response.content))
+            await self.send_response(response, send)
+
+    async def _serve_upload(self, scope: Any, receive: Any, send: Any) -> None:
+        with closing(NodeTransfer(receive, send)) as transfer:
+            scope[TRANSFER_KEY] = transfer
+            # A thread cannot be cancelled. When the node stops, closing the transfer ends the view.
+            response = await asyncio.shield(Metered(self._queue_and_run(scope, BytesIO())))
+
+        if transfer.has_reported:
+            await transfer.send_line(response.content, is_last=True)
+        else:
             await self.send_response(response, send)
 
     async def _run(self, scope: Any, body: IO[bytes]) -> HttpResponse:
@@ -179,8 +195,12 @@ class HttpHandler(ASGIHandler):
         pool = self._browsing_pool if _is_browsing(scope) else self._pool
         respond = sync_to_async(self._respond, thread_sensitive=False, executor=pool, context=context)
 
+        transfer: NodeTransfer | None = scope.get(TRANSFER_KEY)
+        if transfer:
+            transfer.running = running
+
         response, cpu_seconds = await respond(scope, body)
-        running.caller.allocation.charge(cpu_seconds)
+        running.caller.allocation.charge(cpu_seconds - (transfer.charged_seconds if transfer else 0))
         return response
 
     def _respond(self, scope: Any, body: IO[bytes]) -> tuple[HttpResponse, float]:

@@ -1,5 +1,6 @@
 """Decode requests: require UTF-8, keep encoded slashes within their names and restore the path prefix."""
 
+import re
 from collections.abc import Mapping
 from typing import IO, Any
 from urllib.parse import unquote, unquote_plus, unquote_to_bytes, urlsplit
@@ -13,11 +14,13 @@ from django.utils.http import parse_header_parameters
 
 from scalable.domain.errors import InvalidName, InvalidParameter
 from scalable.domain.names import FIELDS_WITH_SLASHES
+from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 CALLER_EXTENSION = "scalable.attribute"
 """The ASGI scope extension that tells the server whose request it is reading."""
 PROBE_PATHS = frozenset({"/livez", "/readyz"})
 MONITORING_PATHS = PROBE_PATHS | {"/metrics"}
+_UPLOAD_PATH = re.compile("/admin/v2/scalable(/[^/]+){3}/uploads/[^/]+")
 _QUOTED_SLASH = b"%2f"
 MAX_EXCERPT_LENGTH = 255
 UTF_8 = frozenset({"utf-8", "utf8"})
@@ -121,8 +124,18 @@ def is_probe(scope: Mapping[str, Any]) -> bool:
     return scope["type"] == "http" and scope["path"] in PROBE_PATHS
 
 
+def is_upload(scope: Mapping[str, Any]) -> bool:
+    """Return whether the view reads the body itself, through a `Transfer`."""
+    return scope["method"] == "PUT" and _UPLOAD_PATH.fullmatch(scope["path"]) is not None
+
+
 def has_body(scope: Mapping[str, Any]) -> bool:
     return any(name in {b"content-length", b"transfer-encoding"} for name, _ in scope["headers"])
+
+
+def body_limit_seconds(size_bytes: int) -> float:
+    """Return the time allowed for a body or WebSocket message, after `size_bytes` have arrived."""
+    return float(settings.SCALABLE_REQUEST_BODY_SECONDS) + size_bytes / MIN_BYTES_PER_SECOND
 
 
 def is_utf8(request: HttpRequest) -> bool:

@@ -11,12 +11,11 @@ from django.conf import settings
 
 from scalable.api.core.authentication import is_unauthenticated
 from scalable.api.core.errors import headers_for
-from scalable.api.core.request import has_body
+from scalable.api.core.request import body_limit_seconds, has_body, is_upload
 from scalable.domain.errors import BodyTooSlow, MessageTooLarge, ScalableError
 from scalable.node import callers, memory
 from scalable.node.fairness import Reservation
 from scalable.utils.threads import on_upload
-from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -27,11 +26,6 @@ logger = logging.getLogger(__name__)
 
 ANONYMOUS_BODY_BYTES = 8_192
 """Enough for the login form."""
-
-
-def body_limit_seconds(size_bytes: int) -> float:
-    """Return the time allowed for a body or WebSocket message, after `size_bytes` have arrived."""
-    return float(settings.SCALABLE_REQUEST_BODY_SECONDS) + size_bytes / MIN_BYTES_PER_SECOND
 
 
 class BodyLimitMiddleware:
@@ -48,7 +42,9 @@ class BodyLimitMiddleware:
         limit_bytes: int = settings.DATA_UPLOAD_MAX_MEMORY_SIZE
         content_length = _content_length(scope)
 
-        if content_length > limit_bytes:
+        if is_upload(scope):  # Its view applies the limits, after it has authorized the caller.
+            await self._application(scope, receive, send)
+        elif content_length > limit_bytes:
             await send_error(scope, send, MessageTooLarge(size_bytes=content_length, limit_bytes=limit_bytes))
         elif not has_body(scope):
             await self._application(scope, receive, send)

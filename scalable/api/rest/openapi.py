@@ -14,6 +14,7 @@ from drf_spectacular.plumbing import ResolvedComponent
 from rest_framework.exceptions import UnsupportedMediaType
 
 from scalable.api.core.endpoint import BODY_ERRORS, COMMON_ERRORS, IDEMPOTENCY_ERRORS, Endpoint
+from scalable.api.core.transfer import LINES_TYPE
 from scalable.domain.errors import MalformedBody, OwnedByPulsar, ScalableError
 from scalable.wire import rest
 
@@ -43,6 +44,7 @@ PATH_PARAMETERS = {
     "silence_id": "The id of a silence.",
     "day": "A date, as YYYY-MM-DD.",
     "job_id": "The job id.",
+    "upload_id": "A name that you choose. Use it again only to continue the same upload.",
     "transaction_id": "The transaction id.",
     "schedule": "The name of a periodic task.",
     "window_id": "The id of a scaling window.",
@@ -166,6 +168,10 @@ class EndpointSchema(AutoSchema):
             definition["content"] = {TEXT_TYPE: {"schema": {"type": "string"}}}
         elif shape is not None:
             definition["content"] = {JSON_TYPE: {"schema": self._register_type(shape)}}
+
+        if self.endpoint.progress:
+            lines = [self._register_type(line) for line in (self.endpoint.progress, shape, rest.Error)]
+            definition["content"][LINES_TYPE] = {"schema": {"anyOf": lines}}
         return definition
 
     def _error_response(self, errors: list[type[ScalableError]]) -> _Schema:

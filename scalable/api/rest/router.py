@@ -197,6 +197,7 @@ class Options(TypedDict, total=False):
     needs_topics: bool
     level: Level
     headers: Mapping[str, str]
+    progress: Any
     preview_permission: Permission
     from_pipeline: bool
     read_only: bool

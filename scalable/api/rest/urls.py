@@ -39,6 +39,7 @@ from scalable.api.rest import (
     subscriptions,
     topics,
     transactions,
+    uploads,
     webhooks,
 )
 from scalable.api.rest.diagnosis import history, problems, silences
@@ -54,6 +55,7 @@ SUBJECTS = (
     applications,
     dependents,
     messages,
+    uploads,
     dead_letters,
     segments,
     load,

@@ -17,7 +17,7 @@ from websockets.exceptions import InvalidState
 from websockets.frames import CloseCode, Frame
 from websockets.protocol import State
 
-from scalable.api.middleware.body_limits import body_limit_seconds
+from scalable.api.core.request import body_limit_seconds
 from scalable.api.server.transport import FairTransport
 from scalable.domain.errors import FrameTooLarge, ScalableError, TooManyRequests
 from scalable.domain.limits import Meter

@@ -26,6 +26,7 @@ from scalable.domain.errors.silences import *
 from scalable.domain.errors.subscriptions import *
 from scalable.domain.errors.topics import *
 from scalable.domain.errors.transactions import *
+from scalable.domain.errors.uploads import *
 from scalable.domain.errors.webhooks import *
 
 # The SDK imports `*` from here, which must not replace its own modules `schemas` and `transactions`.

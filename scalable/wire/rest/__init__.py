@@ -29,4 +29,5 @@ from scalable.wire.rest.stats import *
 from scalable.wire.rest.subscriptions import *
 from scalable.wire.rest.topics import *
 from scalable.wire.rest.transactions import *
+from scalable.wire.rest.uploads import *
 from scalable.wire.rest.webhooks import *

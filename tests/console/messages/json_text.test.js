@@ -5,18 +5,12 @@ import {
   indentJson,
   leafPaths,
   nodeText,
-  parseExact,
   parseTree,
 } from "../../../webui/static/webui/js/messages/json_text.js";
 
 const LONG = "9007199254740993";
 
 test("long numbers keep their digits", () => {
-  assert.deepEqual(parseExact(`{"id": ${LONG}, "note": "7", "price": 1.50}`), {
-    id: LONG,
-    note: "7",
-    price: "1.50",
-  });
   assert.equal(nodeText(parseTree(`{ "id": ${LONG} }`)), `{"id":${LONG}}`);
 });
 

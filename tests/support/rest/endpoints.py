@@ -19,6 +19,7 @@ PARTS = {
     "node_id": "00000000-0000-4000-8000-000000000001",
     "subscription": "s",
     "producer": "p",
+    "upload_id": "u",
     "window_id": "0123456789ab",
     "version": "0",
     "peer": "west",

@@ -65,13 +65,18 @@ async def download(console: Console, path: Path) -> Path:
     return path
 
 
-async def upload(console: Console, name: str, path: Path, *, first_line: int = 1) -> None:
+async def choose(console: Console, name: str, path: Path, *, first_line: int = 1) -> None:
     page = console.page
     await console.open_topic(name, "messages?action=upload")
     await page.set_input_files("[name=file]", path)
     await page.get_by_label("Start at line").fill(str(first_line))
+
+
+async def upload(console: Console, name: str, path: Path, *, first_line: int = 1) -> None:
+    await choose(console, name, path, first_line=first_line)
+    await expect(console.page.get_by_role("dialog")).to_contain_text("from an export")
     await console.screenshot("upload-export")
-    await page.get_by_role("button", name="Upload", exact=True).click()
+    await console.page.get_by_role("button", name="Upload", exact=True).click()
 
 
 async def test_download_is_uploaded_unchanged(console: Console, command: Command, tmp_path: Path) -> None:
@@ -102,8 +107,8 @@ async def test_download_is_uploaded_unchanged(console: Console, command: Command
         assert read_messages(console, name) == read_messages(console, "orders")
         assert read_schemas(console, name) == read_schemas(console, "orders")
 
-    await upload(console, "orders", await download(console, tmp_path / "orders.csv"))
-    await expect(console.page.get_by_role("dialog")).to_contain_text("This is a CSV export")
+    await choose(console, "orders", await download(console, tmp_path / "orders.csv"))
+    await expect(console.page.get_by_role("dialog")).to_contain_text("is a CSV export")
     assert len(read_messages(console, "orders")) == 6
 
 
@@ -132,6 +137,6 @@ async def test_upload_renumbers_schemas_as_the_cli_does(
     assert read_messages(console, "resumed") == read_messages(console, "orders")[1:]
 
     create_topic(console, "incompatible", ORDER.replace("item", "product"), strategy="FULL")
-    await upload(console, "incompatible", path)
-    await expect(page.get_by_role("dialog")).to_contain_text("The schema of line 1 was rejected")
+    await choose(console, "incompatible", path)
+    await expect(page.get_by_role("dialog")).to_contain_text("Line 1 needs schema version 0")
     assert read_messages(console, "incompatible") == []

@@ -1,12 +1,11 @@
-"""The Messages tab: browse, tail, produce, upload and redrive."""
+"""The Messages tab: browse, tail, produce and redrive."""
 
 import base64
-import json
 import re
 from typing import Any
 
 import pytest
-from playwright.async_api import Page, Route, expect
+from playwright.async_api import Page, expect
 
 from scalable.pulsar.protocol.commands import EncryptionKey
 from tests.support.binary import RawClient
@@ -39,12 +38,6 @@ def newest(console: Console) -> tuple[int, str | None, str | None]:
 
 async def click(page: Page, name: str) -> None:
     await page.get_by_role("button", name=name, exact=True).click()
-
-
-async def upload(page: Page, name: str, content: bytes, *, key: str = "") -> None:
-    await page.set_input_files("[name=file]", {"name": name, "mimeType": "text/plain", "buffer": content})
-    await page.select_option("[name=keyField]", key)
-    await click(page, "Upload")
 
 
 async def test_browser_does_not_translate_keys_values_and_names(console: Console) -> None:
@@ -190,54 +183,9 @@ async def test_send_browse_and_tail_messages(console: Console) -> None:
     await expect(rows).to_have_count(100)
 
 
-@pytest.mark.nightly
-async def test_upload_files_and_redrive_dead_letters(console: Console) -> None:
+async def test_redrive_a_dead_letter(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
     console.call("PUT", TOPIC)
-    await console.open_topic("orders", "messages?action=upload")
-    for name, content, problem in (
-        ("a.csv", b'id,note\n1,"a\nb"\n2,b,c\n', "Line 4 has 3 fields"),
-        ("b.csv", b'id\n"open\n\n', "Line 2 has a quote that is not closed"),
-        ("c.csv", b"id\n1\n\xff\n", "Line 3 is not valid UTF-8"),
-        ("d.jsonl", b"{}\n\n{nope}\n", "Line 3 is not valid JSON"),
-        ("e.json", b"[\n{},\n{nope}\n]", "The file is not valid JSON"),
-        ("f.json", b"{}\n{nope}\n", "Line 2 is not valid JSON"),
-    ):
-        await upload(page, name, content)
-        await expect(dialog).to_contain_text(problem)
-
-    async def lose_response(route: Route) -> None:
-        await route.fetch()
-        await route.abort()
-
-    await page.route(f"**/{MESSAGES}", lose_response, times=1)
-    note = "é" * 200_001  # A character spans two chunks of the file.
-    csv = "\ufeffid,note\r\n" + "1,x\r\n" * 1_100 + f'2,{note}\r\nbob,"a,""b""\r\nc"'
-    await upload(page, "orders.csv", csv.encode(), key="id")
-    await expect(dialog).to_contain_text("Select Upload to continue")
-    await console.screenshot("upload")
-    await click(page, "Upload")
-    await expect(page.get_by_text("Sent 1,102 of 1,102 messages")).to_be_visible()
-    row = json.dumps({"id": "bob", "note": 'a,"b"\r\nc'}, separators=(",", ":"))
-    assert newest(console) == (1_101, "bob", row)
-
-    await click(page, "Upload file")
-    line, rejected = f'{{"user": {{"id": {LONG_NUMBER}}}}}', json.dumps({"user": {"id": "\ud800"}})
-    await upload(page, "users.jsonl", f"{line}\n{rejected}\n{line}".encode(), key="user.id")
-    await expect(dialog).to_contain_text("Line 2 was rejected")
-    assert newest(console) == (1_102, LONG_NUMBER, line)
-
-    item = f'{{"id":{LONG_NUMBER},"tags":["a, ]",{{}}]}}'
-    items = json.dumps([{"id": 1}, json.loads(item), {"id": "\ud800"}], indent=2)
-    await upload(page, "users.json", items.encode(), key="id")
-    await expect(dialog).to_contain_text("Item 3 was rejected")
-    assert newest(console) == (1_104, LONG_NUMBER, item)
-
-    indented = '{\n  "name": "ada"\n}'
-    await upload(page, "user.json", indented.encode(), key="name")
-    await expect(page.get_by_text("Sent 1 of 1 message")).to_be_visible()
-    assert newest(console) == (1_105, "ada", indented)
-
     console.call("PUT", f"{TOPIC}/subscriptions/billing?type=QUEUE")
     console.call("PUT", f"{TOPIC}-failed")
     origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}

@@ -99,6 +99,14 @@ def test_clients_work_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> Non
         assert http.delete(f"{TOPIC_PATH}%2Fsubscriptions%2Ffirst").json()["code"] == "invalid_name"
 
 
+def test_upload_can_exceed_the_limit_of_other_bodies(serve: Serve, tls: ssl.SSLContext) -> None:
+    headers = {"Authorization": f"Bearer {token('admin')}"}
+    with httpx.Client(base_url=serve("/mq"), headers=headers, verify=tls, timeout=WAIT_SECONDS) as http:
+        http.put(TOPIC_PATH)
+        content = (b"x" * 2**20 + b"\n") * 18
+        assert http.put(f"{TOPIC_PATH}/uploads/u?format=lines", content=content).json()["stored"] == 18
+
+
 def test_pages_stay_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> None:
     prefix = "/topics"  # This is also the path of a page.
     url = serve(prefix)

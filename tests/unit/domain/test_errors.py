@@ -18,7 +18,9 @@ from tests.support.paths import ROOT
 SAMPLES: dict[str, Any] = {
     "float | None": 1.5,
     "str": "text",
+    "str | None": "text",
     "int": 7,
+    "int | None": 7,
     "int | str": 7,
     "float": 1.5,
     "bool": True,

@@ -131,6 +131,15 @@ async function transmit({
     throw new ApiError(0, { reason: "The server did not respond.", hint });
   }
 
+  checkResponse(method, response, content);
+  return { status: response.status, headers: response.headers, body: content, text };
+}
+
+/**
+ * Throw ApiError unless a request has succeeded, and announce the state of the login.
+ * @param {string} method @param {Response} response @param {any} content Its parsed JSON, or null.
+ */
+export function checkResponse(method, response, content) {
   if (isIntercepted(method, response, content)) {
     login.dispatchEvent(new Event("intercepted"));
     throw new ApiError(401, {
@@ -146,7 +155,6 @@ async function transmit({
 
   receivesRequestIds ||= response.headers.has("X-Request-Id");
   login.dispatchEvent(new Event("valid"));
-  return { status: response.status, headers: response.headers, body: content, text };
 }
 
 /**
@@ -195,11 +203,13 @@ export function curlCommand({
   body,
   bodyText = JSON.stringify(body),
   headers = {},
+  file,
 }) {
   return [
     `curl -X ${method} ${shellQuote(url(path, query, base))}`,
     '-H "Authorization: Bearer $SCALABLE_TOKEN"',
     ...Object.entries(headers).map(([name, value]) => `-H ${shellQuote(`${name}: ${value}`)}`),
+    ...(file ? [`-T ${shellQuote(`./${file.name}`.replace(/[[\]{}]/g, "\\$&"))}`] : []),
     ...(bodyText === undefined ? [] : [`-H 'Content-Type: application/json' -d ${shellQuote(bodyText)}`]),
   ].join(" \\\n  ");
 }

@@ -3,11 +3,11 @@
 import { actionDialog, api, csvHead, csvLine, download, ExactNumber, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { columnName, isProperty, readCell } from "./columns.js";
-import { CSV_COLUMNS } from "./exports.js";
 import { addProgress } from "./progress.js";
 import { read, WHOLE_VALUE_BYTES } from "./reader.js";
 import { messageId } from "./values.js";
 
+const CSV_COLUMNS = ["segmentId", "offset", "storedAt", "key", "value", "encoding", "properties"];
 const DEFAULT_MESSAGES = 10_000;
 const MAX_MESSAGES = 1_000_000;
 const MAX_NAMED_MESSAGES = 10;

@@ -4,31 +4,6 @@ const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:"]+
 const MAX_INDENT_LEVELS = 16;
 const MAX_TREE_DEPTH = 100;
 
-/** Parse JSON, with each number as the string that spells it. Throws SyntaxError. */
-export function parseExact(text) {
-  JSON.parse(text);
-  return JSON.parse(text.replace(TOKEN, (token) => (/^[-\d]/.test(token) ? `"${token}"` : token)));
-}
-
-/** Yield the text of each item of a valid JSON array, without its indentation. */
-export function* splitArray(text) {
-  let depth = 0;
-  let item = "";
-  for (const [token] of text.matchAll(TOKEN)) {
-    if (token === "}" || token === "]") depth -= 1;
-
-    const endsItem = depth === 0 || (depth === 1 && token === ",");
-    if (endsItem) {
-      if (item) yield item;
-      item = "";
-    } else {
-      item += token.startsWith('"') ? token : token.replace(/\s/g, "");
-    }
-
-    if (token === "{" || token === "[") depth += 1;
-  }
-}
-
 export function isJson(text) {
   try {
     JSON.parse(text);
