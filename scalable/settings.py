@@ -735,7 +735,8 @@ SPECTACULAR_SETTINGS = {
     "TAGS": [{"name": name} for name in REST_TAGS],
     "SERVE_INCLUDE_SCHEMA": False,
     "ENABLE_DJANGO_DEPLOY_CHECK": False,  # The schema is static and covered by tests.
-    "POSTPROCESSING_HOOKS": [],  # The default hook would rename shared enums.
+    # This replaces the default hook, which would rename shared enums.
+    "POSTPROCESSING_HOOKS": ["scalable.api.rest.openapi_types.add_types"],
 }
 
 _valkey = ValkeyUrl.parse(SCALABLE_REDIS_URL)

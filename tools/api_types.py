@@ -10,11 +10,9 @@ import subprocess
 from typing import Any
 
 import django
-import msgspec
 
 from launch.node import install_node, install_packages
 from launch.processes.process import ROOT
-from scalable.wire.frames.watch import Delta, Snapshot
 
 OUTPUT = ROOT / "build" / "api_types"
 LOCK = ROOT / "locks" / "openapi-typescript"
@@ -23,8 +21,8 @@ _PARAMETERS = re.compile(r"\{\w+\}(/\{\w+\})*")
 
 
 def describe_api() -> dict[str, Any]:
-    """Return the OpenAPI schema with the console's form of the paths, and with the topic watch's frames."""
-    from scalable.api.rest.openapi import REF_TEMPLATE, openapi_schema  # It imports the models.
+    """Return the OpenAPI schema with the console's form of the paths."""
+    from scalable.api.rest.openapi import openapi_schema  # It imports the models.
 
     schema = openapi_schema()
 
@@ -38,10 +36,7 @@ def describe_api() -> dict[str, Any]:
             }
             paths[_PARAMETERS.sub("{}", path.removeprefix(BASE))] = operations
 
-    _, frames = msgspec.json.schema_components(
-        [Snapshot, Delta], schema_hook=lambda _: {"description": "Any value."}, ref_template=REF_TEMPLATE
-    )
-    return {**schema, "paths": paths, "components": {"schemas": frames | schema["components"]["schemas"]}}
+    return {**schema, "paths": paths, "components": {"schemas": schema["components"]["schemas"]}}
 
 
 def _without_errors(operation: dict[str, Any]) -> dict[str, Any]:

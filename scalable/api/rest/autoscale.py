@@ -1,6 +1,6 @@
 """Autoscale policies of topics and namespaces, and the autoscaler's decisions (PIP-483)."""
 
-from typing import Annotated, Any, cast
+from typing import Annotated, cast
 
 from msgspec import Meta
 
@@ -37,6 +37,7 @@ from scalable.services import policies
 from scalable.services.autoscale import evaluate, simulation
 from scalable.services.autoscale.simulation import Simulation
 from scalable.wire import rest
+from scalable.wire.described import PolicyOverrideJson
 
 api = Router("Autoscaler")
 
@@ -113,7 +114,9 @@ class SimulationQuery(TimeRangeQuery):
     read_only=True,
     replayable=False,
 )
-def simulate_policy(topic: TopicName, query: SimulationQuery, body: dict[str, Any]) -> rest.Simulation | None:
+def simulate_policy(
+    topic: TopicName, query: SimulationQuery, body: PolicyOverrideJson
+) -> rest.Simulation | None:
     """Compare a policy override with the current one on recorded load (204 if there is none)."""
     result = simulation.simulate_policy(name=topic, override=body, window=query.window)
     return None if result is None else serialize_simulation(result)
@@ -156,7 +159,7 @@ def _serialize_run(run: PolicyRun) -> rest.PolicyRun:
     read_only=True,
     replayable=False,
 )
-def preview_decision(topic: TopicName, body: dict[str, Any] | None) -> rest.DecisionPreview:
+def preview_decision(topic: TopicName, body: PolicyOverrideJson | None) -> rest.DecisionPreview:
     """Preview the next autoscale decision, optionally under a different policy."""
     decision, effective = evaluate.preview_decision(name=topic, override=body)
     return {"decision": add_summary(decision.explanation), "policy": serialize_policy(effective)}
@@ -170,7 +173,7 @@ def serialize_policy(effective: EffectivePolicy) -> rest.EffectivePolicy:
 
 
 @api.get(f"{TOPIC}/autoScalePolicy", Permission.LOOKUP, errors=[TopicNotFound], attached=True)
-def get_policy(topic: TopicName) -> dict[str, Any] | None:
+def get_policy(topic: TopicName) -> PolicyOverrideJson | None:
     """Get a topic's autoscale policy override (204 if it has none)."""
     return policies.get_auto_scale_policy(scope=topic)
 
@@ -189,7 +192,7 @@ def get_policy(topic: TopicName) -> dict[str, Any] | None:
     audit="topic.policy",
     attached=True,
 )
-def set_policy(topic: TopicName, query: EpochQuery, body: dict[str, Any], subject: Subject) -> None:
+def set_policy(topic: TopicName, query: EpochQuery, body: PolicyOverrideJson, subject: Subject) -> None:
     """Replace a topic's autoscale policy override."""
     policies.set_auto_scale_policy(
         scope=topic, override=body, expected_epoch=query.epoch, limited=not subject.superuser
@@ -215,7 +218,7 @@ def get_effective_policy(topic: TopicName) -> rest.EffectivePolicy:
 
 
 @api.get(NAMESPACE_POLICY, Permission.LOOKUP, errors=[NamespaceNotFound], attached=True)
-def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
+def get_namespace_policy(namespace: NamespaceName) -> PolicyOverrideJson | None:
     """Get a namespace's autoscale policy override (204 if it has none)."""
     return policies.get_auto_scale_policy(scope=namespace)
 
@@ -233,7 +236,7 @@ def get_namespace_policy(namespace: NamespaceName) -> dict[str, Any] | None:
     audit="namespace.policy",
     attached=True,
 )
-def set_namespace_policy(namespace: NamespaceName, body: dict[str, Any], subject: Subject) -> None:
+def set_namespace_policy(namespace: NamespaceName, body: PolicyOverrideJson, subject: Subject) -> None:
     """Replace a namespace's autoscale policy override."""
     policies.set_auto_scale_policy(scope=namespace, override=body, limited=not subject.superuser)
 
@@ -260,6 +263,6 @@ def get_effective_namespace_policy(namespace: NamespaceName) -> rest.EffectivePo
     read_only=True,
     replayable=False,
 )
-def preview_namespace_policy(namespace: NamespaceName, body: dict[str, Any]) -> rest.EffectivePolicy:
+def preview_namespace_policy(namespace: NamespaceName, body: PolicyOverrideJson) -> rest.EffectivePolicy:
     """Validate and resolve a namespace's policy override without saving it."""
     return serialize_policy(policies.preview_policy(scope=namespace, override=body))

@@ -14,6 +14,7 @@ from scalable.domain.errors import InvalidParameter, MalformedBody
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.schemas import Strategy
+from scalable.wire.described import PolicyOverrideJson
 
 _UNSUPPORTED_DEFAULTS = {
     "offload_threshold": -1,
@@ -43,7 +44,7 @@ class InitialPolicies(msgspec.Struct):
     schema_compatibility_strategy: Strategy | None = None
     deduplication: bool | None = field(name="deduplicationEnabled", default=None)
     auto_creation: settings.AutoCreationBody | None = field(name="autoTopicCreationOverride", default=None)
-    auto_scale_policy: dict[str, Any] | None = field(name="scalableTopicAutoScalePolicy", default=None)
+    auto_scale_policy: PolicyOverrideJson | None = field(name="scalableTopicAutoScalePolicy", default=None)
 
 
 def parse_policies(body: Mapping[str, Any]) -> InitialPolicies:

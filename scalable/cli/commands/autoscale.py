@@ -110,6 +110,10 @@ def set_policy(
     if removed_fields:
         invocation.output.note(f"Removed {describe_fields(removed_fields)}.")
 
+    ignored = admin.get_effective_policy(target).get("ignored", {})
+    for name in filter(ignored.__contains__, policy):
+        invocation.output.note(f"{name} is ignored. {ignored[name]}")
+
 
 @autoscale.command("list-schedules")
 @click.argument("target", type=TARGET, required=False, metavar="[TOPIC|NAMESPACE]")
@@ -253,7 +257,7 @@ def remove_policy(
 def effective_policy(
     invocation: Invocation, admin: Admin, target: Target, fields: tuple[tuple[str, str], ...], replace: bool
 ) -> None:
-    """Show the resolved policy and the source of each field.
+    """Show the resolved policy, the source of each field, and why a field is ignored.
 
     Pass FIELDS as NAME=VALUE pairs to try them as set-policy would set them.
     """
@@ -270,11 +274,12 @@ def effective_policy(
         return
 
     sources = body["sources"]
+    ignored = body.get("ignored", {})
     rows = [
-        {"field": field, "value": value, "from": sources.get(field)}
+        {"field": field, "value": value, "from": sources.get(field), "ignored": ignored.get(field, "")}
         for field, value in body["policy"].items()
     ]
-    invocation.output.rows(rows, ("field", "value", "from"), empty="No fields.")
+    invocation.output.rows(rows, ("field", "value", "from", "ignored"), empty="No fields.")
     if body.get("violations"):
         invocation.output.document({"violations": body["violations"]})
 

@@ -283,7 +283,38 @@ class EffectivePolicy:
 
     def to_json(self) -> dict[str, Any]:
         sources = {name: source.value for name, source in self.sources.items()}
-        return {"policy": self.policy.to_json(), "sources": sources, "violations": violations(self.policy)}
+        return {
+            "policy": self.policy.to_json(),
+            "sources": sources,
+            "ignored": find_ignored(self.policy),
+            "violations": violations(self.policy),
+        }
+
+
+def find_ignored(policy: AutoScalePolicy) -> dict[str, str]:
+    """Return the fields that other fields, often those of the profile, leave without effect, and why."""
+    ignored = {}
+    if policy.merge_target_share:
+        reason = "Merges follow mergeTargetShare, unless that is 0."
+        if policy.merge_idle_share and policy.merge_repeat_seconds:
+            reason += " This threshold only lets an idle segment skip mergeRepeatSeconds."
+        ignored = {_camel_case(f"merge_{axis}_threshold"): reason for axis in AXES.values()}
+
+    if not policy.entry_bucket_lane:
+        ignored["rebucketCooldownSeconds"] = "It needs entryBucketLane."
+        if not policy.share_quiet_segments:
+            ignored["splitVsRebucketMinMsgRateInThreshold"] = (
+                "It needs entryBucketLane or shareQuietSegments."
+            )
+    if policy.max_split_children == 2:
+        ignored["splitTargetShare"] = "It needs maxSplitChildren above 2."
+    if not (policy.isolate_dominant_key or policy.split_node_share_threshold):
+        ignored["dominantKeyShare"] = "It needs isolateDominantKey or splitNodeShareThreshold."
+    if policy.max_merge_segments == 2:
+        ignored["minMergeSegments"] = "It needs maxMergeSegments above 2."
+    if not (policy.merge_peak_seconds or policy.merge_repeat_seconds):
+        ignored["mergeIdleShare"] = "It needs mergePeakSeconds or mergeRepeatSeconds."
+    return ignored
 
 
 def parse_override(body: object) -> dict[str, Any]:

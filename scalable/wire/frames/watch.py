@@ -1,9 +1,16 @@
 """Frames of the topic watch and the namespace watch."""
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
+from scalable.wire.described import (
+    AttachmentJson,
+    DecisionJson,
+    EffectivePolicyJson,
+    OperationJson,
+    SegmentLoadJson,
+)
 from scalable.wire.frames.base import Frame, ServerSent
 
 # Topic watch (PIP-468, DAG Watch Sessions)
@@ -30,14 +37,14 @@ class SegmentFrame(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TopicDetail(msgspec.Struct, frozen=True, kw_only=True):
-    """Additional topic state for the console, sent if the client requested `detail: full`."""
+    """Additional topic state, sent if the client requested `detail: full`."""
 
-    operations: list[dict[str, object]] = []
-    decision: dict[str, object] | None = None
-    loads: dict[str, dict[str, Any]] = {}
+    operations: list[OperationJson] = []
+    decision: DecisionJson | None = None
+    loads: dict[str, SegmentLoadJson] = {}
     loadKnown: bool = False
-    policy: dict[str, object] = {}
-    attachment: dict[str, object] | None = None
+    policy: EffectivePolicyJson = {}
+    attachment: AttachmentJson | None = None
 
 
 class Snapshot(ServerSent, frozen=True, tag="snapshot"):

@@ -2,6 +2,7 @@
 
 from typing import Any, Literal, TypedDict
 
+from scalable.wire.described import PolicyOverrideJson
 from scalable.wire.rest.common import Page
 
 Action = Literal["produce", "consume", "read", "lookup", "admin", "replicate", "metrics"]
@@ -74,7 +75,7 @@ class Tenant(TypedDict):
 class Namespace(TypedDict):
     """A namespace and its policies. A null policy means that the server default applies."""
 
-    scalableTopicAutoScalePolicy: dict[str, Any] | None
+    scalableTopicAutoScalePolicy: PolicyOverrideJson | None
     retentionSeconds: int | None
     sessionGraceSeconds: float | None
     deleted: bool

@@ -3,6 +3,7 @@
 from typing import Any, NotRequired, TypedDict
 
 from scalable.domain.annotations import Kind as AnnotationKind
+from scalable.wire.described import PolicyJson
 from scalable.wire.rest.common import Page, Rates
 
 
@@ -25,10 +26,14 @@ class DecisionPage(Page):
 
 
 class EffectivePolicy(TypedDict):
-    """The effective policy, the source of each field, and any constraints that it violates."""
+    """The effective policy, the source of each field, and any constraints that it violates.
 
-    policy: dict[str, Any]
+    `ignored` has the fields that the profile or other fields leave without effect, each with the reason.
+    """
+
+    policy: PolicyJson
     sources: dict[str, str]
+    ignored: NotRequired[dict[str, str]]
     violations: list[str]
 
 

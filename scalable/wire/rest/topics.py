@@ -2,6 +2,7 @@
 
 from typing import Any, Literal, NotRequired, TypedDict
 
+from scalable.wire.described import PolicyOverrideJson
 from scalable.wire.rest.autoscaling import Decision
 from scalable.wire.rest.common import FigureFlags, HashRange, KeyRange, Page, Rates, SegmentState
 from scalable.wire.rest.diagnosis import Diagnosed
@@ -47,7 +48,7 @@ class Topic(TypedDict):
     nextSegmentId: int
     segments: dict[str, Segment]
     properties: dict[str, str]
-    autoScalePolicy: dict[str, Any] | None
+    autoScalePolicy: PolicyOverrideJson | None
     createdAtMs: int
     capabilities: NotRequired[list[str]]
     refusals: NotRequired[dict[str, Refusal]]

@@ -150,3 +150,13 @@ def test_resume_refuses_a_name_that_has_no_checksum(command: Command, admin: Adm
     assert command("produce", TOPIC, "-m", "a", "--name", "a").status == 0
     assert "without --resume" in command("produce", TOPIC, "-m", "b", "--name", "a", "--resume").err
     assert list_values(admin) == ["a"]
+
+
+def test_field_that_the_profile_ignores_is_marked(command: Command, admin: Admin) -> None:
+    ignored = command("autoscale", "set-policy", TOPIC, "mergeMsgRateInThreshold=5")
+    assert "mergeMsgRateInThreshold is ignored. Merges follow mergeTargetShare" in ignored.err
+    assert "mergeMsgRateInThreshold" in admin.get_effective_policy(TOPIC)["ignored"]
+    assert "Merges follow" in command("autoscale", "effective-policy", TOPIC).out
+
+    advised = command("autoscale", "set-policy", TOPIC, "mergeTargetShare=0")
+    assert (advised.status, "ignored" in advised.err) == (0, False)

@@ -293,3 +293,23 @@ def test_overriding_with_defaults_changes_only_sources(topic: set[str], namespac
     for name, source in effective.sources.items():
         assert (source is PolicySource.TOPIC) == (name in topic)
         assert (source is PolicySource.DEFAULT) == (name not in topic | namespace)
+
+
+MERGE_THRESHOLDS = {name for name in DEFAULTS if name.startswith("merge") and name.endswith("Threshold")}
+EXTENSIONS = {"splitTargetShare", "dominantKeyShare", "minMergeSegments", "mergeIdleShare"}
+
+
+@pytest.mark.parametrize(
+    ("override", "ignored"),
+    [
+        ({}, {*MERGE_THRESHOLDS, "rebucketCooldownSeconds"}),
+        ({"mergeTargetShare": 0, "entryBucketLane": True}, set()),
+        ({"profile": "pulsar-5.0"}, EXTENSIONS),
+        (
+            {"profile": "pip-483"},
+            {*EXTENSIONS, "rebucketCooldownSeconds", "splitVsRebucketMinMsgRateInThreshold"},
+        ),
+    ],
+)
+def test_fields_without_effect_are_marked(override: dict[str, Any], ignored: set[str]) -> None:
+    assert resolve(override).to_json()["ignored"].keys() == ignored

@@ -58,6 +58,12 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
     ]),
   );
   for (const name of LOCAL_FIELDS) fields.get(name).element.hidden = !supports("flexibleLayout");
+  const ignoredNotes = new Map(
+    [...fields].map(([name, field]) => [
+      name,
+      field.element.appendChild(h("p", { class: "muted", hidden: true })),
+    ]),
+  );
   const groups = Object.entries(GROUPS).map(([title, members]) => ({
     title,
     names: Object.keys(members),
@@ -153,8 +159,18 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
       if (name in override) field.showInherited("Inherit");
       else if (draft) field.showInherited(describeValue(name, draft.policy));
     }
+    if (draft) showIgnored(override, draft.policy);
     onPreview(draft);
     return draft;
+  }
+
+  /** A field that the user has set stands out, because they expect an effect. */
+  function showIgnored(override, policy) {
+    for (const [name, note] of ignoredNotes) {
+      const reason = policy.ignored?.[name];
+      note.hidden = !reason;
+      render(note, reason && [pill("Ignored", name in override ? "warning" : ""), " ", withLabels(reason)]);
+    }
   }
 
   async function review(event) {

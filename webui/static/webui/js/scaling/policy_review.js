@@ -1,10 +1,12 @@
 /** The dialog that shows a policy's changes and saves them. */
 
 import { actionDialog, api, h } from "../kit/index.js";
-import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
+import { cliPairs, describeValue, FIELDS, labelWithUnit, toText, withLabels } from "./policy_fields.js";
 
 export const changedFields = (before, after) =>
   [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
+
+const ignoredNote = (reason) => reason && h("p", { class: "muted small" }, `Ignored. ${withLabels(reason)}`);
 
 /**
  * Compare the draft with the `current` effective policy, including the fields that change through the
@@ -46,7 +48,7 @@ export function reviewPolicy({ name, path }, { saved, override, policy: proposed
             {},
             h("td", {}, labelWithUnit(field)),
             h("td", {}, h("del", {}, describeValue(field, current))),
-            h("td", {}, h("ins", {}, describeValue(field, proposed))),
+            h("td", {}, h("ins", {}, describeValue(field, proposed)), ignoredNote(proposed.ignored?.[field])),
           ),
         ),
       ),
