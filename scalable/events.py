@@ -125,6 +125,11 @@ class ConsumersChanged(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class ConnectionsEvicted(Event):
+    """An operator has disconnected a consumer, whose nodes must close its connections."""
+
+
+@dataclass(frozen=True, slots=True)
 class ProducerLeaseEnded(Event):
     """An exclusive producer has left or has been replaced."""
 

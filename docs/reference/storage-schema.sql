@@ -252,6 +252,16 @@ CREATE TABLE segment_set_aside_cursor (
 );
 CREATE INDEX segment_set_aside_subscription ON segment_set_aside_cursor (incarnation, subscription);
 
+-- The claims that a queue's consumer had when an operator disconnected it. See segment_revoked_offsets.
+CREATE TABLE segment_revoked_claim (
+    cursor_id          bigint NOT NULL REFERENCES segment_cursor ON DELETE CASCADE,
+    session            text NOT NULL,
+    cursor_incarnation bigint NOT NULL,  -- The row is void once the cursor has another incarnation.
+    consumer           text NOT NULL,
+    offsets            int8multirange NOT NULL,
+    CONSTRAINT segment_revoked_claim_pkey PRIMARY KEY (cursor_id, session)
+);
+
 -- No PendingKey of the subscription is due before due_at_ms, so searches by due time start there.
 -- A subscription has at most one live row. Without a row, its floor is 0.
 CREATE TABLE scalable_pendingfloor (

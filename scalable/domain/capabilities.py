@@ -35,6 +35,8 @@ class Capability(StrEnum):
     PAUSE = "pause"
     UNDO = "undo"
     SKIP = "skip"
+    COPY_POSITION = "copyPosition"
+    DISCONNECT = "disconnect"
     REDRIVE = "redrive"
     BLOCKED_KEYS = "blockedKeys"
     HOT_KEYS = "hotKeys"
@@ -134,6 +136,13 @@ _RULES = {
         "skip single messages",
         "Pulsar has no such command for scalable topics. Let the consumer acknowledge the message, or skip "
         "all with `pulsar-admin scalable-topics clear-backlog {topic} --subscription NAME`.",
+    ),
+    Capability.COPY_POSITION: _Rule(
+        "copy a subscription's position",
+        "Pulsar has no such command for scalable topics. Use a time instead.",
+    ),
+    Capability.DISCONNECT: _Rule(
+        "disconnect consumers", "Pulsar has no such command. Restart the consumer's application."
     ),
     Capability.REDRIVE: _Rule(
         "group or redrive dead letters",

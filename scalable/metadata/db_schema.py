@@ -41,6 +41,7 @@ SQL_FILES = (
     _PACKAGE / "storage/postgres/sql/trim.sql",
     _PACKAGE / "storage/postgres/sql/trim_preview.sql",
     _PACKAGE / "storage/postgres/sql/reservations.sql",
+    _PACKAGE / "storage/postgres/sql/revoked_claims.sql",
     _PACKAGE / "storage/postgres/sql/transactions.sql",
     _PACKAGE / "storage/postgres/sql/progress.sql",
     _PACKAGE / "storage/postgres/sql/replication.sql",

@@ -30,7 +30,7 @@ SELECT client.subscription_id, client.name, min(client.connected_at_ms),
   FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
   LEFT JOIN LATERAL unnest(client.segment_ids) AS segment (id) ON true
  WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
-   AND client.incarnation = %(incarnation)s AND {condition}
+   AND client.incarnation = %(incarnation)s AND NOT client.is_evicted AND {condition}
  GROUP BY 1, 2, client.reader_group, 8 ORDER BY 2, 8 LIMIT {limit}
 """
 
@@ -90,8 +90,20 @@ def delete(connection_ids: Collection[uuid.UUID]) -> None:
     ClientConnection.objects.filter(pk__in=connection_ids).delete()
 
 
-def list_connection_ids(node_id: uuid.UUID) -> set[uuid.UUID]:
-    return set(ClientConnection.objects.filter(node_id=node_id).values_list("pk", flat=True))
+def read_evictions(node_id: uuid.UUID) -> dict[uuid.UUID, bool]:
+    """Return whether the node must close a connection, for the id of each of its connections."""
+    return dict(ClientConnection.objects.filter(node_id=node_id).values_list("pk", "is_evicted"))
+
+
+def has_connection(incarnation: int, *, subscription_id: int, name: str, connected_at_ms: int) -> bool:
+    rows = _select(incarnation, subscription_id)
+    return rows.filter(name=name, connected_at_ms=connected_at_ms, is_evicted=False).exists()
+
+
+def evict(incarnation: int, *, subscription_id: int, name: str) -> None:
+    """Tell the nodes to close a consumer's present connections."""
+    rows = ClientConnection.objects.filter(incarnation=incarnation, subscription_id=subscription_id)
+    rows.filter(name=name).update(is_evicted=True)
 
 
 def write_at_entry_limit(node_id: uuid.UUID, connection_ids: Collection[uuid.UUID]) -> None:

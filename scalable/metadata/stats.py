@@ -270,6 +270,7 @@ class SubscriptionFilter:
     name: str = ""
     topic_search: str = ""
     topic_properties: Mapping[str, str] = field(default_factory=dict)
+    without_consumers: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,7 +446,19 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
         rows = rows.filter(name=criteria.name)
     if criteria.topic_properties:
         rows = rows.filter(topic__properties__contains=dict(criteria.topic_properties))
+    if criteria.without_consumers:
+        rows = _filter_without_consumers(rows)
     return filter_lagging(rows) if criteria.lagging else rows
+
+
+def _filter_without_consumers(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
+    """Keep the applications' subscriptions that have no consumer, even in its grace period, and no job."""
+    connections = presence.live_connections().filter(
+        incarnation=OuterRef("topic_id"), subscription_id=OuterRef("pk")
+    )
+    registrations = ConsumerRegistration.objects.filter(subscription=OuterRef("pk"))
+    unused = exclude_internal(rows).filter(~Exists(connections), ~Exists(registrations), remote_consumers=0)
+    return unused.exclude(_HAS_RUNNING_JOB)
 
 
 def exclude_internal(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:

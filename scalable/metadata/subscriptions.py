@@ -110,7 +110,8 @@ WITH active AS ({_MARK_ACTIVE})
 INSERT INTO scalable_consumerregistration (subscription_id, is_sole, name, session_id, created_at, epoch)
 SELECT %s, %s, *, clock_timestamp(), {NEW_EPOCH} FROM unnest(%s::text[], %s::text[])
 ON CONFLICT (subscription_id, name) DO UPDATE
-SET session_id = excluded.session_id, epoch = excluded.epoch, request_id = 0, is_disconnected = false
+SET session_id = excluded.session_id, created_at = excluded.created_at, epoch = excluded.epoch,
+    request_id = 0, is_disconnected = false
 """
 _NODE_URLS = f"ARRAY({PLACEMENT_URLS})"
 _ASSIGNMENT_VERSION = f"""

@@ -77,7 +77,7 @@ class ClientConnection(models.Model):
 
     `subscription_id` is null for a producer, and 0 for a reader, which has a `reader_group` instead.
     The topic and the subscription are not foreign keys, so that connecting never waits for their locks.
-    Deleting either closes the connection, which removes the row.
+    Deleting either closes the connection, which removes the row. So does setting `is_evicted`.
     """
 
     id = models.UUIDField(primary_key=True)
@@ -93,6 +93,7 @@ class ClientConnection(models.Model):
     reader_group = models.CharField(max_length=255, db_default="", blank=True)
     is_key_shared = models.BooleanField(db_default=False)
     is_at_entry_limit = models.BooleanField(db_default=False)
+    is_evicted = models.BooleanField(db_default=False)
 
     def __str__(self) -> str:
         return self.name

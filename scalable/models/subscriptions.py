@@ -124,6 +124,20 @@ class ConsumerRegistration(models.Model):
         return self.name
 
 
+class Disconnection(models.Model):
+    """A session that an operator has ended, and whose consumer has not been told yet."""
+
+    pk = models.CompositePrimaryKey("subscription_id", "name")
+    subscription = models.ForeignKey(
+        Subscription, on_delete=models.CASCADE, related_name="disconnections", db_index=False
+    )
+    name = models.CharField(max_length=255)
+    session_id = models.CharField(max_length=255)
+
+    def __str__(self) -> str:
+        return self.name
+
+
 class Assignment(models.Model):
     """The consumer that owns a key range. A segment without rows is one range that was never assigned.
 

@@ -19,7 +19,7 @@ from django.conf import settings
 from django.db import Error
 
 from scalable.domain.access import Permission, Scope, Subject, find_username
-from scalable.domain.errors import ScalableError, SubscriptionForbidden, Unauthenticated
+from scalable.domain.errors import ConsumerDisconnected, ScalableError, SubscriptionForbidden, Unauthenticated
 from scalable.metadata import presence
 from scalable.metadata.access import AccessRules, LoginState, find_valid_logins
 from scalable.metadata.presence import ConnectionRecord
@@ -28,7 +28,7 @@ from scalable.node import callers, fairness
 from scalable.node.coalescing import WriteBatcher
 from scalable.node.executor import Call
 from scalable.node.limits import ConnectionCounts, SegmentConnection
-from scalable.node.notifier import access_key, notifier
+from scalable.node.notifier import access_key, evictions_key, notifier
 from scalable.services.access import authorization, identity
 from scalable.services.access.authorization import rules
 from scalable.services.access.provider import WAIT_SECONDS, provider
@@ -286,7 +286,7 @@ class PresenceTracker:
         self._node_id = node_id
         self._call = call
 
-        self._connections: dict[object, ConnectionRecord] = {}
+        self._connections: dict[Connection, ConnectionRecord] = {}
         self._inserts = WriteBatcher(self._insert_all)
         self._deletes = WriteBatcher(self._delete_all)
 
@@ -297,7 +297,7 @@ class PresenceTracker:
 
     async def add(
         self,
-        socket: object,
+        socket: Connection,
         *,
         name: str,
         incarnation: int,
@@ -334,7 +334,7 @@ class PresenceTracker:
         except (Error, ScalableError) as error:
             logger.info("Could not record the connection of %s yet: %s", name, error)
 
-    async def remove(self, socket: object) -> None:
+    async def remove(self, socket: Connection) -> None:
         """Delete the socket's record, if it has one."""
         record = self._connections.pop(socket, None)
         if record is None:
@@ -354,10 +354,22 @@ class PresenceTracker:
         await self._call(presence.delete, connection_ids)
         return [None] * len(connection_ids)
 
+    async def run(self) -> None:
+        """Reconcile periodically and after an operator has disconnected a consumer, until cancelled."""
+        with notifier.watch(evictions_key()) as watch:
+            while True:
+                await self.reconcile()
+                await watch.wait(PRESENCE_RECONCILE_SECONDS)
+
     async def reconcile(self) -> None:
-        """Repair the rows after a failed write, a database restore or a long pause of this node."""
+        """Close the evicted connections, and repair the rows after a failed write, a restore or a pause."""
         # Read the rows first. A connection is in memory before it has a row, so a new one never looks closed.
-        stored_ids = await self._call(presence.list_connection_ids, self._node_id)
+        evictions = await self._call(presence.read_evictions, self._node_id)
+        stored_ids = evictions.keys()
+
+        for socket, record in list(self._connections.items()):
+            if evictions.get(record.id):
+                socket.evict(ConsumerDisconnected(consumer=record.name))
 
         open_ids = {record.id for record in self._connections.values()}
         if closed_ids := stored_ids - open_ids:

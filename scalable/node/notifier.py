@@ -56,6 +56,11 @@ def pause_key(subscription_id: int) -> str:
     return f"pause:{subscription_id}"
 
 
+def evictions_key() -> str:
+    """Fires when an operator disconnects a consumer. Its only waiter has a poll of its own."""
+    return "evictions"
+
+
 def creation_key(incarnation: int, subscription: str) -> str:
     """Fires when a Pulsar consumer on this node may have created a subscription."""
     return f"creation:{incarnation}:{subscription}"

@@ -24,6 +24,7 @@ from scalable.node import channel_layer
 from scalable.node.notifier import (
     access_key,
     activity_key,
+    evictions_key,
     namespace_key,
     nodes_key,
     notifier,
@@ -58,6 +59,7 @@ def channel() -> str:
 
 _FIXED_KEYS: dict[type[events.Event], tuple[str, ...]] = {
     events.AccessChanged: (access_key(),),
+    events.ConnectionsEvicted: (evictions_key(),),
     events.NodeStopped: (nodes_key(),),
     events.PausesChanged: (pauses_key(),),
 }

@@ -31,7 +31,6 @@ from scalable.node import certificates, fairness, limits, poll, pubsub
 from scalable.node.appender import Appender
 from scalable.node.coalescing import CoalescedServices
 from scalable.node.connections import (
-    PRESENCE_RECONCILE_SECONDS,
     PresenceTracker,
     connection_registry,
     refresh_provider_keys,
@@ -229,7 +228,7 @@ class Node:
         self._start_task(
             "quota_credits", self.appender.renew_credits, every_seconds=quotas.RENEWAL_INTERVAL_SECONDS
         )
-        self._start_task("presence", self.presence.reconcile, every_seconds=PRESENCE_RECONCILE_SECONDS)
+        self._start_task("presence", self.presence.run)
 
         self._start_task(
             "key_ranges",

@@ -320,7 +320,12 @@ class _Part(NamedTuple):
 
 
 def add_reservations(
-    *, subject: Subject, subscription: SubscriptionRecord, requests: Sequence[Hold], restarts: bool = True
+    *,
+    subject: Subject,
+    subscription: SubscriptionRecord,
+    requests: Sequence[Hold],
+    restarts: bool = True,
+    consumer: str = "",
 ) -> list[ScalableError | None]:
     """Store the requests of any transactions in order, with shared statements. Return the error of each.
 
@@ -332,7 +337,7 @@ def add_reservations(
     parts: list[_Part] = []
     for index, request in enumerate(requests):
         try:
-            parts += _divide_request(subscription, index, request, restarts=restarts)
+            parts += _divide_request(subscription, index, request, restarts=restarts, consumer=consumer)
         except ScalableError as error:
             errors[index] = error
 
@@ -357,7 +362,7 @@ def add_reservations(
 
 
 def _divide_request(
-    subscription: SubscriptionRecord, index: int, request: Hold, *, restarts: bool
+    subscription: SubscriptionRecord, index: int, request: Hold, *, restarts: bool, consumer: str
 ) -> list[_Part]:
     """Raises FrameInvalid or TransactionUnknown. An empty request has one part, to check the transaction."""
     transaction_id = parse_transaction_id(request.transaction_id)
@@ -365,7 +370,7 @@ def _divide_request(
     parts = [_Part(index, empty, messages) for messages in request.cursors if messages.is_pending]
 
     in_ranges = [
-        _build_request(subscription, messages)._replace(restarts=restarts)
+        _build_request(subscription, messages)._replace(restarts=restarts, consumer=consumer)
         for messages in request.cursors
         if not messages.is_pending
     ]

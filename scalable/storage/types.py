@@ -592,12 +592,23 @@ class ClaimRequest(msgspec.Struct, frozen=True):
     """
 
 
+class CursorSnapshot(NamedTuple):
+    """The last run of `unacknowledged` ends at `maxsize`. Only this subscription gets the `redriven`."""
+
+    hashes: Hashes
+    start_offset: int
+    stable_offset: int
+    unacknowledged: offset_sets.Ranges
+    redriven: offset_sets.Ranges
+
+
 class ClaimAck(NamedTuple):
     """Non-empty offset ranges to acknowledge, and the incarnation of the cursor that delivered them."""
 
     segment_id: int
     incarnation: int
     ranges: Sequence[tuple[int, int]]
+    consumer: str = ""
 
 
 class ClaimAcks(NamedTuple):
@@ -816,6 +827,8 @@ class ReservationRequest(NamedTuple):
     hashes: Hashes = ALL_HASHES
     restarts: bool = True
     """Whether an abort starts a new generation of a stream, even if the range has kept its owner."""
+    consumer: str = ""
+    """Who acknowledges. A queue refuses the messages that an operator has taken from this consumer."""
 
 
 class NewReservation(NamedTuple):

@@ -61,6 +61,7 @@ from scalable.domain.errors import (
     AssignmentIgnored,
     ConsumerBusy,
     ConsumerClosed,
+    ConsumerDisconnected,
     FrameInvalid,
     ScalableError,
     SubscriptionNotFound,
@@ -452,6 +453,8 @@ class StreamMember(Member):
 
         error = self._session_error
         self._session_error = None
+        if isinstance(error, ConsumerDisconnected) and self._last_assignment is None:
+            return _SessionEnd.INTERRUPTED  # All sessions have one id, and this was about an earlier one.
         if error is not None and not isinstance(error, SubscriptionNotFound):
             raise error
 

@@ -38,6 +38,7 @@ _CODES: dict[type, ServerError] = {
     errors.Forbidden: ServerError.AUTHORIZATION,
     errors.ConsumerBusy: ServerError.CONSUMER_BUSY,
     errors.ConsumerClosed: ServerError.CONSUMER_NOT_FOUND,
+    errors.ConsumerDisconnected: ServerError.SERVICE_NOT_READY,
     errors.SubscriptionInUse: ServerError.CONSUMER_BUSY,
     errors.SubscriptionTypeMismatch: ServerError.CONSUMER_BUSY,
     errors.TemporaryFailure: ServerError.SERVICE_NOT_READY,

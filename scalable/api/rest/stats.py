@@ -435,6 +435,7 @@ class SearchSubscriptionsQuery(PageQuery):
 
     `name` selects the subscriptions of one application. `property` is `key=value`, and filters by the
     topic's properties. `topicSearch` matches any part of the topic's full name.
+    `withoutConsumers` leaves out those with a consumer or a running job, and the server's own.
     `sort=rate` uses the acknowledgement rate.
     """
 
@@ -444,6 +445,7 @@ class SearchSubscriptionsQuery(PageQuery):
     topic_search: NamespaceText = ""
     property: list[str] = []
     lagging: bool = False
+    without_consumers: bool = False
     sort: Literal["name", "topic", "rate", "backlog", "lag", "deadLetters"] = "name"
     descending: bool = False
 
@@ -459,6 +461,7 @@ def search_subscriptions(query: SearchSubscriptionsQuery, subject: Subject) -> r
         topic_search=query.topic_search,
         topic_properties=parse_filters(query.property),
         lagging=query.lagging,
+        without_consumers=query.without_consumers,
         sort=query.sort,
         descending=query.descending,
     )

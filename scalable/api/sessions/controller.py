@@ -621,8 +621,12 @@ class ControllerSession(SubscriptionSession):
             self._grant_lease()
 
     async def _register_again(self, led: LedTopic, subscription: SubscriptionRecord) -> None:
-        """Restore a registration that was removed while the consumer was connected."""
-        register = partial(self._write_registration, led, subscription)
+        """Restore a registration that was removed while the consumer was connected.
+
+        Raises ConsumerDisconnected if an operator has removed it.
+        """
+        session = ConsumerSession(self.consumer, self.session_id, reconnecting=True)
+        register = partial(node.coalesced.register, led.leader, subscription.subscription_id, session)
         await node.leader.enter_again(led, self._session_key, self, register)
         # A consumer that gets no ranges changes no generation by registering. Without this notification,
         # `_push_assignments` would not look again.

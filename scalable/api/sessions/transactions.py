@@ -223,6 +223,7 @@ class ReservationSession(SubscriptionSession):
             subscription=self.subscription,
             requests=verified_requests,
             restarts=self.restarts,
+            consumer=self._ownership.consumer,
         )
 
         # `errors` has an item only for each verified request. Merge them with the refusals, in request order.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
+from functools import partial
 from typing import IO, Any, cast
 
 import click
@@ -34,7 +35,7 @@ from scalable.cli.params import (
 from scalable.client import Admin
 from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, REPLICATED, ROLES
-from scalable.domain.errors import ChangeHarmful, OwnedByPulsar, SubscriptionNotFound
+from scalable.domain.errors import ChangeHarmful, ConsumerNotFound, OwnedByPulsar, SubscriptionNotFound
 from scalable.domain.load import abbreviate_key
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
@@ -207,6 +208,7 @@ def release_key(
 @subscription_option
 @click.option("--type", "kind", type=KINDS, default="STREAM", show_default=True, help="Subscription type.")
 @click.option("--from", "start", type=START, default="earliest", show_default=True, help="Initial position.")
+@click.option("--position-of", metavar="SUBSCRIPTION", help="Start where this subscription is instead.")
 @click.option("--exclusive", is_flag=True, help="Give each segment to one consumer (STREAM only).")
 @click.option(
     "--holds-pruning/--no-holds-pruning",
@@ -229,6 +231,7 @@ def create(
     subscription: str,
     kind: Any,
     start: Any,
+    position_of: str | None,
     exclusive: bool,
     holds_pruning: bool,
     replicated: bool,
@@ -236,12 +239,19 @@ def create(
     allow_disruption: bool,
 ) -> None:
     """Create a subscription if it does not exist."""
+    if position_of is not None and any(
+        row["name"] == subscription for row in admin.list_subscriptions(topic)
+    ):
+        invocation.output.warn(
+            f"{subscription} exists, and keeps its position. To move it, run `subscriptions seek`."
+        )
+
     # Its backlog can exceed a quota at once. A list of changes can only start it at the earliest message.
     if holds_pruning and start != "latest" and not allow_disruption:
         change = setting_change(topic, NEW_SUBSCRIPTION, {"type": kind, "roles": list(roles)})
         change["subscription"] = subscription
         warnings = check_harm(admin, [change])
-        if warnings and start != "earliest":
+        if warnings and (start != "earliest" or position_of):
             warnings.append("This assumes the worst case, a start at the earliest message.")
         warn_and_confirm(warnings, "Create the subscription?")
 
@@ -254,6 +264,7 @@ def create(
         holds_pruning=holds_pruning,
         replicated=replicated,
         roles=roles,
+        position_of=position_of,
     )
     invocation.output.done(
         f"Subscription {subscription} is ready", topic=str(topic), subscription=subscription
@@ -309,6 +320,59 @@ def resume(invocation: Invocation, admin: Admin, topic: TopicName, subscription:
     """Resume the delivery to a paused subscription."""
     admin.resume_subscription(topic, subscription)
     invocation.output.done(f"Resumed {subscription}", topic=str(topic), subscription=subscription)
+
+
+@subscriptions.command()
+@topic_argument
+@subscription_option
+@click.option("--consumer", required=True, help="Consumer name.")
+@click.option(
+    "--registered-at-ms",
+    type=click.IntRange(0),
+    help="End only the session with this registeredAtMs, so that the command can be repeated.",
+)
+@preview_option
+@yes_option
+@with_admin
+def disconnect(
+    invocation: Invocation,
+    admin: Admin,
+    topic: TopicName,
+    subscription: str,
+    consumer: str,
+    registered_at_ms: int | None,
+    preview: bool,
+    yes: bool,
+) -> None:
+    """Give a consumer's keys and messages to the others.
+
+    Its application may still finish its message, but cannot acknowledge it. It then reconnects.
+    """
+    if registered_at_ms is None:
+        consumers = admin.get_subscription(topic, subscription)["consumers"]
+        times_ms = [row["registeredAtMs"] for row in consumers if row["consumerName"] == consumer]
+        if not times_ms:
+            raise ConsumerNotFound(subscription=subscription, consumer=consumer)
+        registered_at_ms = times_ms[0]
+
+    send = partial(
+        admin.disconnect_consumer, topic, subscription, consumer, registered_at_ms=registered_at_ms
+    )
+    effect = cast("rest.DisconnectPreview", send(preview=True))
+    if preview:
+        invocation.output.document(effect)
+        return
+
+    for warning in effect["warnings"]:
+        invocation.output.warn(warning)
+    if not yes:
+        question = f"Disconnect {consumer}? It may still finish its message, and will reconnect."
+        click.confirm(question, abort=True, err=True)
+
+    send()
+    invocation.output.done(
+        f"Disconnected {consumer}", topic=str(topic), subscription=subscription, consumer=consumer
+    )
 
 
 @subscriptions.command("set-exclusive")
@@ -455,6 +519,7 @@ def skip(
     "-t", "--time", "timestamp_ms", type=TIMESTAMP, help="Publish time: ISO 8601 or an age such as 1h."
 )
 @click.option("--checkpoint", type=START, help="Serialized checkpoint.")
+@click.option("--position-of", metavar="SUBSCRIPTION", help="The subscription whose position to copy.")
 @preview_option
 @accept_move_option
 @with_admin
@@ -465,26 +530,31 @@ def seek(
     subscription: str,
     timestamp_ms: int | None,
     checkpoint: Any,
+    position_of: str | None,
     preview: bool,
     yes: bool,
 ) -> None:
-    """Reset a subscription to a time or checkpoint.
+    """Reset a subscription to a time, a checkpoint or another one's position.
 
     In a local topic, the reset is atomic across all segments. A replicated subscription that moves forward
     also skips the messages on its peers, so the command asks first.
     """
-    if (timestamp_ms is None) == (checkpoint is None):
-        raise click.UsageError("Pass either --time or --checkpoint.")
+    if [timestamp_ms, checkpoint, position_of].count(None) != 2:
+        raise click.UsageError("Pass either --time or --checkpoint, or --position-of.")
     start = checkpoint if timestamp_ms is None else timestamp_ms
     if isinstance(start, str):
         raise click.UsageError("--checkpoint must be a serialized checkpoint.")
 
-    peers = _read_peers(admin, topic, subscription)
-    effect = admin.seek(topic, subscription, start, preview=True)
-    is_forward = effect and any(move["toPosition"] > move["fromPosition"] for move in effect["segments"])
-    _confirm_move(invocation, effect, peers if is_forward else "", ask=not (yes or preview))
+    reset = partial(admin.seek, topic, subscription, start)
+    if position_of is not None:
+        reset = partial(admin.copy_position, topic, subscription, source=position_of)
 
-    prediction = effect if preview else admin.seek(topic, subscription, start)
+    peers = _read_peers(admin, topic, subscription)
+    effect = reset(preview=True)
+    is_forward = effect and any(move["toPosition"] > move["fromPosition"] for move in effect["segments"])
+    _confirm_move(invocation, effect, peers if is_forward or position_of else "", ask=not (yes or preview))
+
+    prediction = effect if preview else reset()
     _show_result(invocation, f"Reset the position of {subscription}", prediction)
 
 

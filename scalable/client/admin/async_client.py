@@ -210,6 +210,8 @@ class AsyncAdmin:
     delete_subscription = _to_async(Admin.delete_subscription)
     get_assignments = _to_async(Admin.get_assignments)
     seek = _to_async(Admin.seek)
+    copy_position = _to_async(Admin.copy_position)
+    disconnect_consumer = _to_async(Admin.disconnect_consumer)
     hold_checkpoint = _to_async(Admin.hold_checkpoint)
     get_subscription_replication = _to_async(Admin.get_subscription_replication)
     enable_subscription_replication = _to_async(Admin.enable_subscription_replication)

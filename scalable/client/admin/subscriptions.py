@@ -33,6 +33,7 @@ class SubscriptionAdmin(RestClient):
         holds_pruning: bool = True,
         replicated: bool = False,
         roles: Collection[str] = (),
+        position_of: str | None = None,
     ) -> None:
         """Create a subscription. Only `replicated` and `roles` change an existing subscription.
 
@@ -47,6 +48,8 @@ class SubscriptionAdmin(RestClient):
             replicated: Share acknowledgements with the topic's peers. False leaves the setting unchanged.
             roles: The roles that may use it, besides a caller who is not an administrator. If an
                 administrator names none, only administrators may use it.
+            position_of: Instead of `initial_position`, start with exactly the messages that this subscription
+                has not acknowledged. See `copy_position`.
 
         Raises:
             SubscriptionForbidden: The existing subscription belongs to other roles.
@@ -55,7 +58,9 @@ class SubscriptionAdmin(RestClient):
             PositionInvalid: A checkpoint position is outside its segment.
         """
         params: Json = {"type": kind}
-        if isinstance(initial_position, str):
+        if position_of is not None:
+            params["positionOf"] = position_of
+        if isinstance(initial_position, str) and (position_of is None or initial_position != "earliest"):
             params["initialPosition"] = initial_position
         if exclusive:
             params["exclusive"] = "true"
@@ -135,6 +140,37 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
         """
         return self._result(rest.Assignments, "GET", _path(topic, subscription, "assignments"))
+
+    def disconnect_consumer(
+        self,
+        topic: TopicName | str,
+        subscription: str,
+        consumer: str,
+        *,
+        registered_at_ms: int,
+        preview: bool = False,
+    ) -> rest.DisconnectPreview | None:
+        """End a consumer's session, and give its keys and unacknowledged messages to the others.
+
+        Its application may still finish a message, but cannot acknowledge it. The consumer then joins again.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription name.
+            consumer: The `consumerName` that `get_subscription` lists.
+            registered_at_ms: Its `registeredAtMs`, so that a repeated call cannot end the next session.
+            preview: Return the effect without applying it.
+
+        Raises:
+            ConsumerNotFound: The session has already ended.
+        """
+        params: Json = {
+            "consumer": consumer,
+            "registeredAtMs": registered_at_ms,
+            "preview": str(preview).lower(),
+        }
+        response = self._call("POST", _path(topic, subscription, "disconnect"), params=params)
+        return cast("rest.DisconnectPreview", decode_body(response)) if preview else None
 
     def hold_checkpoint(
         self,
@@ -307,6 +343,24 @@ class SubscriptionAdmin(RestClient):
             preview=preview,
             body=_checkpoint_body(start),
         )
+
+    def copy_position(
+        self, topic: TopicName | str, subscription: str, *, source: str, preview: bool = False
+    ) -> rest.SeekPreview | None:
+        """Reset a subscription so that it has exactly the messages that another has not acknowledged.
+
+        Args:
+            topic: The topic name.
+            subscription: The subscription to move.
+            source: The subscription whose position is copied. The caller must be allowed to use it too.
+            preview: Return the planned cursor moves without applying them.
+
+        Raises:
+            SubscriptionNotFound: Either subscription does not exist.
+            PositionNotCopyable: The source has messages that the subscription could not receive.
+            KeyRangesApart: The source's key ranges are too far apart to be compared.
+        """
+        return self._move(topic, subscription, "seek", {"positionOf": source}, preview=preview)
 
     def clear_backlog(
         self, topic: TopicName | str, subscription: str, *, preview: bool = False

@@ -69,6 +69,10 @@ MIN_INTERVAL_SECONDS = 0.1
 MAX_INTERVAL_SECONDS = 7 * 24 * 3_600.0
 
 
+REJOIN_SECONDS = 2.0
+"""Long enough for the other consumers to claim pending messages, for which they ask once a second."""
+
+
 class PollTimer:
     """Expires when the application makes no progress for `interval_seconds`.
 
@@ -135,6 +139,13 @@ class PollTimer:
         while self.expired:
             self._was_reset.clear()
             await self._was_reset.wait()
+
+    async def wait_to_rejoin(self) -> None:
+        """After an operator's disconnect, let others take over. Then wait until the application is active."""
+        disconnected_at = monotonic()
+        await asyncio.sleep(REJOIN_SECONDS)
+        while not self._waiters and self._reset_at < disconnected_at:
+            await self.wait_for_activity()
 
 
 # Pack offsets into frames of a bounded size

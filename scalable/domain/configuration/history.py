@@ -24,6 +24,7 @@ _TITLES = {
     "schema.prune": "Deleted schemas erased",
     "subscription.create": "Subscription created",
     "subscription.delete": "Subscription deleted",
+    "subscription.disconnect": "Consumer disconnected",
     "subscription.expire": "Subscription expired",
     "subscription.redrive": "Dead letters redriven",
     "subscription.release_key": "Blocked key released",

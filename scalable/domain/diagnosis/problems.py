@@ -632,12 +632,12 @@ def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tu
         ),
         "held_keys": (
             f"{consumer} holds up {keys} until it acknowledges the messages that it has.",
-            f"If it waits for more messages, make it {acknowledge}. Restart it if it hangs.",
+            f"If it waits for more messages, make it {acknowledge}. Disconnect it if it hangs.",
         ),
         "stuck_message": (
             f"{consumer} has not acknowledged message {message_id}.{awaited}",
             f"Read the consumer's log. If it is filling a batch or just slow, {if_batching}."
-            " Restart it if it hangs. Skip the message only if it keeps failing.",
+            " Disconnect it if it hangs. Skip the message only if it keeps failing.",
         ),
         "hot_key": (
             f"One key has more messages than {owner} can handle.",

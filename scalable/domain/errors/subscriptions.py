@@ -126,6 +126,30 @@ class ConsumerStalled(Conflict):
     consumer: str
 
 
+class ConsumerDisconnected(ConsumerStalled):
+    code = "consumer_disconnected"
+    close_code = 4503
+    message_template = "An operator has disconnected consumer {consumer}."
+    hint_template = "It joins again when the application next asks for a message."
+
+
+class ConsumerNotFound(NotFound):
+    code = "consumer_not_found"
+    message_template = "Subscription {subscription} has no such session of consumer {consumer}."
+    hint_template = "It may have left, or have joined again. List the subscription's consumers."
+    subscription: str
+    consumer: str
+
+
+class PositionNotCopyable(Conflict):
+    code = "position_not_copyable"
+    message_template = "The position of subscription {subscription} cannot be copied, because {problem}."
+    hint_template = "{remedy}"
+    subscription: str
+    problem: str
+    remedy: str
+
+
 class DeadLetterFailed(Conflict):
     code = "dead_letter_failed"
     message_template = "Cannot store dead letters in {topic}. {problem}"

@@ -25,10 +25,12 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import (
     CheckpointGroupRunning,
     CheckpointSuperseded,
+    ConsumerDisconnected,
     GenerationSuperseded,
     InvalidParameter,
     PositionInvalid,
     SegmentNotOwned,
+    SessionSuperseded,
     SubscriptionPaused,
     SubscriptionTypeMismatch,
 )
@@ -380,7 +382,11 @@ def _lock_group(
     require_leader(leader)
     locked = _require_checkpoint_type(subscriptions.lock(subscription_id))
     if session is not None:
-        verify_session(subscription_id, session.consumer, session.session_id)
+        registered_id = subscriptions.session_ids(subscription_id, [session.consumer]).get(session.consumer)
+        if registered_id is None:
+            raise ConsumerDisconnected(consumer=session.consumer)
+        if session.session_id not in {"", registered_id}:
+            raise SessionSuperseded(consumer=session.consumer)
     return locked
 
 

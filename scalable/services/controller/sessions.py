@@ -27,6 +27,7 @@ from scalable.db.lookups import replayable
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     ConsumerBusy,
+    ConsumerDisconnected,
     ConsumersIncompatible,
     NodeNotFound,
     NoLeader,
@@ -40,7 +41,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.retention import resolve
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.usage import NodeUsage
-from scalable.metadata import autoscale, controller, moves, subscriptions
+from scalable.metadata import autoscale, controller, disconnections, moves, subscriptions
 from scalable.metadata.clock import milliseconds
 from scalable.metadata.controller import NO_LISTENER, BinaryUrls, LedTopic, NodeRecord
 from scalable.metadata.reports.daily import add_gap
@@ -287,14 +288,15 @@ def register_consumers(
 
     If another session is using the consumer's name, a new session replaces it, whereas a reconnecting
     session gets SessionSuperseded. Only classic consumers honour delivery times, and V5 consumers cannot
-    claim pending messages, so the three kinds exclude each other with ConsumersIncompatible.
+    claim pending messages, so the three kinds exclude each other with ConsumersIncompatible. A session that
+    an operator has ended gets ConsumerDisconnected once, so that it learns of that on any leader.
 
     Raises ConsumerBusy, TermSuperseded or SubscriptionNotFound.
     """
     names = [session.consumer for session in sessions]
     if all(session.reconnecting for session in sessions):
-        # Reconnecting sessions are usually still registered, and then nothing needs to be written. Only the
-        # leader could remove them, so this check needs no lock.
+        # Reconnecting sessions are usually still registered, and then nothing needs to be written. This needs
+        # no lock, because a session that is removed meanwhile finds that out from its assignment.
         registered_ids, _, has_sole = subscriptions.read_sessions(subscription_id, names)
         if not has_sole and all(
             registered_ids.get(session.consumer) == session.session_id for session in sessions
@@ -324,7 +326,9 @@ def register_consumers(
         if is_empty and cannot_take_over:
             locked = pending.restore_order(locked)
 
-        errors = [_check_session(locked, session, kind, registered_ids) for session in sessions]
+        returning_names = {session.consumer for session in sessions if session.reconnecting}
+        ended_ids = disconnections.take(subscription_id, returning_names - registered_ids.keys())
+        errors = [_check_session(locked, session, kind, registered_ids, ended_ids) for session in sessions]
         new_session_ids = {
             session.consumer: session.session_id
             for session, error in zip(sessions, errors, strict=True)
@@ -342,9 +346,15 @@ def register_consumers(
 
 
 def _check_session(
-    locked: SubscriptionRecord, session: ConsumerSession, kind: str, registered_ids: Mapping[str, str]
+    locked: SubscriptionRecord,
+    session: ConsumerSession,
+    kind: str,
+    registered_ids: Mapping[str, str],
+    ended_ids: Mapping[str, str],
 ) -> ScalableError | None:
     """Return the reason why a session cannot join consumers of this kind, if there is one."""
+    if ended_ids.get(session.consumer) == session.session_id:
+        return ConsumerDisconnected(consumer=session.consumer)
     if _find_kind(session.session_id) != kind:
         return ConsumersIncompatible(subscription=locked.name)
 
@@ -408,7 +418,7 @@ def remove_consumers(
     """
     with transaction.atomic():
         require_leader(leader)
-        _remove_locked(subscriptions.lock(subscription_id), consumers, vanished=vanished)
+        remove_locked(subscriptions.lock(subscription_id), consumers, vanished=vanished)
 
 
 @transaction.atomic
@@ -420,13 +430,16 @@ def remove_classic_consumer(*, subscription_id: int, session: ConsumerSession) -
     locked = subscriptions.lock(subscription_id)
     registered_ids = subscriptions.session_ids(subscription_id, [session.consumer])
     if registered_ids.get(session.consumer) == session.session_id:
-        _remove_locked(locked, [session.consumer], vanished=False)
+        remove_locked(locked, [session.consumer], vanished=False)
 
 
-def _remove_locked(locked: SubscriptionRecord, consumers: Collection[str], *, vanished: bool) -> None:
+def remove_locked(
+    locked: SubscriptionRecord, consumers: Collection[str], *, vanished: bool, fence: bool = False
+) -> None:
+    """Unregister consumers. Without `fence`, their acknowledgements count until a range has a new owner."""
     if subscriptions.remove_consumers(locked.subscription_id, consumers):
         pending.release_consumers(locked, consumers, vanished=vanished)
-        reconcile_locked(locked)
+        reconcile_locked(locked, replaced=consumers if fence else ())
         _request_evaluation(locked.incarnation)
 
 

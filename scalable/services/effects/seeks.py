@@ -13,7 +13,7 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.services.effects.moves import PlannedMove
 from scalable.services.policies import resolve_retention
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.cursors import AtTime, Start
+from scalable.services.subscriptions.cursors import AtTime, CopiedPosition, Start
 from scalable.services.subscriptions.seek import SeekResult, SegmentMove
 from scalable.storage.registry import get_storage
 
@@ -106,7 +106,13 @@ class UndoEffects:
 
 def preview_move(result: SeekResult, start: Start | None = None) -> MovePreview | None:
     """Return None if the move has been applied."""
-    return None if result.applied else find_seek_effects(result, start).to_preview(result)
+    if result.applied:
+        return None
+
+    preview = find_seek_effects(result, start).to_preview(result)
+    if isinstance(start, CopiedPosition):
+        return replace(preview, warnings=[*start.warnings, *preview.warnings])
+    return preview
 
 
 def find_seek_effects(result: SeekResult, start: Start | None = None) -> SeekEffects:

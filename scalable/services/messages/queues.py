@@ -7,6 +7,8 @@ because the cursor lock serializes claims.
 from collections.abc import Mapping, Sequence
 from itertools import islice
 
+from django.db import transaction
+
 from scalable import events
 from scalable.db.prepared import AsyncExecute
 from scalable.domain.errors import (
@@ -17,6 +19,7 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import subtract_ranges
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.storage.registry import get_storage
@@ -106,6 +109,7 @@ def acknowledge_all(
                     segment_id=ack.segment_id,
                     incarnation=ack.incarnation,
                     ranges=ack.ranges,
+                    consumer=ack.consumer,
                 )
             except ScalableError as error:
                 errors[first_index] = error
@@ -133,22 +137,23 @@ def _merge_by_segment(subscription: SubscriptionRecord, acks: Sequence[ClaimAck]
 
 
 def acknowledge(
-    *, subscription: SubscriptionRecord, segment_id: int, incarnation: int, ranges: Ranges
+    *, subscription: SubscriptionRecord, segment_id: int, incarnation: int, ranges: Ranges, consumer: str = ""
 ) -> None:
     """Acknowledge individual messages, even if another consumer has since claimed them.
 
-    An acknowledgement for a pruned segment is ignored.
+    The messages of a pruned segment are ignored, and so are those that an operator has taken from `consumer`.
 
     Raises CursorReset, PositionInvalid, SubscriptionNotFound or SegmentNotFound.
     """
+    storage = get_storage()
+    store = SegmentKey(subscription.incarnation, segment_id)
     try:
-        get_storage().acknowledge_ranges(
-            SegmentKey(subscription.incarnation, segment_id),
-            subscription=subscription.name,
-            generation=None,
-            ranges=ranges,
-            incarnation=incarnation,
-        )
+        with transaction.atomic():
+            if revoked := storage.lock_revoked(store, subscription=subscription.name, consumer=consumer):
+                ranges = subtract_ranges(ranges, tuple(revoked))
+            storage.acknowledge_ranges(
+                store, subscription=subscription.name, generation=None, ranges=ranges, incarnation=incarnation
+            )
     except SegmentStoreMissing:
         if not _exists(subscription):  # This also covers a deleted topic.
             raise SubscriptionNotFound(subscription=subscription.name) from None

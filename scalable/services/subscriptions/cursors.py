@@ -9,7 +9,7 @@
 * A trim can leave *kept* batches below a segment's start offset, for queues that have not finished them.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple
 
@@ -20,9 +20,10 @@ from scalable.domain.errors import (
     TopicDeleted,
 )
 from scalable.domain.names import TopicName
+from scalable.domain.ranges import Ranges, subtract_ranges
 from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 from scalable.domain.topics import Layout
-from scalable.metadata import topics
+from scalable.metadata import subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord, get_incarnation
 from scalable.metadata.timelines import current_timeline
 from scalable.metadata.topics import TopicRecord
@@ -86,6 +87,22 @@ def move_cursors(moves: Mapping[Cursor, Move]) -> None:
     storage.seek_many({cursor: move.position for cursor, move in sorted_moves if not move.forward_only})
 
 
+def acknowledge_runs(subscription: SubscriptionRecord, runs_by_cursor: Mapping[Cursor, Ranges]) -> None:
+    """Acknowledge single messages on cursors that the caller has just created or moved."""
+    for cursor, runs in runs_by_cursor.items():
+        get_storage().acknowledge_ranges(
+            cursor.key,
+            subscription=cursor.name,
+            hashes=cursor.hashes,
+            generation=None,
+            ranges=runs,
+            max_ahead=None,
+        )
+
+    if runs_by_cursor:  # This tells a later Pulsar consumer to expect partly acknowledged batches.
+        subscriptions.mark_shared(subscription.subscription_id)
+
+
 # Start positions (PIP-468, Admin API, seek)
 
 Edge = Literal["earliest", "latest"]
@@ -115,7 +132,34 @@ class AtPositions:
     timeline: int = 0
 
 
-Start = Edge | AtTime | AtPositions
+@dataclass(frozen=True, slots=True)
+class CopiedPosition:
+    """Start with exactly the messages that the subscription `source` had not acknowledged at one instant.
+
+    `unacknowledged` is by segment id, and each last run is endless. A segment without an entry is newer.
+    """
+
+    source: str
+    incarnation: int
+    unacknowledged: Mapping[int, Ranges]
+    warnings: Sequence[str] = ()
+
+    def find_position(self, segment_id: int, extent: Extent) -> int:
+        (first, _), *_ = self.unacknowledged.get(segment_id, [(0, 0)])
+        return min(max(first, extent.start_offset), extent.end_offset)
+
+    def list_acknowledged(self, extents: Mapping[int, Extent]) -> dict[int, Ranges]:
+        """Return the acknowledged runs beyond `find_position`, for the segments that have any."""
+        runs_by_segment = {}
+        for segment_id in extents.keys() & self.unacknowledged.keys():
+            extent = extents[segment_id]
+            ahead = (self.find_position(segment_id, extent), extent.end_offset)
+            if runs := subtract_ranges([ahead], self.unacknowledged[segment_id]):
+                runs_by_segment[segment_id] = runs
+        return runs_by_segment
+
+
+Start = Edge | AtTime | AtPositions | CopiedPosition
 
 
 class Extent(NamedTuple):
@@ -145,6 +189,12 @@ def resolve_start(topic: TopicRecord, start: Start, extents: Mapping[int, Extent
             return {
                 segment_id: start.positions.get(segment_id, extent.start_offset)
                 for segment_id, extent in extents.items()
+            }
+        case CopiedPosition():
+            if start.incarnation != topic.incarnation:
+                raise TopicDeleted(topic=str(topic.name))
+            return {
+                segment_id: start.find_position(segment_id, extent) for segment_id, extent in extents.items()
             }
 
 

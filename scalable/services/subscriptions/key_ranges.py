@@ -31,7 +31,7 @@ from scalable.domain.errors import BatchInvalid, KeyRangesApart
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import Range, Ranges, clip_ranges, merge_ranges, subtract_ranges
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.metadata import autoscale, subscriptions
 from scalable.metadata.subscriptions import Ownerships, SubscriptionRecord
 from scalable.services import audit
@@ -85,7 +85,7 @@ def sample_hashes(subscription: SubscriptionRecord, key: KeyRange, scan: Scan) -
     return Sample(counts, first_offsets, offset_count)
 
 
-def _start_long_scan() -> Scan:
+def start_long_scan() -> Scan:
     return Scan(
         size_bytes=JOIN_BYTES, records=JOIN_RECORDS, batches=JOIN_RECORDS, cpu_seconds=JOIN_CPU_SECONDS
     )
@@ -155,24 +155,39 @@ def plan_joins(subscription: SubscriptionRecord, keys: Collection[KeyRange]) -> 
 
     Raises KeyRangesApart if the parts' cursors differ by more messages or runs than a join can handle.
     """
-    scan = _start_long_scan()
+    scan = start_long_scan()
     return [_plan_join(subscription, key_range, scan) for key_range in keys]
 
 
 def _plan_join(subscription: SubscriptionRecord, key_range: KeyRange, scan: Scan) -> Join:
-    """Find the offsets that the joined cursor must leave unacknowledged.
+    cursors = _read_cursors(subscription, key_range)
+    runs_by_hashes = {cursor.hashes: cursor.unacknowledged for cursor in cursors}
+    unacknowledged = join_offsets(subscription, key_range, runs_by_hashes, scan)
+
+    # A cursor with too many runs was not read completely.
+    if any(len(runs) > MAX_UNACKNOWLEDGED_RANGES for runs in [unacknowledged, *runs_by_hashes.values()]):
+        raise KeyRangesApart(subscription=subscription.name, segment_id=key_range.segment_id)
+    return Join(key_range, cursors, unacknowledged)
+
+
+def join_offsets(
+    subscription: SubscriptionRecord,
+    key_range: KeyRange,
+    runs_by_hashes: Mapping[Hashes, Sequence[Range]],
+    scan: Scan,
+) -> Ranges:
+    """Find a range's unacknowledged offsets, given those of its ascending parts. Raises KeyRangesApart.
 
     A cursor also passes the offsets of other ranges. If one half is at offset 4 and the other at 9, they
     agree on everything below 4 and from 9 on. The offsets between are *disputed*. Only those messages are
     read, and the cursor with a message's hash decides.
     """
-    cursors = _read_cursors(subscription, key_range)
-    first_hashes = [cursor.hashes[0] for cursor in cursors]
-    runs_by_cursor = [cursor.unacknowledged for cursor in cursors]
+    first_hashes = [first_hash for first_hash, _ in runs_by_hashes]
+    runs_by_cursor = [tuple(runs) for runs in runs_by_hashes.values()]
 
     passed_by_any: list[Range] = []
-    for cursor in cursors:
-        passed_by_any += [(0, cursor.position), *cursor.acknowledged]
+    for runs in runs_by_cursor:
+        passed_by_any += subtract_ranges([(0, maxsize)], runs)
     passed_by_none = subtract_ranges([(0, maxsize)], merge_ranges(passed_by_any))
     disputed = subtract_ranges(chain.from_iterable(runs_by_cursor), passed_by_none)
 
@@ -186,14 +201,11 @@ def _plan_join(subscription: SubscriptionRecord, key_range: KeyRange, scan: Scan
                 cursor_index = bisect_right(first_hashes, hash16) - 1
                 if clip_ranges(runs_by_cursor[cursor_index], offset, offset + 1):
                     unacknowledged_runs.append((offset, offset + 1))
-    unacknowledged = merge_ranges(unacknowledged_runs)
 
-    # A cursor with too many runs was not read completely. If the scan is spent, some disputed messages may
-    # not have been read, and would wrongly count as acknowledged.
-    is_fragmented = any(len(runs) > MAX_UNACKNOWLEDGED_RANGES for runs in [unacknowledged, *runs_by_cursor])
-    if is_fragmented or (disputed and scan.is_spent):
+    # Some disputed messages may not have been read, and would wrongly count as acknowledged.
+    if disputed and scan.is_spent:
         raise KeyRangesApart(subscription=subscription.name, segment_id=key_range.segment_id)
-    return Join(key_range, cursors, unacknowledged)
+    return merge_ranges(unacknowledged_runs)
 
 
 def _read_cursors(subscription: SubscriptionRecord, within: KeyRange) -> Sequence[CursorState]:

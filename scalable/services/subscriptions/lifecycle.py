@@ -51,7 +51,9 @@ from scalable.services import audit, limits
 from scalable.services.replication.progress import TopicStreams, cover_deleted
 from scalable.services.subscriptions import roles as subscription_roles
 from scalable.services.subscriptions.cursors import (
+    CopiedPosition,
     Start,
+    acknowledge_runs,
     create_cursors,
     delete_cursors,
     read_extents,
@@ -61,7 +63,7 @@ from scalable.services.subscriptions.cursors import (
 )
 from scalable.services.subscriptions.reconcile import reconcile_after_seek, reconcile_subscription
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorState, SegmentKey
+from scalable.storage.types import Cursor, CursorState, SegmentKey
 from scalable.wire.replication import MAX_REPLICATED_SUBSCRIPTIONS
 
 # Subscriptions
@@ -547,6 +549,7 @@ def _create(
             "exclusive": exclusive,
             "holdsPruning": holds_pruning,
             "roles": list(roles),
+            **({"positionOf": start.source} if isinstance(start, CopiedPosition) else {}),
         },
     )
     return created
@@ -565,12 +568,20 @@ def _start_cursors(topic: TopicRecord, created: SubscriptionRecord, start: Start
     positions = resolve_start(topic, start, extents)
     create_cursors(created, topic.layout, positions)
 
+    passed_ends = dict(positions)
+    if isinstance(start, CopiedPosition):
+        runs_by_cursor = {}
+        for segment_id, runs in start.list_acknowledged(extents).items():
+            runs_by_cursor[Cursor(SegmentKey(topic.incarnation, segment_id), created.name)] = runs
+            _, passed_ends[segment_id] = runs[-1]
+        acknowledge_runs(created, runs_by_cursor)
+
     # The skipped messages look acknowledged, although nobody has consumed them. If the subscription is ever
     # replicated, it must not pass that on to an independent subscription of the same name on a peer. An
     # exclusive pairing allows only its own copies to follow it.
-    if any(position > extents[segment_id].start_offset for segment_id, position in positions.items()):
+    if any(end > extents[segment_id].start_offset for segment_id, end in passed_ends.items()):
         progress.write_pairing(created.subscription_id, Pairing(exclusive=True))
-        dead_letters.write_start(created.subscription_id, positions)
+        dead_letters.write_start(created.subscription_id, passed_ends)
 
     if created.type is SubscriptionType.CHECKPOINT:
         # Drain the segments that end before the start. Otherwise the group's members would have to report the

@@ -35,6 +35,7 @@ from scalable.storage.types import (
     MAX_BATCHES_AHEAD,
     Cursor,
     CursorAck,
+    CursorSnapshot,
     CursorState,
     OffsetState,
     Ranges,
@@ -107,6 +108,17 @@ SELECT c.hash_start, c.hash_end, (
 ) + CASE WHEN at.ranges > %(max_ranges)s THEN '{}' ELSE multirange(int8range(at.frontier, NULL)) END
 FROM segment_log l JOIN segment_cursor c USING (log_id), segment_current_position(c.cursor_id) AS at
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
+"""
+_SNAPSHOT = """
+SELECT l.segment_id, l.start_offset, segment_stable_offset(l), c.hash_start, c.hash_end,
+       multirange(int8range(at.frontier, NULL)) + CASE WHEN at.ranges = 0 THEN '{}' ELSE (
+           SELECT range_agg(int8range(p.first_offset, p.end_offset))
+           FROM segment_list_pending(at, at.ranges) AS p) END,
+       (SELECT coalesce(range_agg(int8range(t.first_offset, t.end_offset)), '{}') FROM segment_target t
+        WHERE t.log_id = l.log_id AND t.end_offset > at.position AND t.subscription = c.subscription)
+FROM segment_log l, LATERAL (SELECT * FROM segment_log_cursors(l.log_id, %s::text) OFFSET 0) AS c,
+     segment_current_position(c.cursor_id) AS at
+WHERE l.incarnation = %s ORDER BY l.segment_id, c.hash_start
 """
 _FIND_RESERVATION = "SELECT 1 FROM transaction_hold WHERE subscription_id = %s LIMIT 1"
 _DIVIDE = """
@@ -217,6 +229,22 @@ class CursorStore(PostgresBase):
             (first, last): [(run.lower, run.upper or maxsize) for run in offsets]
             for first, last, offsets in prepared.execute(_FIRST_UNACKNOWLEDGED, parameters, prepare=False)
         }
+
+    def read_snapshot(self, *, incarnation: int, subscription: str) -> dict[int, list[CursorSnapshot]]:
+        """Return all cursors of a subscription as they were at one instant, by segment id, without locks."""
+        rows = prepared.execute(_SNAPSHOT, [subscription, incarnation], prepare=False)
+
+        snapshots: dict[int, list[CursorSnapshot]] = {}
+        for segment_id, start_offset, stable_offset, first_hash, last_hash, offsets, redriven in rows:
+            snapshot = CursorSnapshot(
+                hashes=(first_hash, last_hash),
+                start_offset=start_offset,
+                stable_offset=stable_offset,
+                unacknowledged=tuple((run.lower, run.upper or maxsize) for run in offsets),
+                redriven=tuple((run.lower, run.upper) for run in redriven),
+            )
+            snapshots.setdefault(segment_id, []).append(snapshot)
+        return snapshots
 
     def has_reservations(self, *, subscription_id: int) -> bool:
         """Return whether an open transaction has reserved any of a subscription's messages."""

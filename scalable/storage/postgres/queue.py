@@ -60,6 +60,17 @@ FROM segment_log l JOIN segment_cursor c USING (log_id), segment_sample_acknowle
     %(page_size)s::integer)
 WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
 """
+_COUNT_CLAIMED = """
+SELECT coalesce(sum(segment_count_offsets(offsets)), 0)
+FROM segment_list_consumer_claims(%s::bigint, %s::text, %s::text)
+"""
+_REVOKE_CLAIMS = "SELECT * FROM segment_revoke_claims(%s::bigint, %s::text, %s::text)"
+_LOCK_CURSOR = """
+SELECT c.cursor_id FROM segment_log l JOIN segment_cursor c USING (log_id)
+WHERE l.incarnation = %(incarnation)s AND l.segment_id = %(segment_id)s AND c.subscription = %(subscription)s
+FOR NO KEY UPDATE OF c
+"""
+_REVOKED_OFFSETS = "SELECT segment_revoked_offsets(c, %s::text) FROM segment_cursor c WHERE cursor_id = %s"
 _UPDATE_CLAIMS = "SELECT * FROM segment_update_queue_claims(%s::bigint, %s::text, %s::bigint[], %s::jsonb)"
 
 
@@ -103,6 +114,27 @@ class QueueDispatch(PostgresBase):
     def count_claims(self, *, incarnation: int, subscription: str) -> dict[int, int]:
         """Count the claimed ranges by segment id."""
         return dict(prepared.execute(_COUNT_CLAIMS, [incarnation, subscription], prepare=False))
+
+    def count_claimed(self, *, incarnation: int, subscription: str, consumer: str) -> int:
+        """Count the messages that a consumer has claimed."""
+        ((count,),) = prepared.execute(_COUNT_CLAIMED, [incarnation, subscription, consumer], prepare=False)
+        return int(count)
+
+    def revoke_claims(self, *, incarnation: int, subscription: str, consumer: str) -> set[int]:
+        """Take all claims from a consumer, and return their segments' ids. The cursors must be locked."""
+        rows = prepared.execute(_REVOKE_CLAIMS, [incarnation, subscription, consumer], prepare=False)
+        return {segment_id for (segment_id,) in rows}
+
+    def lock_revoked(self, key: SegmentKey, *, subscription: str, consumer: str) -> Ranges:
+        """Lock a cursor, and return the offsets that `revoke_claims` has taken from a consumer."""
+        cursors = prepared.execute(_LOCK_CURSOR, {**key_parameters(key), "subscription": subscription})
+        if not cursors:
+            return ()
+
+        # This is a statement of its own, so that it sees a revocation for which the lock has waited.
+        ((cursor_id,),) = cursors
+        ((revoked,),) = prepared.execute(_REVOKED_OFFSETS, [consumer, cursor_id])
+        return [(run.lower, run.upper) for run in revoked]
 
     def refresh_acknowledged(
         self, key: SegmentKey, *, subscription: str, known: Ranges, wanted: Ranges, page_start: int
@@ -152,8 +184,8 @@ class QueueDispatch(PostgresBase):
     def acknowledge_claims(self, request: ClaimAcks) -> Sequence[int]:
         """Acknowledge messages in one commit. Return the ids of the written segments.
 
-        A segment is left out if its cursor is missing or reset, or if a message was never dispatched. Use
-        `acknowledge_ranges` for it. Busy cursors are handled as in `claim_segments`.
+        A segment is left out if its cursor is missing or reset, or if a message was never dispatched or was
+        revoked. Use `acknowledge_ranges` for it. Busy cursors are handled as in `claim_segments`.
         """
         ((written,),) = prepared.execute(_ACKNOWLEDGE_CLAIMS, _ack_parameters([request], wait=True))
         return list(written)

@@ -183,6 +183,14 @@ class KeyRangeStats(KeyRange):
     ancestorBacklog: int
 
 
+class DisconnectPreview(TypedDict):
+    """What disconnecting a consumer would do. Only a queue knows the consumer's `unackedMessages`."""
+
+    unackedMessages: int | None
+    otherConsumers: int
+    warnings: list[str]
+
+
 class AcknowledgementWait(TypedDict):
     """Others wait until a consumer acknowledges.
 

@@ -226,6 +226,7 @@ CALLS: dict[str, Call] = {
     "releaseBlockedKey": lambda admin: admin.release_blocked_key(TOPIC, SUBSCRIPTION, "0"),
     "setSubscriptionRoles": lambda admin: admin.set_subscription_roles(TOPIC, SUBSCRIPTION, ["r"]),
     "deleteSubscription": lambda admin: admin.delete_subscription(TOPIC, SUBSCRIPTION),
+    "disconnectConsumer": lambda admin: admin.disconnect_consumer(TOPIC, "s", "c", registered_at_ms=1),
     "getAssignments": lambda admin: admin.get_assignments(TOPIC, SUBSCRIPTION),
     "seek": lambda admin: admin.seek(TOPIC, SUBSCRIPTION, 1),
     "undoSeek": lambda admin: admin.undo_seek(TOPIC, SUBSCRIPTION),

@@ -110,6 +110,18 @@ def test_slow_stream_does_not_cause_repeats_of_the_others(east: Site, west: Site
     assert backlog(west) == 0
 
 
+def test_copied_position_includes_what_the_peer_has_acknowledged(east: Site, west: Site, link: Link) -> None:
+    west.create_topic()
+    subscribe(east)
+    west.produce(3)
+    east.produce(50)
+    consume(east)
+    run(link)
+
+    admin(west).create_subscription(TOPIC, "green", position_of="s")
+    assert (backlog(west), admin(west).get_subscription(TOPIC, "green")["msgBacklog"]) == (53, 3)
+
+
 def test_filter_ends_a_page_when_its_budget_is_spent(
     east: Site, west: Site, link: Link, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -386,7 +386,9 @@ class QueueSession(SubscriptionSession):
             acks = []
             for (segment_id, _), batch in ack_batches.items():
                 for incarnation, ranges in batch.acknowledged.items():
-                    acks.append(ClaimAck(segment_id, incarnation, merge_ranges(ranges)))
+                    acks.append(
+                        ClaimAck(segment_id, incarnation, merge_ranges(ranges), self._reader.consumer)
+                    )
             await self._acknowledge(acks)
 
             changes = self._list_claim_changes(ack_batches)
@@ -479,7 +481,7 @@ class QueueSession(SubscriptionSession):
     def _confirm_acks(self, acks: Sequence[ClaimAck]) -> None:
         """Send as few confirmations as the limit on the ranges of a frame allows."""
         pages = []
-        for segment_id, incarnation, ranges in acks:
+        for segment_id, incarnation, ranges, _ in acks:
             for start in range(0, len(ranges), MAX_RANGES):
                 page_ranges = list(ranges[start : start + MAX_RANGES])
                 pages.append((segment_id, incarnation, page_ranges))

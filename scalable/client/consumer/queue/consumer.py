@@ -230,6 +230,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             ack_timeout_seconds=self._ack_timeout_seconds,
             socket=socket,
             on_change=self._on_frame,
+            wait_to_rejoin=self._poll_timer.wait_to_rejoin,
             on_new_segments=self._attach_new_segments,
             on_lost_batch=self._on_lost_batch,
             list_reserving=self._reservation_sender.list_reserving,

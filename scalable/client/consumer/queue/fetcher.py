@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from time import monotonic
+from typing import Any
 
 from scalable.client.connection import (
     Backoff,
@@ -34,7 +35,13 @@ from scalable.client.consumer.queue.connector import QueueConnector, send_togeth
 from scalable.client.consumer.queue.moves import OldSocket, PreferredNode, Received
 from scalable.client.consumer.queue.receive_queue import PROCESSING_FRACTION, QueueReceiveQueue
 from scalable.client.consumer.queue.segment import QueueSegment
-from scalable.domain.errors import CursorReset, PositionInvalid, SegmentNotFound, StoredBatchLost
+from scalable.domain.errors import (
+    ConsumerDisconnected,
+    CursorReset,
+    PositionInvalid,
+    SegmentNotFound,
+    StoredBatchLost,
+)
 from scalable.domain.ranges import expand_ranges
 from scalable.wire.frames import (
     Detached,
@@ -84,6 +91,7 @@ class QueueFetcher:
         ack_timeout_seconds: float | None,
         socket: int,
         on_change: Callable[[], None],
+        wait_to_rejoin: Callable[[], Coroutine[Any, Any, None]] = lambda: asyncio.sleep(0),
         on_new_segments: Callable[[], None] = lambda: None,
         on_lost_batch: Callable[[StoredBatchLost], None] = lambda _: None,
         list_reserving: Callable[[int], set[int]] = lambda _: set(),
@@ -106,6 +114,7 @@ class QueueFetcher:
 
         self._receive_queue = receive_queue
         self._on_change = on_change
+        self._wait_to_rejoin = wait_to_rejoin
         self._on_lost_batch = on_lost_batch
         self._on_new_segments = on_new_segments
 
@@ -180,10 +189,19 @@ class QueueFetcher:
             if self._suspended:
                 self._wake.clear()
                 await self._wake.wait()
-            else:
+                continue
+
+            try:
                 await run_with_retries(
                     self._session, backoff=self.backoff, label=f"consumer {self._consumer}"
                 )
+            except ConsumerDisconnected:
+                await race(self._wait_to_rejoin(), self._wait_until_leaving())
+
+    async def _wait_until_leaving(self) -> None:
+        while not self._leaving:
+            self._wake.clear()
+            await self._wake.wait()
 
     async def _session(self) -> None:
         """Connect, and exchange frames until the socket fails, or the fetcher leaves or is suspended."""

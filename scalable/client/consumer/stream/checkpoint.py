@@ -53,7 +53,12 @@ from scalable.client.credentials import Token, mask
 from scalable.client.fork import current_process
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import current_caller
-from scalable.domain.errors import CheckpointDataLoss, CheckpointSuperseded, ConsumerStalled
+from scalable.domain.errors import (
+    CheckpointDataLoss,
+    CheckpointSuperseded,
+    ConsumerDisconnected,
+    ConsumerStalled,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -328,6 +333,8 @@ class AsyncCheckpointConsumer(GroupMember[ReceivedT]):
                 # response could therefore never arrive.
                 if self._session_state is SessionState.STALLED and self._poll_timer.expired:
                     raise ConsumerStalled(consumer=self.name)
+                if self._session_state is SessionState.DISCONNECTED:
+                    raise ConsumerDisconnected(consumer=self.name)
                 await self._changed.wait()
         finally:
             # An abandoned request must not be sent after a reconnect.

@@ -69,6 +69,7 @@ from scalable.client.fork import current_process, require_process
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (
+    ConsumerDisconnected,
     ConsumerStalled,
     GenerationSuperseded,
     LeaderUnreachable,
@@ -115,6 +116,8 @@ class SessionState(Enum):
     OPEN = auto()
     STALLED = auto()
     """The server ended it because the application made no progress."""
+    DISCONNECTED = auto()
+    """An operator ended it."""
     LEAVE_SENT = auto()
 
 
@@ -401,6 +404,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
                 return
             except ConsumerStalled as error:
                 logger.warning("%s: %s %s", self.topic, error.reason, error.hint)
+                if isinstance(error, ConsumerDisconnected):
+                    await self._poll_timer.wait_to_rejoin()
                 await self._poll_timer.wait_while_expired()
                 self._session_state = SessionState.OPEN
 
@@ -492,7 +497,8 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             self._fail(error)
             raise error
         if isinstance(error, ConsumerStalled):
-            self._session_state = SessionState.STALLED
+            is_by_operator = isinstance(error, ConsumerDisconnected)
+            self._session_state = SessionState.DISCONNECTED if is_by_operator else SessionState.STALLED
             self._receive_queue.discard_all()
             self._notify()
             raise error

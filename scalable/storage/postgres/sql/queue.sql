@@ -351,7 +351,8 @@ END
 $$;
 
 -- Acknowledge dispatched messages in several distinct segments, and return the ids of the segments that were written.
--- A segment is left out if its cursor is missing, busy or reset, or if its offsets reach beyond the frontier.
+-- A segment is left out if its cursor is missing, busy or reset, or if its offsets reach beyond the frontier or
+-- include a revoked claim (see revoked_claims.sql).
 CREATE FUNCTION segment_acknowledge_claims(
     p_incarnation bigint, p_subscription text, segment_ids bigint[], cursor_incarnations bigint[], offsets int8multirange[],
     wait boolean
@@ -388,6 +389,9 @@ BEGIN
                 ORDER BY p.first_offset) AS matched
             OFFSET 0) AS overlapping ON true
         WHERE newest.incarnation = cursor_incarnations[locked.i] AND offsets[locked.i] <@ int8range(0, newest.frontier)
+          AND (SELECT true FROM segment_revoked_claim r
+               WHERE r.cursor_id = locked.id AND r.cursor_incarnation = newest.incarnation
+                 AND r.offsets && segment_acknowledge_claims.offsets[locked.i] LIMIT 1) IS NULL
     LOOP
         IF state.cursor_id IS DISTINCT FROM cursor_ids[hit.i] THEN
             state := hit.state;

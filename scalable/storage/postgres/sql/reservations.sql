@@ -109,7 +109,7 @@ BEGIN
                                    AND c.hash_start = r.hashes[1]) AS cursor_id
         FROM jsonb_to_recordset(requests) AS r (
             segment_id bigint, subscription text, hashes integer[], fence bigint, ranges int8multirange, position bigint,
-            acknowledged bigint, restarts boolean)
+            acknowledged bigint, restarts boolean, consumer text)
         LEFT JOIN LATERAL (SELECT l AS log FROM segment_log l
                            WHERE l.incarnation = p_incarnation AND l.segment_id = r.segment_id LIMIT 1) stored ON true
         ORDER BY cursor_id
@@ -122,6 +122,7 @@ BEGIN
         cause := CASE
             WHEN request.fence IS DISTINCT FROM (CASE WHEN is_queue THEN cursor.incarnation ELSE cursor.generation END)
                 THEN 'superseded'
+            WHEN is_queue AND request.ranges && segment_revoked_offsets(cursor, request.consumer) THEN 'superseded'
             WHEN upper(request.ranges) > (CASE WHEN is_queue THEN state.frontier ELSE segment_stable_offset(request.log) END)
                 THEN 'undelivered'
             WHEN NOT segment_is_unacknowledged(state, request.log, request.ranges) THEN 'acknowledged' END;

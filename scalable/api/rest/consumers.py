@@ -1,0 +1,60 @@
+"""Disconnect a subscription's consumers."""
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from scalable.api.core.parsing import Query
+from scalable.api.rest.common import SUBSCRIPTION, TimeMs
+from scalable.api.rest.router import Router
+from scalable.domain.access import Permission, Subject
+from scalable.domain.capabilities import Capability
+from scalable.domain.errors import (
+    ConsumerNotFound,
+    SubscriptionForbidden,
+    SubscriptionNotFound,
+    TopicNotFound,
+    UpgradeIncomplete,
+)
+from scalable.domain.names import TopicName
+from scalable.services.controller import disconnections
+from scalable.wire import rest
+
+api = Router("Subscriptions")
+
+
+class DisconnectQuery(Query):
+    """`consumer` and `registeredAtMs` name a session as the subscription's `consumers` list it."""
+
+    consumer: Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
+    registered_at_ms: TimeMs
+    preview: bool = False
+
+
+@api.post(
+    f"{SUBSCRIPTION}/disconnect",
+    Permission.CONSUME,
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, ConsumerNotFound, UpgradeIncomplete],
+    audit="subscription.disconnect",
+    needs=Capability.DISCONNECT,
+)
+def disconnect_consumer(
+    topic: TopicName, subscription: str, query: DisconnectQuery, subject: Subject
+) -> rest.DisconnectPreview | None:
+    """End a consumer's session, and give its keys and unacknowledged messages to the others."""
+    service = disconnections.preview_disconnect if query.preview else disconnections.disconnect
+    preview = service(
+        name=topic,
+        subscription=subscription,
+        consumer=query.consumer,
+        registered_at_ms=query.registered_at_ms,
+        subject=subject,
+    )
+    if preview is None:
+        return None
+
+    return {
+        "unackedMessages": preview.unacknowledged_messages,
+        "otherConsumers": preview.other_consumers,
+        "warnings": preview.warnings,
+    }
