@@ -26,6 +26,7 @@ from scalable.domain.names import NamespaceName, TopicName
 from scalable.wire import rest
 
 HISTORY_COLUMNS = ("time", "msgRateIn", "msgRateOut", "msgBacklog", "storageSize", "activeSegments")
+SUBSCRIPTION_HISTORY_COLUMNS = ("time", "consumerCount", "suggestedConsumers", "msgBacklog", "lagMs")
 SUBSCRIPTION_COLUMNS = (
     "name",
     "topic",
@@ -83,15 +84,25 @@ def summary(invocation: Invocation, admin: Admin, target: Target | None) -> None
 
 @stats.command()
 @optional_target
+@click.option("-s", "--subscription", help="Show this subscription's consumers, backlog and lag instead.")
 @window_option
 @until_option
 @with_admin
 def history(
-    invocation: Invocation, admin: Admin, target: Target | None, window: float, until: int | None
+    invocation: Invocation,
+    admin: Admin,
+    target: Target | None,
+    subscription: str | None,
+    window: float,
+    until: int | None,
 ) -> None:
     """Show the history of a topic, a namespace or all topics."""
     if isinstance(target, TopicName):
-        body = admin.get_stats_history(target, window_seconds=math.ceil(window), to_ms=until)
+        body = admin.get_stats_history(
+            target, window_seconds=math.ceil(window), to_ms=until, subscription=subscription
+        )
+    elif subscription is not None:
+        raise click.UsageError("--subscription requires a topic.")
     else:
         body = admin.get_cluster_stats_history(
             str(target or ""), window_seconds=math.ceil(window), to_ms=until
@@ -99,11 +110,24 @@ def history(
 
     if invocation.output.as_json:
         invocation.output.document(body)
+    elif subscription is not None:
+        invocation.output.rows(
+            _list_subscription_points(body), SUBSCRIPTION_HISTORY_COLUMNS, empty="No history yet."
+        )
     else:
         rows = [{**point, "time": format_timestamp(point["timeMs"])} for point in body["points"]]
         invocation.output.rows(rows, HISTORY_COLUMNS, empty="No history yet.")
         if any(point.get("partial") for point in body["points"]):
             invocation.output.note("Some traffic in Pulsar went uncounted during this window.")
+
+
+def _list_subscription_points(body: rest.StatsHistory) -> list[dict[str, object]]:
+    (subscription,) = body["subscriptions"].values()
+    columns: dict[str, Any] = {
+        "time": [format_timestamp(point["timeMs"]) for point in body["points"]],
+        **subscription,
+    }
+    return [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
 
 
 @stats.command("annotations")

@@ -15,6 +15,7 @@ def test_stats_cover_topic_namespace_and_cluster(transactional_db: None, command
     for target in ([TOPIC], ["public/default"], []):
         assert command("-o", "json", "stats", "summary", *target).body["activeSegments"] == 3
         assert command("stats", "history", "--window", "5min", *target).out.split()[-1] == "3"
+    assert command("stats", "history", TOPIC, "-s", "billing").out.split()[-4:] == ["0", "1", "0", "0"]
     assert "billing" in command("stats", "subscriptions", "--sort", "lag").out
     assert command("-o", "json", "stats", "subscriptions", "public/default", "--lagging").body == []
     assert command("-o", "json", "stats", "subscriptions", "--name", "bill").body == []

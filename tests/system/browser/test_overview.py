@@ -74,7 +74,9 @@ async def test_chart_history_and_find_lagging_subscription(console: Console) -> 
     await page.keyboard.press("Control+k")
     await page.keyboard.insert_text("billing of public/default/orders")
     await page.keyboard.press("Enter")
-    await expect(page.get_by_role("img", name=re.compile("Lag. billing: .* min"))).to_be_visible()
+    await expect(
+        page.get_by_role("img", name=re.compile("Lag: .* min.*Suggested: 1. Consumers: 0"))
+    ).to_be_visible()
     await console.screenshot("topic-subscriptions")
 
     await console.open("/topics?sort=-lag")

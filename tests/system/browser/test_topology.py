@@ -467,7 +467,7 @@ async def test_look_back_at_an_incident(console: Console) -> None:
     await expect(page.locator(".dag-node.leaf")).to_have_text([re.compile("#5"), re.compile("#2")])
 
     await console.open_topic("orders", f"subscriptions?range={from_ms}-{to_ms}")
-    chart = page.get_by_role("img", name=re.compile("Lag. billing"))
+    chart = page.get_by_role("img", name=re.compile("Lag and consumers. Lag: "))
     await chart.drag_to(chart, source_position={"x": 150, "y": 50}, target_position={"x": 350, "y": 50})
     await page.wait_for_url(lambda url: from_ms < saved_range(url)[0] < saved_range(url)[1] < to_ms)
     await console.open_topic("orders", "subscriptions")

@@ -78,6 +78,7 @@ export function kpi({ label, value, note, trend = [], tone }) {
  * @property {boolean} [dashed]
  * @property {boolean} [isLimit] Shades the room above the first series, and in red any excess.
  * @property {boolean} [stepped]
+ * @property {boolean} [isCount] Uses a second axis on the right, which has whole numbers.
  */
 
 /**
@@ -100,7 +101,7 @@ export function timeChart(element, { label, formatValue = format.compact, height
     const { series, range } = latest;
     const summaries = series.flatMap((line) => {
       const last = line.points.findLast(([, value]) => Number.isFinite(value));
-      return last ? `${line.label}: ${formatValue(last[1])}` : [];
+      return last ? describeValue(line, last[1], formatValue) : [];
     });
     empty.hidden = summaries.length > 0;
     canvas.ariaLabel = [label, ...summaries].join(". ");
@@ -281,17 +282,23 @@ function loadLibrary() {
   return library;
 }
 
+/** @param {Series} series @param {number} value @param {(value: number) => string} formatValue */
+const describeValue = ({ label, isCount }, value, formatValue) =>
+  `${label}: ${isCount ? format.number(value) : formatValue(value)}`;
+
 /** @param {Series} series @param {number} index */
-function toDataset({ label, points, color: token, dashed = false, stepped = false, isLimit = false }, index) {
-  token ??= dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length];
+function toDataset(series, index) {
+  const { label, points, dashed = false, stepped = false, isLimit = false, isCount = false } = series;
+  const token = series.color ?? (dashed ? "muted" : SERIES_COLORS[index % SERIES_COLORS.length]);
   const hasValue = (position) => Number.isFinite(points[position]?.[1]);
   return {
     label,
     stepped,
+    yAxisID: isCount ? "count" : "y",
     data: points.map(([x, y]) => ({ x, y })),
     borderColor: color(token),
     backgroundColor: color(token, 0.1),
-    borderWidth: dashed ? 1 : 2,
+    borderWidth: dashed && !isCount ? 1 : 2,
     borderDash: dashed ? [4, 4] : [],
     fill: isLimit
       ? { target: 0, above: color("success", 0.07), below: color("danger", 0.35) }
@@ -331,10 +338,22 @@ function chartOptions({ series, range, formatValue, legend }) {
         ticks: {
           ...ticks,
           precision,
-          stepSize: formatValue === format.duration ? durationStep(series) : undefined,
+          stepSize:
+            formatValue === format.duration
+              ? durationStep(series.filter((line) => !line.isCount))
+              : undefined,
           maxTicksLimit: MAX_VALUE_TICKS,
           callback: (value) => formatValue(value),
         },
+      },
+      count: {
+        ...axis,
+        display: series.some((line) => line.isCount),
+        position: "right",
+        beginAtZero: true,
+        grace: "10%",
+        grid: { display: false, drawTicks: false },
+        ticks: { ...ticks, precision: 0, maxTicksLimit: MAX_VALUE_TICKS },
       },
     },
     plugins: {
@@ -346,7 +365,7 @@ function chartOptions({ series, range, formatValue, legend }) {
       tooltip: {
         callbacks: {
           title: ([item]) => format.dateTime(item?.parsed.x),
-          label: (item) => `${item.dataset.label}: ${formatValue(item.parsed.y)}`,
+          label: (item) => describeValue(series[item.datasetIndex], item.parsed.y, formatValue),
           footer: describeAnnotations,
         },
       },

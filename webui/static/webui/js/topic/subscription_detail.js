@@ -18,7 +18,7 @@ import {
   timestamp,
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
-import { isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
+import { isInternal, isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
 import { pauseBanner } from "../subscriptions/pause.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
@@ -54,8 +54,12 @@ let polls = [];
 
 /** Create the detail's charts and tables. Call this once, before `showSubscription`. */
 export function mountSubscriptionDetail() {
-  lagChart = timeChart(byId("lag-chart"), { label: "Lag", formatValue: format.duration, heightPx: 170 });
-  backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 170 });
+  lagChart = timeChart(byId("lag-chart"), {
+    label: "Lag and consumers",
+    formatValue: format.duration,
+    heightPx: 200,
+  });
+  backlogChart = timeChart(byId("backlog-chart"), { label: "Backlog", heightPx: 200 });
   byId("subscription-charts").after(watchAnnotations({ omittedKinds: ["LIMITED_AUTOSCALING"] }));
 
   mountConsumers();
@@ -165,19 +169,40 @@ function showStats(name, stats) {
   shownStats = stats;
 }
 
+/** A job and the server read without consumers. @param {Api.SubscriptionSummary} summary */
+const hasOwnConsumers = ({ name, job, consumerCount }) => !isInternal(name) && (!job || consumerCount > 0);
+
+/**
+ * Return the lines of the suggestion and the consumers, without one that is unknown throughout.
+ * @param {Api.StatsHistory} history @param {Api.SubscriptionHistory} subscription
+ */
+function consumerLines(history, { suggestedConsumers = [], consumerCount = [] }) {
+  const lines = [
+    { label: "Suggested", counts: suggestedConsumers, color: "success", dashed: true },
+    { label: "Consumers", counts: consumerCount, color: "accent" },
+  ];
+  return lines
+    .filter(({ counts }) => counts.some(Number.isFinite))
+    .map((line) => ({ ...line, points: withTimes(history, line.counts), isCount: true, stepped: true }));
+}
+
 /** @param {Api.StatsHistory} history */
 function showHistory(history) {
-  const [[label, { lagMs, msgBacklog }]] = Object.entries(history.subscriptions);
-  const points = withTimes(history, lagMs);
-  lagChart.update(
-    [{ label, points, color: "load-high" }, ...lagThresholdLines(shownSummary, points)],
-    timeAxis(history),
-  );
-  backlogChart.update([{ label, points: withTimes(history, msgBacklog) }], timeAxis(history));
+  const [[label, subscription]] = Object.entries(history.subscriptions);
+  const points = withTimes(history, subscription.lagMs);
+  const lines = [
+    { label: "Lag", points, color: "load-high" },
+    ...lagThresholdLines(shownSummary, points),
+    ...(hasOwnConsumers(shownSummary) ? consumerLines(history, subscription) : []),
+  ];
+
+  lagChart.update(lines, timeAxis(history));
+  backlogChart.update([{ label, points: withTimes(history, subscription.msgBacklog) }], timeAxis(history));
 }
 
 function showHeader() {
   render(byId("lag-threshold"), lagThresholdButton(shownSummary));
+  render(byId("suggestion"), hasOwnConsumers(shownSummary) && shownSummary.suggestionText);
   render(
     byId("subscription-header"),
     h("h2", { class: "truncate", translate: "no" }, shownSummary.name),
