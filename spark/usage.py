@@ -31,6 +31,14 @@ _TOPIC_FIELDS = [
     ("name", pa.string()),
 ]
 TOPIC_SCHEMA = pa.schema([*_TOPIC_FIELDS, ("is_replicated", pa.bool_())])
+_SUBSCRIPTION_TYPE = pa.struct(
+    [
+        ("name", pa.string()),
+        ("consumer_hours", pa.float64()),
+        ("observed_hours", pa.float64()),
+        ("peak_consumers", pa.int64()),
+    ]
+)
 TOPIC_DAY_SCHEMA = pa.schema(
     [
         *_TOPIC_FIELDS,
@@ -40,6 +48,7 @@ TOPIC_DAY_SCHEMA = pa.schema(
         ("segment_hours", pa.float64()),
         ("hourly_storage_bytes", pa.list_(pa.int64())),
         ("is_incomplete", pa.bool_()),
+        ("subscriptions", pa.list_(_SUBSCRIPTION_TYPE)),
     ]
 )
 STEP_SCHEMA = pa.schema(

@@ -6,6 +6,7 @@ A day's `age` is its distance from the last day. The history contains:
 * A disk that is full in 10 days, a topic's quota that is reached in 30, and a steady write-ahead log.
 * A day that was never exported, and one of which only half was observed.
 * An unused topic, an unread one, one that is read only on a peer, and one that was deleted and created again.
+* An application that scales, one of a fixed size, and a subscription without consumers.
 * On the oldest day of a report, a large topic of an earlier tenant with the same name.
 """
 
@@ -22,6 +23,7 @@ from scalable.domain.reports.usage_history import (
     USAGE_STEP_MS,
     ClusterStep,
     ExistingTopic,
+    SubscriptionUsage,
     TopicDayUsage,
     day_start_ms,
     sustainable_cores,
@@ -154,7 +156,11 @@ def _use_topics(topics: Mapping[str, ExistingTopic], day: date, age: int) -> Ite
     share = _weekday_share(day)
 
     orders = round((40_000_000 - 500_000 * age) * share)
-    yield _use(topics["orders"], orders, readers=2, segments=4, sizes=[(200 - 5 * age) * GB] * 24)
+    orders_usage = _use(topics["orders"], orders, readers=2, segments=4, sizes=[(200 - 5 * age) * GB] * 24)
+    billing = SubscriptionUsage("billing", 120 * share, 24, peak_consumers=20 if age == SPIKE_AGE else 9)
+    subscriptions = [billing, SubscriptionUsage("search", 72, 24, 3), SubscriptionUsage("retired", 0, 24, 0)]
+    yield orders_usage._replace(subscriptions=subscriptions)
+
     clicks = 90_000_000 if age == SPIKE_AGE else round(25_000_000 * share)
     clicks_usage = _use(topics["clicks"], clicks, readers=1, segments=3, sizes=[40 * GB] * 24)
     yield clicks_usage._replace(is_incomplete=age == HALF_OBSERVED_AGE)
@@ -173,7 +179,8 @@ def _use_topics(topics: Mapping[str, ExistingTopic], day: date, age: int) -> Ite
     if age >= DELETED_AGE:
         deleted = topics["trial"]._replace(incarnation=_DELETED_INCARNATION)
         sizes = [GB] * 23 + [0 if age == DELETED_AGE else GB]
-        yield _use(deleted, 3_000_000, readers=1, segments=2, sizes=sizes)
+        deleted_usage = _use(deleted, 3_000_000, readers=1, segments=2, sizes=sizes)
+        yield deleted_usage._replace(subscriptions=[SubscriptionUsage("alerts", 30, 24, 2)])
     if age <= RECREATED_AGE:
         recreated = _use(topics["trial"], 0, readers=0, segments=1, sizes=[0] * 24)
         yield recreated._replace(is_watched=age != RECREATED_AGE)

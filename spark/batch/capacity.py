@@ -13,6 +13,7 @@ import msgspec
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as sf
+from pyspark.sql.pandas.types import from_arrow_schema
 
 from scalable.domain.reports.capacity import (
     CLUSTER_KINDS,
@@ -22,6 +23,7 @@ from scalable.domain.reports.capacity import (
     RESOURCES_FILE,
     USAGE_FILE,
     WEEK,
+    ConsumerUsage,
     Day,
     Period,
 )
@@ -34,14 +36,6 @@ _TOPIC = ("tenant", "namespace", "name", "incarnation")
 _TOTALS = ("messages_in", "bytes_in", "messages_out", "bytes_out", "segment_hours")
 _MEASURES = (*_TOTALS, "storage_bytes")
 _DAY_FILES = (usage.TOPICS_FILE, usage.STEPS_FILE)
-_SQL_TYPES = {
-    pa.bool_(): "boolean",
-    pa.int32(): "int",
-    pa.int64(): "bigint",
-    pa.float64(): "double",
-    pa.string(): "string",
-    pa.list_(pa.int64()): "array<bigint>",
-}
 
 
 def write_report(session: SparkSession, location: str, *, day: date, created_at_ms: int, output: str) -> bool:
@@ -65,6 +59,7 @@ def write_report(session: SparkSession, location: str, *, day: date, created_at_
     topic_days = recorded_days.join(existing.withColumn("exists", sf.lit(True)), list(_TOPIC), "left")
 
     topics = summarize_usage(topic_days, period, watched=_list_watched_days(exported, period))
+    topics = add_subscriptions(topics, topic_days, period)
     topics.write.json(f"{output}/{USAGE_FILE}", mode="overwrite")
     resources = collect_peaks(limits, topic_days, steps, period)
     resources.write.json(f"{output}/{RESOURCES_FILE}", mode="overwrite")
@@ -93,8 +88,7 @@ def _read(
     session: SparkSession, base: str, folders: Sequence[str], name: str, schema: pa.Schema
 ) -> DataFrame:
     """Read the file of this name in each folder. A day's folder adds the column `day`."""
-    columns = ", ".join(f"`{field.name}` {_SQL_TYPES[field.type]}" for field in schema)
-    reader = session.read.schema(columns).options(
+    reader = session.read.schema(from_arrow_schema(schema)).options(
         basePath=base, ignoreCorruptFiles=False, ignoreMissingFiles=False
     )
     return reader.parquet(*(escape_glob(f"{folder}/{name}") for folder in folders))
@@ -152,6 +146,29 @@ def summarize_usage(topic_days: DataFrame, period: Period, *, watched: Sequence[
             "incomplete_days"
         ),
     )
+
+
+def add_subscriptions(topics: DataFrame, topic_days: DataFrame, period: Period) -> DataFrame:
+    """Give each `TopicUsage` its `subscriptions`. The days that version 0.8 or older exported have none."""
+    week_days = topic_days.where(sf.col("day").isin(period.week))
+    days = week_days.select("tenant", "namespace", "incarnation", "exists", sf.inline("subscriptions"))
+    weeks = days.groupBy("tenant", "namespace", "incarnation", "exists", "name").agg(
+        sf.sum("consumer_hours").alias("consumer_hours"),
+        sf.sum("observed_hours").alias("observed_hours"),
+        sf.max("peak_consumers").alias("peak_consumers"),
+    )
+
+    # The deleted topics of a namespace share one row, which has no incarnation.
+    owner = _key("tenant", "namespace", sf.when(sf.col("exists"), sf.col("incarnation")))
+    subscription = sf.struct(*ConsumerUsage.__struct_fields__)
+    lists = (
+        weeks.where(sf.col("peak_consumers") > 0)
+        .groupBy(owner.alias("owner"))
+        .agg(sf.sort_array(sf.collect_list(subscription)).alias("subscriptions"))
+    )
+
+    keyed = topics.withColumn("owner", _key("tenant", "namespace", "incarnation"))
+    return keyed.join(lists, "owner", "left").drop("owner")
 
 
 def _add_up(days: Sequence[date]) -> Column:

@@ -16,7 +16,7 @@ from scalable.domain.names import NamespaceName, TopicName, validate_part
 from scalable.domain.reports import capacity_views
 from scalable.domain.reports.capacity import WEEK, Activity, Outlook, Usage, weekly_change
 from scalable.domain.reports.capacity_views import MAX_PAGE_SIZE, MEASURES, Grouping, Measure, Ranking
-from scalable.metadata.reports.capacity import ReportRecord, UsageGroup
+from scalable.metadata.reports.capacity import ApplicationUsage, ReportRecord, UsageGroup
 from scalable.services.reports import capacity
 from scalable.services.reports.capacity import UsageRequest
 from scalable.wire import rest
@@ -36,6 +36,7 @@ USAGE_COLUMNS = (
     *(f"{measure}Change" for measure in MEASURES),
     *("activity", "idleDays", "unreadDays", "weekIncomplete"),
 )
+CONSUMER_COLUMNS = tuple(rest.ConsumerHours.__annotations__)
 TRAFFIC_MEASURES = ("messagesIn", "bytesIn", "messagesOut", "bytesOut")
 
 PageSize = Annotated[int, Meta(ge=1, le=MAX_PAGE_SIZE)]
@@ -262,6 +263,54 @@ def _serialize_amounts(usage: Usage) -> rest.UsageAmounts:
         "bytesOut": usage.bytes_out,
         "storageBytes": usage.storage_bytes,
         "segmentHours": round(usage.segment_hours, DECIMALS),
+    }
+
+
+# What the consumers used
+
+
+class ConsumerHoursQuery(CapacityScopeQuery):
+    limit: PageSize = MAX_PAGE_SIZE
+    offset: Identifier = 0
+
+
+@api.get(f"{CAPACITY}/consumers", Permission.AUTHENTICATED, errors=[CapacityReportNotFound])
+def list_consumer_hours(query: ConsumerHoursQuery, subject: Subject) -> rest.ConsumerHoursPage:
+    """List each application's consumer-hours in the caller's topics, beside those of a fixed size."""
+    report = capacity.get_report()
+    applications = capacity.list_applications(
+        report, subject=subject, within=query.to_scope(), limit=query.limit + 1, offset=query.offset
+    )
+
+    return {
+        "day": str(report.day),
+        "applications": [_serialize_application(usage) for usage in applications[: query.limit]],
+        "nextOffset": find_next_offset(applications, limit=query.limit, offset=query.offset),
+    }
+
+
+@api.get(f"{CAPACITY}/consumers.csv", Permission.AUTHENTICATED, errors=[CapacityReportNotFound])
+def export_consumer_hours(query: CapacityScopeQuery, subject: Subject) -> BinaryResponse:
+    """Download the consumer-hours of all of the caller's applications as CSV."""
+    report = capacity.get_report()
+
+    rows = []
+    for usage in capacity.list_applications(report, subject=subject, within=query.to_scope()):
+        fields: dict[str, object] = dict(_serialize_application(usage))
+        rows.append([str(report.day), *(fields[column] for column in CONSUMER_COLUMNS)])
+
+    return _to_file(f"consumers-{report.day}.csv", ("day", *CONSUMER_COLUMNS), rows)
+
+
+def _serialize_application(usage: ApplicationUsage) -> rest.ConsumerHours:
+    return {
+        "application": usage.name,
+        "subscriptionCount": usage.subscription_count,
+        "consumerHours": round(usage.consumer_hours, DECIMALS),
+        "peakConsumers": usage.peak_consumers,
+        "fixedConsumerHours": round(usage.fixed_hours, DECIMALS),
+        "savedRatio": round(max(0, 1 - usage.consumer_hours / usage.fixed_hours), DECIMALS),
+        "observedHours": round(usage.observed_hours, DECIMALS),
     }
 
 

@@ -109,6 +109,31 @@ def usage(
         invocation.output.note(f"Some traffic in Pulsar went uncounted for: {', '.join(incomplete)}.")
 
 
+@click.command()
+@optional_scope
+@csv_option
+@limit_option
+@with_admin
+def consumers(
+    invocation: Invocation, admin: Admin, /, scope: str | None, path: Path | None, limit: int | None
+) -> None:
+    """List each application's consumer-hours in the last week, beside those of a fixed size for its peak.
+
+    SCOPE is a tenant, tenant/namespace or tenant/namespace/topic.
+    """
+    _describe_report(invocation, admin.get_capacity_report(scope))
+    if path:
+        _save(invocation, path, admin.export_consumer_hours(scope))
+        return
+
+    def fetch_page(size: int, offset: int) -> list[rest.ConsumerHours]:
+        return admin.list_consumer_hours(scope, limit=size, offset=offset)
+
+    applications = fetch_all(fetch_page, limit, page_size=MAX_PAGE_SIZE)
+    columns = ("application", "consumerHours", "peakConsumers", "fixedConsumerHours", "savedRatio")
+    invocation.output.rows(applications, columns, empty="The report has no recorded consumers.")
+
+
 def _to_row(owner: rest.OwnerUsage, group_by: Grouping, sort: Measure) -> dict[str, Any]:
     change = owner["weeklyChange"][sort]
     return {

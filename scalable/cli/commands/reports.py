@@ -37,6 +37,7 @@ def reports() -> None:
 
 reports.add_command(capacity.outlook)
 reports.add_command(capacity.usage)
+reports.add_command(capacity.consumers)
 
 
 @reports.command("list")

@@ -94,6 +94,30 @@ class CapacityAdmin(RestClient):
         params = _select_usage(scope, group_by, activity, sort, rank_by)
         return self._download(f"{CAPACITY_ROOT}/usage.csv", params=params).content
 
+    def list_consumer_hours(
+        self, scope: TopicName | str | None = None, *, limit: int = MAX_PAGE_SIZE, offset: int = 0
+    ) -> list[rest.ConsumerHours]:
+        """Return each application's consumer-hours in the last week, beside those of a fixed size.
+
+        Args:
+            scope: Include only this `tenant`, `tenant/namespace` or `tenant/namespace/topic`.
+            limit: The page size, at most 100.
+            offset: The number of rows to skip.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        params = {**_select(scope), "limit": limit, "offset": offset}
+        return page_items(self._json("GET", f"{CAPACITY_ROOT}/consumers", params=params), "applications")
+
+    def export_consumer_hours(self, scope: TopicName | str | None = None) -> bytes:
+        """Return all of `list_consumer_hours` as a CSV file.
+
+        Raises:
+            CapacityReportNotFound: There is no report yet.
+        """
+        return self._download(f"{CAPACITY_ROOT}/consumers.csv", params=_select(scope)).content
+
 
 def _select(scope: TopicName | str | None) -> Json:
     """Return the filter for a `tenant`, a `tenant/namespace` or a topic."""

@@ -85,6 +85,15 @@ class DayUsage(Usage, frozen=True, kw_only=True):
     day: date
 
 
+class ConsumerUsage(msgspec.Struct, frozen=True, kw_only=True):
+    """A subscription's consumers during those `observed_hours` of a week in which their number is known."""
+
+    name: str
+    consumer_hours: float
+    observed_hours: float
+    peak_consumers: int
+
+
 Activity = Literal["unused", "unread"]
 
 
@@ -113,6 +122,8 @@ class TopicUsage(msgspec.Struct, frozen=True, kw_only=True):
     """The complete days since the last message out. A replicated topic counts as read when written."""
     incomplete_days: tuple[date, ...] = ()
     """The days on which some of an attached topic's traffic went uncounted."""
+    subscriptions: tuple[ConsumerUsage, ...] = ()
+    """Those that had consumers in the week."""
 
     @property
     def activity(self) -> Activity | None:

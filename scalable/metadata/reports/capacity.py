@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.contrib.postgres.aggregates import ArrayAgg
+from django.core.exceptions import EmptyResultSet
 from django.db import connection
 from django.db.models import BitOr, Case, CharField, Count, F, Max, Q, QuerySet, Sum, Value, When
 from django.db.models.functions import Concat
@@ -39,6 +40,13 @@ SELECT member.group_index, item.position - 1, sum(item.value)
 FROM unnest(%s::bigint[], %s::int[]) AS member (id, group_index)
 JOIN scalable_capacityusage u USING (id), unnest(u.days) WITH ORDINALITY AS item (value, position)
 WHERE item.value <> 0 GROUP BY 1, 2
+"""
+_APPLICATION_SUMS = """
+SELECT item.name, count(*), sum(consumer_hours), sum(peak_consumers), sum(peak_consumers * observed_hours),
+       max(observed_hours)
+FROM scalable_capacityusage, jsonb_to_recordset(subscriptions)
+    AS item (name text, consumer_hours float8, observed_hours float8, peak_consumers integer)
+WHERE id IN ({selected}) GROUP BY 1 ORDER BY 3 DESC, 1 LIMIT %s OFFSET %s
 """
 
 
@@ -78,6 +86,17 @@ class UsageGroup(NamedTuple):
     activity: Activity | None = None
     idle_days: int | None = None
     unread_days: int | None = None
+
+
+class ApplicationUsage(NamedTuple):
+    """The sum of the subscriptions of one name. `fixed_hours` sizes each of them for its own peak."""
+
+    name: str
+    subscription_count: int
+    consumer_hours: float
+    peak_consumers: int
+    fixed_hours: float
+    observed_hours: float
 
 
 class Counts(NamedTuple):
@@ -186,6 +205,7 @@ def _build_usage(
         idle_days=topic.idle_days,
         unread_days=topic.unread_days,
         incomplete_days=sum(1 << index for index, day in enumerate(days) if day.day in topic.incomplete_days),
+        subscriptions=msgspec.to_builtins(topic.subscriptions),
     )
 
 
@@ -332,6 +352,20 @@ def add_up_days(report: ReportRecord, groups: Sequence[UsageGroup]) -> list[list
             sums[group_index][day_index][measure_index] = value
 
     return [[_to_usage(values) for values in days] for days in sums]
+
+
+def list_applications(
+    report: ReportRecord, selection: Selection, *, limit: int | None, offset: int
+) -> list[ApplicationUsage]:
+    """Return the applications that consumed the selected topics, those with the most consumer-hours first."""
+    try:
+        selected, values = _select_usage(report, selection, search="").values("pk").query.sql_with_params()
+    except EmptyResultSet:
+        return []
+
+    with connection.cursor() as cursor:
+        cursor.execute(_APPLICATION_SUMS.format(selected=selected), [*values, limit, offset])
+        return [ApplicationUsage(*row) for row in cursor.fetchall()]
 
 
 def _select_usage(report: ReportRecord, selection: Selection, search: str) -> Any:

@@ -10,7 +10,7 @@ from scalable.domain.reports import capacity_views
 from scalable.domain.reports.capacity import Activity, CapacityReport, Outlook, Usage
 from scalable.domain.reports.capacity_views import Grouping, Measure, Ranking
 from scalable.metadata.reports import capacity
-from scalable.metadata.reports.capacity import Counts, ReportRecord, Selection, UsageGroup
+from scalable.metadata.reports.capacity import ApplicationUsage, Counts, ReportRecord, Selection, UsageGroup
 from scalable.services.access import authorization
 from scalable.services.reports.daily import today
 
@@ -103,6 +103,13 @@ def list_usage(
 def add_up_days(report: ReportRecord, groups: list[UsageGroup]) -> list[list[Usage]]:
     """Return each group's usage on each of the report's days."""
     return capacity.add_up_days(report, groups)
+
+
+def list_applications(
+    report: ReportRecord, *, subject: Subject, within: Scope, limit: int | None = None, offset: int = 0
+) -> list[ApplicationUsage]:
+    """Return each application's consumer-hours in the topics that the subject may look up."""
+    return capacity.list_applications(report, _select(subject, within), limit=limit, offset=offset)
 
 
 def _select(subject: Subject, within: Scope) -> Selection:

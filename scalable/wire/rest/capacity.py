@@ -90,6 +90,31 @@ class UsagePage(Page):
     usage: list[OwnerUsage]
 
 
+class ConsumerHours(TypedDict):
+    """The consumers of an application, which is all subscriptions of one name, in the report's last week.
+
+    A consumer of several topics counts once for each. `peakConsumers` adds up the subscriptions' peaks, and
+    `fixedConsumerHours` is what running that many all the time would have used. `savedRatio` is 0.25 if the
+    application used a quarter less. Both figures cover only the time in which the consumers were recorded,
+    which is `observedHours` for the subscription with the longest record.
+    """
+
+    application: str
+    subscriptionCount: int
+    consumerHours: float
+    peakConsumers: int
+    fixedConsumerHours: float
+    savedRatio: float
+    observedHours: float
+
+
+class ConsumerHoursPage(Page):
+    """A page of the applications that had consumers in the report of `day`, most consumer-hours first."""
+
+    day: str
+    applications: list[ConsumerHours]
+
+
 class ResourcePeak(CapacityDay):
     """A day's busiest five minutes, or its largest size."""
 

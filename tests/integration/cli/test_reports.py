@@ -8,7 +8,7 @@ import pytest
 from django.db import transaction
 
 from scalable.domain.jobs import JobKind, JobState
-from scalable.domain.reports.capacity import Usage
+from scalable.domain.reports.capacity import ConsumerUsage, Usage
 from scalable.models import Node
 from scalable.services import jobs
 from scalable.services.controller import sessions
@@ -39,7 +39,10 @@ def test_commands_read_the_latest_report_unless_given_a_day(command: Command) ->
 def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path: Path) -> None:
     assert "no capacity report" in command("reports", "outlook").err
     days = list_days(3, age_days=5)
-    orders = build_topic_usage(ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=4_000))
+    billing = ConsumerUsage(name="billing", consumer_hours=90, observed_hours=72, peak_consumers=5)
+    orders = build_topic_usage(
+        ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=4_000), subscriptions=(billing,)
+    )
     store_capacity(days, [orders], [running_out("disk")])
 
     outlook = command("reports", "outlook")
@@ -48,8 +51,9 @@ def test_capacity_commands_show_and_export_the_report(command: Command, tmp_path
     assert "12000" in command("reports", "usage", "public", "--by", "namespace").text
     assert command("-o", "json", "reports", "usage", ORDERS).body[0]["topic"] == ORDERS
     assert "needs 7 complete days, and has 3" in command("reports", "usage", "--only", "unused").err
+    assert command("reports", "consumers").out.split()[-5:] == ["billing", "90", "5", "360", "0.75"]
 
-    for name, cell in (("outlook", "disk"), ("usage", ORDERS)):
+    for name, cell in (("outlook", "disk"), ("usage", ORDERS), ("consumers", "billing")):
         command("reports", name, "--csv", str(tmp_path / "report.csv"))
         assert f'"{cell}"' in (tmp_path / "report.csv").read_text()
 

@@ -342,6 +342,8 @@ CALLS: dict[str, Call] = {
     "exportOutlooks": lambda admin: admin.export_outlooks(),
     "listUsage": lambda admin: admin.list_usage("public/default", activity="unused"),
     "exportUsage": lambda admin: admin.export_usage(group_by="tenant"),
+    "listConsumerHours": lambda admin: admin.list_consumer_hours("public"),
+    "exportConsumerHours": lambda admin: admin.export_consumer_hours(),
     "listDailyReports": lambda admin: admin.list_daily_reports(topic=TOPIC),
     "getDailyReport": lambda admin: admin.get_daily_report(TODAY),
     "listTopicReports": lambda admin: admin.list_topic_reports(TODAY, sort="peakLoad"),

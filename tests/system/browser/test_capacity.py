@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 from playwright.async_api import Locator, Page, expect
 
-from scalable.domain.reports.capacity import Outlook, Usage
+from scalable.domain.reports.capacity import ConsumerUsage, Outlook, Usage
 from scalable.services.diagnosis import runs
 from tests.support.capacity import list_days, resource, running_out, store_capacity
 from tests.support.console import Console
@@ -21,9 +21,14 @@ ORDERS, CLICKS, OLD = "public/default/orders", "acme/shop/clicks", "acme/shop/ol
 
 def record_month() -> None:
     days = list_days(28)
+    billing = ConsumerUsage(name="billing", consumer_hours=420, observed_hours=168, peak_consumers=10)
     topics = [
         build_topic_usage(
-            ORDERS, create_topic(ORDERS), days, lambda _: Usage(messages_in=900, storage_bytes=1_000)
+            ORDERS,
+            create_topic(ORDERS),
+            days,
+            lambda _: Usage(messages_in=900, storage_bytes=1_000),
+            subscriptions=(billing,),
         ),
         build_topic_usage(
             CLICKS, create_topic(CLICKS), days, lambda day: Usage(storage_bytes=1_000 * (day // 7))
@@ -66,8 +71,14 @@ async def test_owner_and_tenant_find_their_answers(console: Console) -> None:
     await expect(owners).to_have_text(["acme", "public"])
     await expect(page.locator("#usage tbody tr").first).to_contain_text("5 kB+25%")
     await expect(page.locator("#unused tbody tr")).to_contain_text(["old · acme/shop2 kB28 days"])
+    await expect(page.locator("#consumer-hours tbody td")).to_have_text(
+        ["billing", "420", "10", "1,680", "75%", "168"]
+    )
     await console.check_accessibility()
     await console.screenshot("capacity")
+
+    rows = await save_csv(page, page.get_by_role("link", name="Download the consumer-hours"))
+    assert [row["application"] for row in rows] == ["billing"]
 
     rows = await save_csv(page, page.get_by_role("link", name="Download these topics"))
     assert [(row["topic"], row["activity"]) for row in rows] == [(OLD, "unused")]

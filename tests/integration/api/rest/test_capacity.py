@@ -8,7 +8,7 @@ import pytest
 from django.db.models import F
 from msgspec.structs import replace
 
-from scalable.domain.reports.capacity import Usage
+from scalable.domain.reports.capacity import ConsumerUsage, Usage
 from scalable.metadata.clock import milliseconds
 from scalable.models import CapacityReport, Namespace, Topic
 from scalable.node.cluster_metrics import capacity_metrics
@@ -242,3 +242,39 @@ def test_uncounted_traffic_marks_the_usage_of_every_owner(rest: Rest) -> None:
     for usage in (rest.json(CAPACITY), *rest.json(f"{CAPACITY}/usage?groupBy=tenant")["usage"]):
         assert (usage["incompleteDays"], usage["weekIncomplete"]) == ([str(last_day)], True)
         assert (usage["weeklyChange"]["messagesIn"], usage["weeklyChange"]["storageBytes"]) == (None, 0)
+
+
+def test_consumer_hours_are_added_up_over_the_topics_that_the_role_may_look_up(rest: Rest) -> None:
+    assert rest.json(f"{CAPACITY}/consumers")["applications"] == [], "An older report has no consumers."
+
+    days, ids = list_days(7), dict(Topic.objects.values_list("name", "pk"))
+    scaled = ConsumerUsage(name="billing", consumer_hours=200, observed_hours=100, peak_consumers=8)
+    fixed = ConsumerUsage(name="billing", consumer_hours=100, observed_hours=50, peak_consumers=2)
+    mailer = replace(fixed, name="mailer")
+    topics = [
+        build_topic_usage(ORDERS, ids["orders"], days, lambda _: Usage(), subscriptions=(scaled,)),
+        build_topic_usage(MAILS, ids["mails"], days, lambda _: Usage(), subscriptions=(fixed, mailer)),
+    ]
+    store_capacity(days, topics)
+
+    page = rest.json(f"{CAPACITY}/consumers?limit=1")
+    assert page["nextOffset"] == 1
+    assert page["applications"] == [
+        {
+            "application": "billing",
+            "subscriptionCount": 2,
+            "consumerHours": 300,
+            "peakConsumers": 10,
+            "fixedConsumerHours": 900,
+            "savedRatio": 0.6667,
+            "observedHours": 100,
+        }
+    ]
+
+    def read_hours(role: Rest, query: str = "") -> list[tuple[str, float]]:
+        rows = read_csv(role, f"consumers.csv?{query}")
+        return [(row["application"], float(row["consumerHours"])) for row in rows]
+
+    assert read_hours(rest) == [("billing", 300), ("mailer", 100)]
+    assert read_hours(grant(rest, "topic")) == read_hours(rest, "namespace=acme/shop") == [("billing", 200)]
+    assert read_hours(grant(rest, "nobody")) == []

@@ -3,10 +3,11 @@
 from datetime import date, timedelta
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 from pyspark.sql import SparkSession
 
-from scalable.domain.reports.capacity import CapacityReport, Usage, weekly_change
+from scalable.domain.reports.capacity import CapacityReport, ConsumerUsage, Usage, weekly_change
 from scalable.services.reports.usage_history import read_capacity_report
 from spark.batch import daily_report
 from tools.usage_history import (
@@ -24,6 +25,8 @@ pytestmark = [pytest.mark.spark, pytest.mark.slow]
 LAST_DAY = date(2027, 1, 8)
 """A Friday, so that the last two weeks span the turn of a year."""
 CORRUPT_AGE = 20
+OLD_FORMAT_AGE = 6
+"""Version 0.8 exported this day, a Saturday, without its subscriptions."""
 
 
 def days_before(age: int) -> date:
@@ -35,6 +38,8 @@ def report(session: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> C
     storage = tmp_path_factory.mktemp("storage")
     write_month(str(storage), last_day=LAST_DAY)
     Path(storage, f"usage/day={days_before(CORRUPT_AGE)}/topics.parquet").write_bytes(b"PAR1")
+    old_file = Path(storage, f"usage/day={days_before(OLD_FORMAT_AGE)}/topics.parquet")
+    pq.write_table(pq.ParquetFile(old_file).read().drop_columns("subscriptions"), old_file)
 
     options = daily_report.parse_options([f"--day={LAST_DAY}"], {"SCALABLE_SPARK_STORAGE": str(storage)})
     return read_capacity_report(daily_report.report(session, options)["capacity"])
@@ -122,3 +127,14 @@ def test_unused_and_unread_topics_are_found(report: CapacityReport) -> None:
 def test_days_with_uncounted_traffic_are_listed(report: CapacityReport) -> None:
     found = {topic.name: topic.incomplete_days for topic in report.topics if topic.incomplete_days}
     assert found == {"clicks": (days_before(HALF_OBSERVED_AGE),)}
+
+
+def test_consumer_hours_cover_the_days_that_recorded_them(report: CapacityReport) -> None:
+    found = {topic.name: topic.subscriptions for topic in report.topics if topic.subscriptions}
+    assert found == {
+        "orders": (
+            ConsumerUsage(name="billing", consumer_hours=5 * 120 + 36, observed_hours=144, peak_consumers=20),
+            ConsumerUsage(name="search", consumer_hours=6 * 72, observed_hours=144, peak_consumers=3),
+        ),
+        None: (ConsumerUsage(name="alerts", consumer_hours=90, observed_hours=72, peak_consumers=2),),
+    }

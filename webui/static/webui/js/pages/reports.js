@@ -15,6 +15,7 @@ import {
   render,
 } from "../kit/index.js";
 import { capacityHeadline, findCapacityReport } from "../reports/capacity.js";
+import { mountConsumerHours } from "../reports/consumers.js";
 import { addDays, isDay, longDay } from "../reports/days.js";
 import { downloadMenu } from "../reports/download.js";
 import { mountJob } from "../reports/job.js";
@@ -133,7 +134,8 @@ function showCapacity({ capacity, today }, isNewReport) {
   }
 
   render(byId("capacity-headline"), capacityHeadline(capacity, today));
-  if (!capacityTables) capacityTables = [mountOutlooks(), mountUsage(), mountUnused(() => shown.capacity)];
+  if (!capacityTables)
+    capacityTables = [mountOutlooks(), mountUsage(), mountConsumerHours(), mountUnused(() => shown.capacity)];
   else if (isNewReport) for (const capacityTable of capacityTables) capacityTable.refresh();
 }
 

@@ -1,4 +1,4 @@
-/** The capacity report's headline, and what its three cards share. */
+/** The capacity report's headline, and what its cards share. */
 
 import { api, banner, button, can, config, format, h, pageUrl, pill, topicUrl } from "../kit/index.js";
 import { addDays, longDay } from "./days.js";
@@ -25,7 +25,8 @@ export async function findCapacityReport() {
 
 /**
  * A link that saves all rows of a list.
- * @param {string} label @param {"usage.csv"|"outlooks.csv"} file @param {object} [query]
+ * @param {string} label @param {"usage.csv"|"outlooks.csv"|"consumers.csv"} file
+ * @param {object} [query]
  */
 export function csvButton(label, file, query) {
   const href = api.url(api.path("scalable-capacity", file), { namespace: config.namespace, ...query });
