@@ -8,6 +8,7 @@ from sys import maxsize
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from scalable.domain.segments import Segment
 
@@ -44,12 +45,35 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class LastMove(msgspec.Struct, frozen=True):
-    """`marks` is by segment id. It leaves out the sealed segments that were fully acknowledged."""
+    """A move that can be undone.
+
+    Attributes:
+        marks: By segment id. It leaves out the sealed segments that were fully acknowledged.
+        earlier: For the skip of one message, the larger move before it, whose checkpoint must not be lost.
+        is_uncovered: Whether such a skip has been undone since. An undo must then name this move's time,
+            or else a repeated request would take back both.
+    """
 
     kind: SeekKind
     moved_at_ms: int
     epoch: int
     marks: dict[int, Mark]
+    earlier: LastMove | None = None
+    is_uncovered: bool = False
+
+    @property
+    def is_single_skip(self) -> bool:
+        return self.kind == "skip" and sum(mark.skipped for mark in self.marks.values()) == 1
+
+    def follow(self, previous: LastMove | None) -> LastMove:
+        """Return what to store for this move, given what is stored."""
+        if previous is None or not self.is_single_skip:
+            return self
+        return replace(self, earlier=previous.earlier if previous.is_single_skip else previous)
+
+    def uncover_earlier(self) -> LastMove | None:
+        """Return what to store once this move is undone."""
+        return replace(self.earlier, is_uncovered=True) if self.earlier else None
 
     def find_position(self, segment: Segment) -> int:
         """Return where an undo goes. The caller limits it to the offsets that are still stored."""

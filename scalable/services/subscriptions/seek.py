@@ -212,6 +212,10 @@ def undo(
 
     def plan(topic: TopicRecord, record: SubscriptionRecord, backlog: Backlog) -> _Plan:
         move = require_last_move(record, moved_at_ms)
+        if move.is_uncovered and moved_at_ms is None and not preview:
+            problem = "its last skip is already undone, and the move before that needs its movedAtMs"
+            raise UndoUnavailable(subscription=record.name, problem=problem)
+
         positions = {
             segment_id: move.find_position(entry.segment) for segment_id, entry in backlog.segments.items()
         }
@@ -264,6 +268,7 @@ def skip_message(
         _require_waiting(store, subscription, offset, bucket_hash(key_id))
 
         if not preview:
+            _record_move(topic, locked, "skip", backlog, {segment_id: 1})
             _acknowledge_message(locked, store, offset, key_id)
             quotas.add_skipped(locked.subscription_id, 1)
             subscriptions.mark_active(locked.subscription_id)
@@ -475,15 +480,10 @@ def _plan_and_move(
 
         if verb == "undo":
             # If an undo could be undone, a retry of the request would skip the messages again.
-            write_last_move(locked.subscription_id, None)
-        else:
-            # A repeated clearing, or the skip of one message, must not replace the checkpoint that matters.
-            is_single = verb == "skip" and sum(skipped.values()) == 1
-            if not is_single and (any(skipped.values()) or plan.remaining != backlog.unacknowledged):
-                marks = _mark_segments(locked, backlog, skipped)
-                write_last_move(
-                    locked.subscription_id, LastMove(verb, milliseconds(database_now()), topic.epoch, marks)
-                )
+            write_last_move(locked.subscription_id, require_last_move(locked, None).uncover_earlier())
+        elif any(skipped.values()) or plan.remaining != backlog.unacknowledged:
+            # A repeated clearing must not replace the checkpoint that matters.
+            _record_move(topic, locked, verb, backlog, skipped)
 
         if locked.replicated and plan.replays_from_ms is not None:
             forget_advances(locked.subscription_id, from_ms=plan.replays_from_ms)
@@ -503,6 +503,17 @@ def _plan_and_move(
         )
         schedule_measurement_on_commit(topic.incarnation)
         return _build_result(topic, locked, backlog, plan, applied=True)
+
+
+def _record_move(
+    topic: TopicRecord,
+    locked: SubscriptionRecord,
+    kind: SeekKind,
+    backlog: Backlog,
+    skipped: Mapping[int, int],
+) -> None:
+    move = LastMove(kind, milliseconds(database_now()), topic.epoch, _mark_segments(locked, backlog, skipped))
+    write_last_move(locked.subscription_id, move.follow(find_last_move(locked)))
 
 
 def _mark_segments(

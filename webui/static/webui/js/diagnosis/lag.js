@@ -97,7 +97,7 @@ export function openSkipMessage(topic, subscription, { segmentId, offset }, onSu
   const id = messageId({ segmentId, offset });
   actionDialog({
     title: "Skip message",
-    description: `Message ${id} will count as acknowledged for ${subscription}, and its key will continue with the next message. Subscriptions with other names still receive it. Once none needs it, only the topic's retention keeps it. This has no undo.`,
+    description: `Message ${id} will count as acknowledged for ${subscription}, and its key will continue with the next message. Subscriptions with other names still receive it. Once none needs it, only the topic's retention keeps it.`,
     preview: () =>
       Promise.all([peerWarning(topic, subscription), messageSummary(topic, { segmentId, offset })]),
     permission: "consume",

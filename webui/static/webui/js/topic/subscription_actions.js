@@ -348,11 +348,7 @@ async function openSkip(name) {
   openMove(name, "skip", {
     title: "Skip messages",
     description: [
-      h(
-        "p",
-        {},
-        `Subscription ${name} will not receive the skipped messages. A skip of one message has no undo.`,
-      ),
+      h("p", {}, `Subscription ${name} will not receive the skipped messages.`),
       note && h("p", {}, note),
     ],
     danger: true,
@@ -458,7 +454,7 @@ function openUndo(name) {
     title: "Undo the last move",
     submitLabel: "Undo",
     permission: "consume",
-    description: `In each segment, subscription ${name} returns to the oldest message that was unacknowledged before that move. What it has finished or skipped singly since then comes back too.`,
+    description: `In each segment, subscription ${name} returns to the oldest message that was unacknowledged before that move. What it has finished since then comes back too.`,
     async preview() {
       shown = await api.send(undoRequest(subscription, { preview: true }));
       return [
