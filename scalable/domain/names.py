@@ -26,6 +26,16 @@ def validate_part(value: str, field: str) -> str:
     return value
 
 
+def has_outer_spaces(value: str) -> bool:
+    return value != value.strip()
+
+
+def reject_outer_spaces(value: str, field: str) -> None:
+    """Raise InvalidName for a new name that would look like another one. Existing names stay valid."""
+    if has_outer_spaces(value):
+        raise InvalidName(field=field, value=value, problem="it begins or ends with a space")
+
+
 def _find_problem(value: str, field: str) -> str | None:
     if not 1 <= len(value) <= MAX_NAME_LENGTH:
         return f"it has {len(value)} characters"

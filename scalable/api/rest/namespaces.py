@@ -40,7 +40,7 @@ from scalable.domain.errors import (
     TopicProtected,
     TopicsDisabled,
 )
-from scalable.domain.names import NamespaceName
+from scalable.domain.names import NamespaceName, reject_outer_spaces
 from scalable.metadata.access import TenantRecord
 from scalable.services import policies
 from scalable.services.access import grants, tenants
@@ -95,6 +95,7 @@ class TenantInfoBody(Body):
 )
 def create_tenant(tenant: str, body: TenantInfoBody | None) -> None:
     """Create a tenant."""
+    reject_outer_spaces(tenant, "tenant")
     roles = parse_admin_roles(body or TenantInfoBody())
     tenants.create_tenant(tenant=tenant, admin_roles=roles)
 
@@ -195,11 +196,12 @@ def create_namespace(
     """Create a namespace with these policies, unless it exists."""
     initial = parse_policies(body or {})
     check_clusters([*(initial.replication_clusters or ()), *(initial.allowed_clusters or ())])
-    namespaces.create_namespace(
-        **asdict(namespace),
-        configure=lambda: set_policies(namespace, initial, subject),
-        create_only=query.create_only,
-    )
+
+    def configure() -> None:
+        reject_outer_spaces(namespace.namespace, "namespace")
+        set_policies(namespace, initial, subject)
+
+    namespaces.create_namespace(**asdict(namespace), configure=configure, create_only=query.create_only)
 
 
 class DeleteNamespaceQuery(Query):

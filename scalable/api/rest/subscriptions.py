@@ -82,7 +82,7 @@ from scalable.domain.subscriptions.failure_reasons import MAX_GROUP_CHARACTERS
 from scalable.domain.subscriptions.jobs import MAX_INTERVAL_MS, Engine
 from scalable.domain.subscriptions.lag import RangeProgress
 from scalable.domain.subscriptions.undo import LastMove
-from scalable.metadata.clock import MAX_TIME_MS
+from scalable.metadata.clock import MAX_TIME_MS, database_now, milliseconds
 from scalable.metadata.presence import ConnectedClient
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import metrics
@@ -168,6 +168,10 @@ class StartPositionsBody(Body):
     positions: Annotated[dict[SegmentIdText, Identifier], Meta(max_length=MAX_POSITIONS)]
     incarnation: Identifier | UnsetType = UNSET
     timeline: Identifier = 0
+
+
+CLOCK_SKEW_MS = 300_000
+"""How far ahead of the database a caller's "now" may be."""
 
 
 class SeekQuery(Query):
@@ -563,6 +567,11 @@ def seek(
         raise InvalidParameter(
             parameter="timestamp", value=None, problem="it is required unless the body has positions"
         )
+
+    # A subscription cannot wait for a time. It would drop its backlog, and get new messages at once.
+    if isinstance(start, AtTime) and start.time_ms > milliseconds(database_now()) + CLOCK_SKEW_MS:
+        problem = "it is in the future. To skip all messages, clear the backlog"
+        raise InvalidParameter(parameter="timestamp", value=start.time_ms, problem=problem)
 
     preview = backend_for(topic).seek(subscription, start, preview=query.preview, subject=subject)
     return serialize_seek_preview(preview) if preview else None

@@ -3,9 +3,10 @@
 from collections.abc import Mapping, Sequence
 
 from scalable.domain.access import Subject
-from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import TopicName
+from scalable.domain.errors import InvalidParameter, TopicNotFound
+from scalable.domain.names import TopicName, has_outer_spaces, reject_outer_spaces
 from scalable.domain.schemas import SchemaVersion
+from scalable.metadata.subscriptions import find_by_name
 from scalable.services.backends.base import PageRequest, SubscriptionRequest
 from scalable.services.effects.seeks import MovePreview, preview_move
 from scalable.services.messages.browse import MessagePage, browse
@@ -55,6 +56,9 @@ class LocalBackend:
     def create(
         self, *, initial_segments: int, properties: Mapping[str, str], recreate: bool, subject: Subject
     ) -> None:
+        if has_outer_spaces(self._name.name) and not self._exists():
+            reject_outer_spaces(self._name.name, "topic")
+
         topics.create_topic(
             name=self._name,
             initial_segments=initial_segments,
@@ -62,6 +66,13 @@ class LocalBackend:
             recreate=recreate,
             actor=subject.role,
         )
+
+    def _exists(self) -> bool:
+        try:
+            topics.get_topic(name=self._name)
+        except TopicNotFound:
+            return False
+        return True
 
     def delete(self, *, incarnation: int, force: bool, expected_epoch: int | None, actor: str) -> None:
         topics.delete_topic(
@@ -76,6 +87,9 @@ class LocalBackend:
     def create_subscription(
         self, subscription: str, request: SubscriptionRequest, *, subject: Subject
     ) -> None:
+        if has_outer_spaces(subscription) and find_by_name(self._name, subscription) is None:
+            reject_outer_spaces(subscription, "subscription")
+
         subscriptions.create_subscription(
             name=self._name,
             subscription=subscription,

@@ -1,6 +1,7 @@
 """Undo a cleared backlog with the command line."""
 
 import io
+from datetime import UTC, datetime
 
 import pytest
 
@@ -28,10 +29,12 @@ def test_undo_asks_before_it_repeats_messages(
             for move in (
                 ("clear-backlog",),
                 ("skip", "--count", "2"),
-                ("seek", "--time", "2100-01-01T00:00Z"),
+                ("seek", "--time", datetime.now(UTC).isoformat()),
             ):
                 terminal.setattr("sys.stdin", io.StringIO("n\n"))
                 assert command("subscriptions", *move, *TARGET).status == 130
+        future = command("subscriptions", "seek", *TARGET, "--time", "2100-01-01T00:00Z", "--yes")
+        assert "in the future" in future.err
         assert admin.get_subscription(TOPIC, "billing")["msgBacklog"] == 2
 
         assert "change_harmful" in command("subscriptions", "clear-backlog", *TARGET).err

@@ -3,6 +3,7 @@
 import io
 import json
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Any
 from uuid import uuid4
 
@@ -289,7 +290,7 @@ def test_commands_name_the_peers_before_they_skip(
         ("subscriptions", "clear-backlog"),
         ("subscriptions", "skip", "--count", "1"),
         ("subscriptions", "skip", "--message", "0:3"),
-        ("subscriptions", "seek", "--time", "2999-01-01T00:00:00Z"),
+        ("subscriptions", "seek", "--time", datetime.now(UTC).isoformat()),
         ("subscriptions", "redrive"),
         ("consume",),
     ):

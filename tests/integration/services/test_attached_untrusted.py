@@ -380,6 +380,7 @@ def test_commands_that_are_shown_have_no_hostile_name(rest: Rest, pulsar: Record
         for name in ("plain", "x?y")
     ]
     assert ["pulsar-admin" in fix for fix in fixes] == [True, False]
+    assert fixes[0].index("on the subscription's page") < fixes[0].index("pulsar-admin")
 
 
 # Access

@@ -2,8 +2,11 @@
 
 import pytest
 
+from scalable.services.topics.namespaces import create_namespace
 from tests.support.rest.client import NAMESPACE, Rest
+from tests.support.services.aged_topics import subscribe
 from tests.support.simulated_pulsar import SimulatedPulsar
+from tests.support.topology import make_topic
 
 ORDERS = f"{NAMESPACE}/orders"
 DEFAULT = "/admin/v2/namespaces/public/default"
@@ -30,6 +33,24 @@ def test_creating_a_namespace_twice_is_a_conflict_only_on_request(rest: Rest) ->
     assert rest.call("PUT", f"{path}?createOnly=true").status_code == 204
     assert rest.error("PUT", f"{path}?createOnly=true") == EXISTS
     assert rest.call("PUT", path).status_code == 204
+
+
+def test_name_with_outer_spaces_is_refused_unless_it_exists(rest: Rest) -> None:
+    rest.call("PUT", ORDERS)
+    for path in (
+        "/admin/v2/tenants/%20acme",
+        f"{DEFAULT}%20",
+        f"{ORDERS}%20",
+        f"{ORDERS}/subscriptions/s%20",
+    ):
+        assert rest.error("PUT", path) == (400, "invalid_name")
+        assert rest.call("GET", path).status_code == 404
+
+    create_namespace(tenant="public", namespace="old ")
+    subscribe(make_topic("old "), "old ")
+    assert rest.call("PUT", "/admin/v2/namespaces/public/old%20").status_code == 204
+    assert rest.error("PUT", f"{NAMESPACE}/old%20") == (409, "topic_exists")
+    assert rest.call("PUT", f"{NAMESPACE}/old%20/subscriptions/old%20").status_code == 204
 
 
 def test_adding_a_subscription_keeps_the_roles_of_the_existing_one(rest: Rest) -> None:

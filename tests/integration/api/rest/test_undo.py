@@ -87,20 +87,51 @@ def test_undo_repeats_the_jobs_behind_an_unfinished_one(topic: TopicRecord, acti
     assert backlog(topic) == {0: 8}
 
 
+@pytest.mark.parametrize("kind", ["stream", "divided", "queue"])
+@pytest.mark.parametrize("skip", ["skip?count=1", "skip?segmentId=0&offset=2"])
+def test_single_skip_is_undone_before_the_larger_move(
+    rest: Rest, topic: TopicRecord, kind: str, skip: str
+) -> None:
+    subscribe(topic, **KINDS[kind])
+    move("skip?count=2")
+    move(skip)
+
+    move("undo")
+    assert backlog(topic) == {0: 8}
+    assert rest.error("POST", f"{SUBSCRIPTION}/undo") == UNAVAILABLE
+
+    move("skip?count=1")
+    move("skip?count=1")
+    assert (undo(), backlog(topic)) == ((0, 0), {0: 7})
+    assert (undo(), backlog(topic)) == ((1, 0), {0: 10})
+    assert rest.json(SUBSCRIPTION)["lastMove"] is None
+
+
+def test_seek_to_a_future_time_drops_nothing(rest: Rest, topic: TopicRecord) -> None:
+    subscribe(topic)
+    now_ms = int(time.time() * 1000)
+
+    tomorrow = f"{SUBSCRIPTION}/seek?timestamp={now_ms + 24 * HOUR * 1000}"
+    assert rest.error("POST", tomorrow) == (400, "invalid_parameter")
+    assert backlog(topic) == {0: 10}
+
+    move(f"seek?timestamp={now_ms + 30_000}")  # The caller's clock is a little ahead.
+    assert backlog(topic) == {0: 0}
+
+
 def test_only_the_previewed_move_is_undone(rest: Rest, topic: TopicRecord) -> None:
     subscribe(topic)
     acknowledge(topic, 6)
     move("seek?timestamp=0")
-    move("skip")
     assert rest.error("POST", f"{SUBSCRIPTION}/undo?movedAtMs=1") == UNAVAILABLE
 
     Subscription.objects.update(replicated=True)
     effect = preview("undo")
-    assert (effect["harmful"], effect["skippedMessages"]) == (True, 5)
-    assert "skips 5 of the waiting messages" in effect["warnings"][0]
+    assert (effect["harmful"], effect["skippedMessages"]) == (True, 6)
+    assert "skips 6 of the waiting messages" in effect["warnings"][0]
     assert "Peers keep the skipped messages" in effect["warnings"][1]
     assert undo() == (0, 0)
-    assert rest.json(SUBSCRIPTION)["skippedMessages"] == 1 + 5
+    assert rest.json(SUBSCRIPTION)["skippedMessages"] == 6
     assert backlog(topic) == {0: 4}
 
 
