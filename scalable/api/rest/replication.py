@@ -121,6 +121,7 @@ def serialize_peer(peer: PeerRecord, status: PeerStatus) -> rest.Peer:
         "backlogBytes": status.backlog_bytes,
         "lagSeconds": status.lag_seconds,
         "quotaRatio": status.quota_ratio,
+        "measuredAtMs": status.measured_at_ms,
     }
 
 

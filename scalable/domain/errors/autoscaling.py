@@ -44,6 +44,6 @@ class ScalingWindowEnded(InvalidRequest):
 class ScalingWindowNotFound(NotFound):
     code = "scaling_window_not_found"
     message_template = "{scope} has no scaling window with the id {window_id}."
-    hint_template = "A window's id changes when it is edited. List the windows again."
+    hint_template = "It may have been changed or removed. An edit changes the id, so list the windows again."
     scope: str
     window_id: str

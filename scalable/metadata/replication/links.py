@@ -6,7 +6,21 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from django.db import transaction
-from django.db.models import Case, Count, Exists, F, FloatField, Max, OuterRef, Q, QuerySet, Sum, Value, When
+from django.db.models import (
+    Case,
+    Count,
+    Exists,
+    F,
+    FloatField,
+    Max,
+    Min,
+    OuterRef,
+    Q,
+    QuerySet,
+    Sum,
+    Value,
+    When,
+)
 from django.db.models.functions import Cast, Now
 
 from scalable.db import prepared
@@ -312,6 +326,7 @@ class PeerStatus:
     backlog_bytes: int = 0
     lag_seconds: float = 0
     quota_ratio: float = 0
+    measured_at_ms: int | None = None
 
     @property
     def state(self) -> LinkState | None:
@@ -329,6 +344,7 @@ def summarize_peers(scopes: Collection[Scope] | None) -> defaultdict[int, PeerSt
         messages=Sum("backlog_messages"),
         size_bytes=Sum("backlog_bytes"),
         max_lag_seconds=Max("lag_seconds"),
+        oldest_measured_at=Min("measured_at"),
         quota_ratio=Max(
             Cast("backlog_bytes", FloatField()) / F("backlog_quota_bytes"),
             filter=Q(backlog_quota_bytes__lt=NO_BACKLOG_QUOTA),
@@ -348,6 +364,8 @@ def summarize_peers(scopes: Collection[Scope] | None) -> defaultdict[int, PeerSt
         total.backlog_bytes += group["size_bytes"]
         total.lag_seconds = max(total.lag_seconds, group["max_lag_seconds"])
         total.quota_ratio = max(total.quota_ratio, group["quota_ratio"])
+        times_ms = (total.measured_at_ms, optional_milliseconds(group["oldest_measured_at"]))
+        total.measured_at_ms = min(filter(None, times_ms), default=None)
         if state in _SENDING:
             total.msg_rate += group["total_msg_rate"]
             total.byte_rate += group["total_byte_rate"]

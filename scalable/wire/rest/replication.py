@@ -16,7 +16,10 @@ class Installation(TypedDict):
 
 
 class Peer(TypedDict):
-    """A peer. `links` counts its topics by state. The state, lag and quota ratio are the worst of any."""
+    """A peer. `links` counts its topics by state. The state, lag and quota ratio are the worst of any.
+
+    `measuredAtMs` is the time of the oldest measurement of a backlog and a lag.
+    """
 
     name: str
     url: str
@@ -33,6 +36,7 @@ class Peer(TypedDict):
     backlogBytes: int
     lagSeconds: float
     quotaRatio: float
+    measuredAtMs: int | None
 
 
 class PeerList(TypedDict):

@@ -12,6 +12,7 @@ import {
   parseName,
   remoteTable,
 } from "../kit/index.js";
+import { conflictError } from "./change_list.js";
 import { openGrant } from "./grants.js";
 import { questionHeldRole } from "./role_questions.js";
 import { previewEndingTokens } from "./tokens.js";
@@ -66,6 +67,21 @@ function mappingMenu(mapping) {
   ]);
 }
 
+/** Saving would give back the access that someone else has taken away. @param {Api.RoleMapping} shown */
+async function requireUnchanged({ kind, name, role }, newRole) {
+  for (let offset = 0; offset !== null; ) {
+    const { mappings, nextOffset } = await api.get("roleMappings", { search: name, offset });
+    const latest = mappings.find((mapping) => mapping.kind === kind && mapping.name === name);
+    if (latest && [role, newRole].includes(latest.role)) return;
+    if (latest) throw conflictError(latest.role);
+    offset = nextOffset;
+  }
+  throw new api.ApiError(409, {
+    reason: "Someone else has removed this mapping.",
+    hint: "Nothing was saved.",
+  });
+}
+
 /** @param {Api.RoleMapping} [mapping] */
 export function openSetMapping(mapping) {
   const nameFields = [
@@ -87,17 +103,26 @@ export function openSetMapping(mapping) {
     question: questionHeldRole,
     help: "The role admin makes them superusers.",
   };
+  /** @returns {Api.Request} */
+  const request = (values) => ({
+    method: "PUT",
+    path: "roleMappings",
+    query: { createOnly: mapping ? null : true },
+    body: { ...mapping, ...values },
+  });
+
   actionDialog({
     title: mapping ? `Role of ${mapping.name}` : "Add mapping",
     submitLabel: "Save",
     fields: [...(mapping ? [] : nameFields), roleField],
     preview: (values) => previewChange({ ...mapping, ...values }),
     isUnchanged: ({ role }) => role === mapping?.role,
-    request: (values) => ({
-      method: "PUT",
-      path: "roleMappings",
-      query: { createOnly: mapping ? null : true },
-      body: { ...mapping, ...values },
+    request,
+    ...(mapping && {
+      async send(values) {
+        await requireUnchanged(mapping, values.role);
+        return api.send(request(values));
+      },
     }),
     cli: ({ kind = mapping.kind, name = mapping.name, role }) => ["mappings", "set", kind, name, role],
     successMessage: "Saved the mapping.",

@@ -1,10 +1,12 @@
 /** Ask about a role that may be a slip, or that has more power than its name suggests. */
 
 import { api, can, config } from "../kit/index.js";
+import { scopePath } from "./scopes.js";
 
 const USER_PREFIX = "user:";
 const MAX_TYPOS = 2;
 const MAX_CANDIDATES = 1000;
+const MAX_SCOPES = 10;
 
 /** Return the number of letters to add, remove or replace. @param {string} from @param {string} to */
 function editDistance(from, to) {
@@ -18,8 +20,12 @@ function editDistance(from, to) {
   return row[to.length];
 }
 
-/** @param {string} role @param {string[]} usernames @returns {?string} */
-export function describeSlip(role, usernames) {
+/**
+ * @param {string} role @param {string[]} usernames
+ * @param {boolean} isComplete Whether a user that is not among them does not exist.
+ * @returns {?string}
+ */
+function describeSlip(role, usernames, isComplete) {
   if (role.includes(",")) return `“${role}” is one role, not a list.`;
   if (!role.startsWith(USER_PREFIX))
     return usernames.includes(role)
@@ -33,6 +39,7 @@ export function describeSlip(role, usernames) {
   const [similar] = usernames
     .filter((other) => distance(other) <= MAX_TYPOS)
     .sort((a, b) => distance(a) - distance(b));
+  if (!isComplete) return similar ? `Did you mean user:${similar}?` : null;
   return `There is no user ${name}.${similar ? ` Did you mean user:${similar}?` : ""}`;
 }
 
@@ -63,8 +70,20 @@ export async function questionHeldRole(role) {
     : findSlip(role, users);
 }
 
+/** Only a superuser may list users. Other administrators know those who have a grant in their scopes. */
+async function loadKnownUsernames() {
+  const { role, grants } = config.identity;
+  const scopes = grants.filter(({ permissions }) => permissions.includes("admin")).slice(0, MAX_SCOPES);
+  const loads = scopes.map(({ scope }) => api.get(scopePath(scope, "permissions")).catch(() => ({})));
+
+  const roles = [role, ...(await Promise.all(loads)).flatMap((granted) => Object.keys(granted))];
+  return roles
+    .filter((known) => known.startsWith(USER_PREFIX))
+    .map((known) => known.slice(USER_PREFIX.length));
+}
+
 /** @param {string} role @param {?Api.User[]} users */
-function findSlip(role, users) {
-  if (!users && !role.includes(",")) return null;
-  return describeSlip(role, users?.map((user) => user.username) ?? []);
+async function findSlip(role, users) {
+  const usernames = users?.map((user) => user.username) ?? (await loadKnownUsernames());
+  return describeSlip(role, usernames, users !== null);
 }

@@ -8,6 +8,9 @@ const REASONS = {
   idle_partitions: "Idle partitions",
 };
 
+/** Pulsar keeps the partitioned name of a migrated topic, even after that is deleted. */
+const LEFTOVER = "Only the name is left";
+
 const muted = (text) => h("span", { class: "muted" }, text);
 const smallLine = (text) => h("p", { class: "muted small" }, text);
 
@@ -25,10 +28,12 @@ function describeClients(group) {
 }
 
 /** @param {Api.ClassicTopicSummary} topic */
-export const nameReasons = ({ reasons }) => (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");
+export const nameReasons = ({ reasons, partitionCount }) =>
+  partitionCount === 0 ? LEFTOVER : (reasons ?? []).map(({ kind }) => REASONS[kind]).join(", ");
 
 /** @param {Api.ClassicTopicSummary} topic */
-export function reasonsCell({ reasons }) {
+export function reasonsCell({ reasons, partitionCount }) {
+  if (partitionCount === 0) return [pill(LEFTOVER, "warning"), smallLine("None of its partitions exists.")];
   if (reasons === null) return muted("Unknown");
   if (reasons.length === 0) return muted("No reason seen");
   return reasons.map(({ kind, measurement }) => [pill(REASONS[kind], "accent"), smallLine(measurement)]);

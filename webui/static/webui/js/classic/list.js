@@ -37,7 +37,7 @@ const columns = [
     priority: 1,
     sort: "partitions",
     numeric: true,
-    cell: ({ partitionCount }) => describePartitions(partitionCount),
+    cell: ({ partitionCount }) => (partitionCount === 0 ? "–" : describePartitions(partitionCount)),
   },
   { label: "In", sort: "published", numeric: true, cell: ({ stats }) => format.rate(stats?.msgRateIn) },
   {

@@ -1,5 +1,6 @@
 /** The buttons that fix a problem, or lead to the page that does. */
 
+import { conflictError } from "../admin/change_list.js";
 import { scopeUrl } from "../admin/scopes.js";
 import {
   actionDialog,
@@ -7,6 +8,7 @@ import {
   button,
   can,
   config,
+  findConflicts,
   format,
   isAttached,
   pageUrl,
@@ -206,7 +208,12 @@ async function changePolicy(topic, action, fixedValues = {}) {
     description: "The rest of the topic's autoscaling policy stays the same.",
     request: (values) => request(shown, values),
     // The request replaces the whole override, which may have changed while the dialog was open.
-    send: async (values) => api.send(request(await api.get(path), values)),
+    async send(values) {
+      const latest = await api.get(path);
+      const [conflict] = findConflicts(shown ?? {}, values, latest ?? {});
+      if (conflict) throw conflictError(latest?.[conflict] ?? "the inherited value");
+      return api.send(request(latest, values));
+    },
     cli: (values) => [
       "autoscale",
       "set-policy",

@@ -39,7 +39,7 @@ import { mapLimited } from "./concurrency.js";
 import { h, render } from "./dom.js";
 import { explainError } from "./error_text.js";
 import * as format from "./format.js";
-import { actionDialog } from "./forms.js";
+import { actionDialog, wasDeleted } from "./forms.js";
 import { live } from "./live.js";
 import { sendOnce } from "./send_once.js";
 
@@ -223,7 +223,8 @@ class BulkRun {
         this.done.add(row);
       } catch (error) {
         if (!(error instanceof api.ApiError)) throw error;
-        this.errors.set(row, explainError(error, this.action.fields));
+        if (wasDeleted(this.requestFor(row, values), error)) this.done.add(row);
+        else this.errors.set(row, explainError(error, this.action.fields));
         if (error.code === OUTCOME_UNKNOWN) this.unconfirmed.add(row);
       }
       onProgress();

@@ -11,6 +11,12 @@ export const editedFields = (shown, edited) =>
     Object.entries(edited).filter(([name, value]) => comparable(value) !== comparable(shown[name])),
   );
 
+/** Return the names of the `edits` that would replace someone else's different value. */
+export const findConflicts = (shown, edits, latest) =>
+  Object.keys(edits).filter(
+    (name) => ![shown[name], edits[name]].map(comparable).includes(comparable(latest[name])),
+  );
+
 /** Apply the user's additions and removals to the latest list. */
 export function mergeItems(shown, edited, latest) {
   const kept = latest.filter((item) => edited.includes(item) || !shown.includes(item));

@@ -45,6 +45,13 @@ export function asPreviewError(error) {
   return error.status === 0 ? new api.ApiError(0, { reason: error.reason, hint }) : error;
 }
 
+/** @param {Api.Request} request @param {api.ApiError} error */
+export const wasDeleted = (request, error) => request.method === "DELETE" && error.status === 404;
+
+/** The server would advise creating what the user wants to delete. @param {api.ApiError} error */
+const asDeletedError = ({ reason }) =>
+  new api.ApiError(404, { reason, hint: "Someone else may have deleted it already." });
+
 /**
  * Open an action's form in a dialog that closes on success.
  * @param {Action & {title: string, wide?: boolean, cancelLabel?: string}} action
@@ -211,8 +218,9 @@ export function actionForm(action) {
       action.onSuccess?.(response, values);
       live.refresh();
     } catch (error) {
-      if (form.isConnected) showError(error);
-      else toast(explainError(error), "danger");
+      const shown = wasDeleted(action.request(values), error) ? asDeletedError(error) : error;
+      if (form.isConnected) showError(shown);
+      else toast(explainError(shown), "danger");
     }
   }
 

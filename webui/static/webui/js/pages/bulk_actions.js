@@ -161,24 +161,43 @@ async function propertiesChange(topic, added) {
   return { target: fullName(topic), setting: "properties", old, new: { ...old, ...added } };
 }
 
+/** A topic's grants are deleted with it, so a role that had only those is refused. */
+const isGone = (error) => [403, 404].includes(error.status);
+
 /**
- * Return a `findDeleted` that makes one request for the rows of each parent.
- * `listNames` returns the names in a parent, or null if they are unknown.
+ * Return a `findDeleted` that asks once about the rows of each parent.
+ * `listNames` returns the names that exist in a parent.
  */
 const findDeletedBy = (parentOf, listNames) => async (rows) => {
   const lists = await mapLimited([...Map.groupBy(rows, parentOf)], async ([parent, members]) => {
-    const names = await listNames(parent).catch((error) => (error.status === 404 ? [] : null));
+    const names = await listNames(parent, members).catch((error) => (isGone(error) ? [] : null));
     const existing = new Set(names);
     return names ? members.filter((row) => !existing.has(row.name)) : [];
   });
   return lists.flat();
 };
 
-async function listTopicNames(namespace) {
+/** @param {Api.TopicSummary[]} topics */
+async function probeTopicNames(topics) {
+  const names = await mapLimited(topics, (topic) =>
+    api.get(topicPath(topic, "properties")).then(
+      () => topic.name,
+      (error) => (isGone(error) ? null : topic.name),
+    ),
+  );
+  return names.filter(Boolean);
+}
+
+/** @param {string} namespace @param {Api.TopicSummary[]} selected */
+async function listTopicNames(namespace, selected) {
+  if (!can("lookup", namespace)) return probeTopicNames(selected);
+
   /** @type {any} */
   const path = api.path("scalable", namespace); // Its type would be that of a topic's path.
   const names = /** @type {string[]} */ (await api.send({ path, query: { limit: MAX_LISTED_NAMES } }));
-  return names.length < MAX_LISTED_NAMES ? names.map((name) => name.split("/").at(-1)) : null;
+  return names.length < MAX_LISTED_NAMES
+    ? names.map((name) => name.split("/").at(-1))
+    : probeTopicNames(selected);
 }
 
 async function listSubscriptionNames(topic) {
@@ -224,7 +243,13 @@ export const topicActions = {
       description:
         "Retention deletes messages that every subscription has acknowledged, and unhandled dead letters.",
       fields: [
-        { name: "retention", label: "Retention", required: true, help: "For example, 7 days or forever." },
+        {
+          name: "retention",
+          label: "Retention",
+          required: true,
+          help: "For example, 7 days or forever.",
+          errorCodes: ["invalid_parameter"],
+        },
       ],
       skipReason: findChangeObstacle,
       changes: (topics, { retention }) => settingChanges(topics, "retention", retention),

@@ -1,5 +1,6 @@
 /** The attached Pulsar clusters. */
 
+import { conflictError } from "../admin/change_list.js";
 import {
   credentialBody,
   credentialFields,
@@ -16,6 +17,7 @@ import {
   byId,
   editedFields,
   emptyState,
+  findConflicts,
   format,
   h,
   localTable,
@@ -158,6 +160,23 @@ function openEdit(cluster) {
     return removalBanner(removed);
   }
 
+  const editsOf = (values) => editedFields(cluster, withoutCredentials(values));
+  /** @returns {Api.Request} */
+  const request = (values) => ({
+    method: "POST",
+    path,
+    query: { force: force || null },
+    body: { ...editsOf(values), ...credentialBody(values, cluster) },
+  });
+
+  /** A list replaces the stored one, so it would take back a colleague's namespace or allowance. */
+  async function send(values) {
+    const latest = await api.get(path);
+    const [conflict] = findConflicts(cluster, editsOf(values), latest);
+    if (conflict) throw conflictError([latest[conflict]].flat().join(", ") || "none");
+    return api.send(request(values));
+  }
+
   actionDialog({
     title: `Edit ${cluster.name}`,
     submitLabel: "Save",
@@ -168,12 +187,8 @@ function openEdit(cluster) {
       force = removing.has(values);
       return force ? cluster.name : null;
     },
-    ...withHiddenSecrets((values) => ({
-      method: "POST",
-      path,
-      query: { force: force || null },
-      body: { ...editedFields(cluster, withoutCredentials(values)), ...credentialBody(values, cluster) },
-    })),
+    request: (values) => request(hideSecrets(values)),
+    send,
     cli: (values) => [
       "pulsar",
       "update",

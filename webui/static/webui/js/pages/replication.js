@@ -30,6 +30,8 @@ import {
 } from "../replication/rules.js";
 
 const INTERVAL_MS = 3000;
+/** A worker measures the backlogs every few seconds, unless it is overloaded or down. */
+const MAX_MEASUREMENT_AGE_MS = 60_000;
 const STATES = {
   stopped: ["Stopped", "danger"],
   unreachable: ["Unreachable", "danger"],
@@ -40,6 +42,8 @@ const STATES = {
 };
 
 const note = (...content) => h("p", { class: "muted small" }, content);
+/** @param {Api.Peer|Api.ReplicationLink} row */
+const isOutdated = ({ measuredAtMs }) => measuredAtMs && Date.now() - measuredAtMs > MAX_MEASUREMENT_AGE_MS;
 const action = (label, icon, target, open) =>
   button(label, { icon, permission: "replicate", scope: target.scope, onclick: () => open(target) });
 /** @type {import("../kit/table.js").Column<Api.Peer|Api.ReplicationLink>[]} */
@@ -52,7 +56,10 @@ const trafficColumns = [
   {
     label: "Backlog",
     numeric: true,
-    cell: (row) => [format.number(row.backlogMessages), note(format.bytes(row.backlogBytes))],
+    cell: (row) =>
+      isOutdated(row)
+        ? ["Unknown", note(`${format.number(row.backlogMessages)}, `, timestamp(row.measuredAtMs))]
+        : [format.number(row.backlogMessages), note(format.bytes(row.backlogBytes))],
   },
   {
     label: "Quota used",
@@ -62,7 +69,11 @@ const trafficColumns = [
         ? "No quota"
         : format.percent("quotaRatio" in row ? row.quotaRatio : row.backlogBytes / row.backlogQuotaBytes),
   },
-  { label: "Lag", numeric: true, cell: (row) => format.duration(row.lagSeconds * 1000) },
+  {
+    label: "Lag",
+    numeric: true,
+    cell: (row) => (isOutdated(row) ? "Unknown" : format.duration(row.lagSeconds * 1000)),
+  },
 ];
 
 /** @param {Api.Peer} peer */

@@ -1,5 +1,6 @@
 /** Pause and resume subscriptions: the dialogs for one, the actions for several, and the state of a pause. */
 
+import { conflictError } from "../admin/change_list.js";
 import { actionDialog, api, banner, button, format, h } from "../kit/index.js";
 import { describePause, isInternal, jobLabel } from "../stats/subscriptions.js";
 
@@ -76,6 +77,12 @@ const findObstacle = ({ name, job, consumerCount }) =>
 
 // One subscription
 
+/** @param {?{untilMs: ?number}} [pause] */
+function describeEnd(pause) {
+  if (!pause) return "no pause";
+  return `a pause until ${pause.untilMs ? format.dateTime(pause.untilMs) : "it is resumed"}`;
+}
+
 /** @param {Api.SubscriptionSummary} subscription */
 function openPause(subscription) {
   const { topic, name, pause } = subscription;
@@ -95,6 +102,15 @@ function openPause(subscription) {
     );
   }
 
+  /** The request replaces any pause, so it could shorten a colleague's, or bring back one that has ended. */
+  async function send(values) {
+    const { pause: latest } = await api.get(api.subscriptionPath(topic, name));
+    const present = describeEnd(latest);
+    if (![describeEnd(pause), describeEnd({ untilMs: pauseEnd(values) })].includes(present))
+      throw conflictError(present);
+    return api.send(pauseRequest(subscription, values));
+  }
+
   actionDialog({
     title: pause ? "Change the end of the pause" : "Pause subscription",
     submitLabel: pause ? "Save" : "Pause",
@@ -102,6 +118,7 @@ function openPause(subscription) {
     description: !pause && `Subscription ${name} will receive no more messages. ${PAUSE_EFFECT}`,
     fields: pauseFields(pause?.untilMs),
     request: (values) => pauseRequest(subscription, values),
+    send,
     preview,
     cli,
     successMessage: pause ? `Saved the pause of ${name}.` : `Paused ${name}.`,
