@@ -1,6 +1,7 @@
 """Fixtures that run Chromium against a live node."""
 
-from collections.abc import AsyncIterator
+import socket
+from collections.abc import AsyncIterator, Iterator
 from urllib.parse import urlsplit
 
 import pytest
@@ -9,7 +10,8 @@ from playwright.async_api import Browser, Page, Request, Response, async_playwri
 
 from launch.processes.process import ManagedProcess
 from tests.support.chromium import ARGUMENTS, CHROMIUM, NO_CHROMIUM
-from tests.support.console import DESKTOP, Console
+from tests.support.console import DESKTOP, PASSWORD, Console
+from tests.support.form_trials import Trials
 from tests.support.heartbeats import Repeat
 from tests.support.processes import LiveNode
 
@@ -75,6 +77,28 @@ async def repeat(console: Console) -> AsyncIterator[Repeat]:
     repeating = Repeat()
     yield repeating
     await repeating.stop()
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def trials(console: Console, browser: Browser) -> AsyncIterator[Trials]:
+    """Two tabs of one superuser. The faults of the forms that they have tried fail the test."""
+    context = await browser.new_context(viewport=DESKTOP, reduced_motion="reduce")
+    context.set_default_timeout(15_000)
+    context.on("weberror", lambda failure: console.errors.append(str(failure.error.stack)))
+    tabs = [Console(await context.new_page(), console.node, console.errors) for _ in range(2)]
+    await tabs[0].log_in("root", superuser=True, password=PASSWORD)
+
+    running = Trials(*tabs)
+    yield running
+    if running.faults:
+        pytest.fail("\n".join(running.faults), pytrace=False)
+
+
+@pytest.fixture
+def closed_url() -> Iterator[str]:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{closed.getsockname()[1]}"
 
 
 @pytest.fixture

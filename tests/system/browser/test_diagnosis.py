@@ -13,6 +13,8 @@ from playwright.async_api import Locator, expect
 
 from scalable.domain.names import TopicName
 from scalable.metadata import topics
+from scalable.services.diagnosis import runs
+from scalable.services.stats.collector import collect_stats
 from tests.support.console import Console
 from tests.support.heartbeats import Repeat, report_as_spark
 from tests.support.problems import Runs, finding
@@ -20,7 +22,7 @@ from tests.support.processes import ProcessFactory
 from tests.support.services.replication import add_link
 from tests.support.ws.peers import run_sync
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 ROOT = "scalable/public/default"
 TOPICS = {
@@ -124,6 +126,32 @@ async def look_back(console: Console) -> None:
     await expect(page.locator("#silences")).to_contain_text("Nothing is silenced.")
 
 
+async def test_problem_appears_with_its_fix_and_clears(console: Console) -> None:
+    page = console.page
+
+    def diagnose() -> None:
+        collect_stats()
+        runs.diagnose()
+
+    console.call("PUT", f"{ROOT}/logs")
+    console.call("PUT", f"{ROOT}/logs/subscriptions/archive")
+    send(console, "logs", 10)
+    console.call("POST", f"{ROOT}/logs/quota", {"storageBytes": 1})
+    await run_sync(diagnose)
+
+    await console.open("/problems")
+    problem = page.locator("#problems .problem-group", has_text="public/default/logs")
+    await expect(problem).to_contain_text("Quota: storage")
+    await console.open_topic("logs")
+    await expect(page.locator("#diagnosis")).to_contain_text("Subscription archive has the largest backlog.")
+
+    console.call("DELETE", f"{ROOT}/logs/quota")
+    await run_sync(diagnose)
+    await console.refresh()
+    await expect(page.locator("#diagnosis")).not_to_contain_text("storage quota")
+
+
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 async def test_each_problem_appears_everywhere_and_clears(
     console: Console, processes: ProcessFactory, repeat: Repeat
@@ -232,11 +260,11 @@ async def test_long_list_starts_with_the_critical_problem_and_is_searched_whole(
     console.change_setting(orders, "deletionProtection", False)
 
     def diagnose() -> None:
-        runs = Runs(monkeypatch)
+        diagnosis = Runs(monkeypatch)
         lag = finding(orders)
         full = finding(orders, "storage", kind="quota", severity="critical", subject="")
-        runs.find(full, lag)
-        runs.find(full, lag, *(lag._replace(subject=f"new-{number}") for number in range(1_000)))
+        diagnosis.find(full, lag)
+        diagnosis.find(full, lag, *(lag._replace(subject=f"new-{number}") for number in range(1_000)))
 
     await run_sync(diagnose)
     await console.open("/problems")

@@ -1,9 +1,12 @@
 """Every action can be found, and no page is a dead end."""
 
+import re
+
 from playwright.async_api import ViewportSize, expect
 
 from tests.support.console import PHONE
 from tests.support.rest.client import drive
+from tests.support.simulated_pulsar import SimulatedPulsar
 from tests.support.ws.peers import run_sync
 
 TOPIC = "scalable/public/default/orders"
@@ -137,3 +140,70 @@ async def test_weak_role_is_told_which_permission_it_lacks(console):
     await expect(page.locator("#toasts:popover-open")).to_contain_text("Requires the produce permission")
     assert (await page.locator(".value-hint").bounding_box())["width"] > 100
     await console.screenshot("denied-in-dialog")
+
+
+async def test_admin_of_single_topics_is_told_what_needs_the_namespace(console):
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    for path in (TOPIC, f"{TOPIC}2"):
+        console.call("PUT", path)
+        console.call("POST", f"{path}/permissions/user:ada", ["admin"])
+    await console.log_in("ada")
+    await console.open_topic("orders2")  # Waits until the node knows the grants.
+
+    await console.open("/topics")
+    await page.get_by_label("Select all on this page").check()
+    for name, scope in (("Create topic", "a namespace"), ("Clone…", "public/default")):
+        button = page.get_by_role("button", name=name, exact=True)
+        await expect(button).to_be_disabled()
+        await expect(button).to_have_attribute("title", f"Requires the admin permission on {scope}.")
+
+    # The role cannot list the namespace, and loses its grant with the topic.
+    console.call("DELETE", f"{TOPIC}2")
+    await click(console, "Set properties…")
+    await expect(dialog).to_contain_text("Left out: deleted meanwhile")
+    await dialog.get_by_role("textbox").fill("team=sales")
+    await click(console, "Set properties")
+    await expect(dialog).to_be_hidden()
+    assert console.topic("orders")["properties"] == {"team": "sales"}
+
+
+async def test_role_that_only_looks_up_cannot_download_messages_or_export_grants(console):
+    console.call("PUT", TOPIC)
+    console.call("POST", "namespaces/public/default/permissions/user:ada", ["lookup"])
+    await console.log_in("ada")
+    await console.open_topic("orders", "messages")
+    await expect(console.page.get_by_role("button", name="Download results", disabled=False)).to_have_count(0)
+
+    await console.open("/namespaces/public/default?action=export")
+    dialog = console.page.get_by_role("dialog")
+    await expect(dialog.get_by_label("Include grants")).to_be_disabled()
+    await expect(dialog).to_contain_text("Requires the admin permission on public/default.")
+
+
+async def test_window_of_a_topic_names_the_zone_of_its_next_opening(console):
+    window = {"name": "am", "cron": "0 8 * * *", "durationSeconds": 600, "minSegments": 2}
+    console.call("PUT", TOPIC)
+    console.call("POST", f"{TOPIC}/scalingWindows", window | {"timeZone": "Asia/Tokyo"})
+
+    await console.open_topic("orders", "autoscaling?tz=UTC")
+
+    row = console.page.get_by_role("row").filter(has_text="Asia/Tokyo")
+    await expect(row).to_contain_text(re.compile(r"(11:00\sPM|23:00) UTC"))
+
+
+async def test_classic_list_names_a_leftover_and_keeps_a_name_whole(console, monkeypatch):
+    def list_topics():
+        pulsar = SimulatedPulsar(monkeypatch)
+        pulsar.partitioned_names = ["orders"]
+        pulsar.classic_topics = {"paymentconfirmations": None}
+        pulsar.run(10)
+
+    await run_sync(list_topics)
+    await console.page.set_viewport_size(LAPTOP)
+    await console.open("/topics?kind=classic")
+
+    rows = console.page.locator("#topics tbody tr")
+    await expect(rows.filter(has_text="orders")).to_contain_text("Only the name is left")
+    name = rows.get_by_role("link", name="paymentconfirmations")
+    assert (await name.bounding_box())["height"] < 25
+    await console.screenshot("classic-leftover")

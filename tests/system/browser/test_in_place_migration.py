@@ -52,6 +52,11 @@ async def test_refusal_is_shown_until_its_cause_is_gone(console: Console, topic:
     await asyncio.to_thread(run_worker)
     await expect(migrations).to_contain_text("2 segments, verified")
 
+    await page.go_back()
+    await expect(page.locator("#topics")).to_be_visible()
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    await page.go_forward()
+
     await migrations.get_by_role("link", name=topic.name).click()
     await expect(page.locator(".dag-node")).to_have_count(4)
     await console.screenshot("migrate-in-place-graph")

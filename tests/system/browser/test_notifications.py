@@ -55,6 +55,7 @@ async def test_add_test_mute_and_delete_a_webhook(working: Console) -> None:
         await run_sync(announce_lag)
         await expect(deliveries).to_contain_text("status 503")
         await expect(webhooks).to_contain_text("Failing")
+        await expect(webhooks).to_contain_text("status 503")
         await working.screenshot("notifications")
         await working.check_accessibility()
         assert SECRET_PATH not in await page.content()
@@ -119,3 +120,22 @@ async def test_team_adds_its_webhook_once_the_origin_is_allowed(working: Console
     await dialog.get_by_role("button", name="Remove origin").click()
     await expect(webhooks).to_contain_text("Blocked")
     await working.screenshot("webhook-blocked")
+
+
+async def test_change_to_json_offers_a_secret_and_a_deletion_names_the_webhook(
+    console: Console, closed_url: str
+) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    console.call("PUT", "webhooks/on-call", {"url": closed_url, "format": "slack", "scope": "public/default"})
+
+    await console.open("/notifications")
+    await page.get_by_role("button", name="More").click()
+    await page.get_by_role("button", name="Edit…").click()
+    await dialog.get_by_label("Format").select_option("json")
+    await dialog.get_by_role("button", name="Save").click()
+    await dialog.get_by_role("button", name="Create a signing secret").click()
+    await expect(dialog).to_contain_text("whsec_")
+
+    await console.open("/namespaces/public/default")
+    await page.get_by_role("button", name="Delete namespace").click()
+    await expect(dialog).to_contain_text("It deletes these webhooks: on-call")

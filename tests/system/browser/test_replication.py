@@ -54,6 +54,21 @@ def receive_from_a_lost_source() -> None:
     )
 
 
+async def test_backlog_that_no_worker_has_measured_lately_is_unknown(console: Console) -> None:
+    def pause_again() -> None:
+        link_id = add_link(make_topic("orders"))
+        links.write_backlog(link_id, messages=462, size_bytes=2**10, lag_seconds=396)
+        links.update(link_id, paused=True, measured_at=seconds_from_now(-240))
+
+    await run_sync(pause_again)
+    await console.open("/replication")
+
+    for table in ("#peers", "#links"):
+        await expect(console.page.locator(table)).to_contain_text("Unknown462, 4 min ago")
+        await expect(console.page.locator(table)).not_to_contain_text("6.6 min")
+    await console.screenshot("outdated-backlog")
+
+
 @pytest.mark.nightly
 async def test_manage_replication(console: Console) -> None:
     page = console.page
