@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cryptography.fernet import Fernet, InvalidToken, MultiFernet
 from django.conf import settings
@@ -52,7 +52,7 @@ class CredentialField(_Field):
     def from_db_value(self, value: str | None, *_: object) -> Credential | None:
         return None if value is None else Credential(value)
 
-    def get_prep_value(self, value: Credential | None) -> str | None:
+    def get_prep_value(self, value: Any) -> str | None:
         return None if value is None else value.ciphertext
 
 

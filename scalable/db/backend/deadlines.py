@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 from time import monotonic
-from typing import Any, Self, TypeVar
+from typing import Any, Self, TypeVar, cast
 
 import psycopg
 from django.conf import settings
@@ -303,7 +303,7 @@ class WatchedConnection(PipelinedConnection):
         if pid == self.info.backend_pid:  # A pooler reports a made-up process id.
             self.session = {"pid": pid, "server_start": server_start, "now": now}
             self.is_direct = True
-        return server_start
+        return cast("datetime", server_start)
 
     def _lift_transaction_timeout(self) -> None:
         """A startup option cannot do this, because the server's version is known only after the login."""

@@ -170,7 +170,8 @@ def write(changed: Sequence[Stored]) -> None:
 
 
 def delete(problems: Iterable[Problem]) -> None:
-    ProblemRow.objects.filter(pk__in=[problem.problem_id for problem in problems]).delete()
+    problem_ids = [problem.problem_id for problem in problems if problem.problem_id is not None]
+    ProblemRow.objects.filter(pk__in=problem_ids).delete()
 
 
 def list_problems(audience: Audience, wanted: ProblemFilter, *, limit: int, offset: int) -> list[Problem]:

@@ -131,7 +131,7 @@ class PendingStore(PostgresBase):
                 raise PositionInvalid(
                     segment_id=segment_id, position=offset, problem="it was never delivered"
                 )
-            positions[segment_id] = max(position, positions.get(segment_id, position))
+            positions[segment_id] = max(position, positions.get(segment_id, 0))
         return dict(sorted(positions.items()))
 
     def list_set_aside(

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from enum import IntEnum
 from itertools import starmap
+from typing import Any
 
 import msgspec
 from crc32c import crc32c
@@ -212,7 +213,7 @@ def decode_header(data: bytes | memoryview) -> BatchHeader:
     entries = tuple(starmap(BucketEntry, _ENTRY.iter_unpack(data[fixed.size : index_end])))
     # Without the delivery time, `numbers` has the header's fields from `count` to `uncompressed_bytes`.
     deliver_at_ms = 0 if version == VERSION else numbers.pop(-2)
-    fields = version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes
+    fields: Any = version, _CODECS[codec], _MODES[mode], *numbers, entries, crc, deliver_at_ms, attributes
     header = BatchHeader(*fields)
 
     problem = _find_header_problem(header) or _find_index_problem(header, len(data))

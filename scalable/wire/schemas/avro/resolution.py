@@ -174,7 +174,7 @@ class Resolution:
         return partial(_read_logical, source if _get_logical_type(source) else target)
 
     def _pair_records(self, source: Any, target: Any) -> tuple[Any, Convert]:
-        simple = self._copy_named(target) | {"fields": []}
+        simple: dict[str, Any] = self._copy_named(target) | {"fields": []}
         converters: dict[str, Convert] = {}
         defaults: dict[str, Any] = {}
         names = [field["name"] for field in target["fields"]]
