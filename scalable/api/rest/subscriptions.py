@@ -50,6 +50,7 @@ from scalable.domain.errors import (
     MessageTooLarge,
     NamespaceDeleting,
     PositionInvalid,
+    PositionNotCopyable,
     PulsarUnavailable,
     QuotaExceeded,
     SchemaLimitExceeded,
@@ -70,6 +71,7 @@ from scalable.domain.errors import (
     TopicNameReserved,
     TopicNotFound,
     UndoUnavailable,
+    UpgradeIncomplete,
     ValueUnencodable,
 )
 from scalable.domain.names import TopicName, validate_part
@@ -102,7 +104,7 @@ from scalable.services.messages.redrive import MAX_MESSAGES, LetterId
 from scalable.services.stats import subscriptions as subscription_stats
 from scalable.services.stats.results import SubscriptionStats, TopicStats
 from scalable.services.stats.subscriptions import Assignments
-from scalable.services.subscriptions import key_ranges, lifecycle
+from scalable.services.subscriptions import key_ranges, lifecycle, position_copies
 from scalable.services.subscriptions import peek as peek_service
 from scalable.services.subscriptions import seek as seek_service
 from scalable.services.subscriptions.cursors import AtPositions, AtTime, Start
@@ -114,6 +116,7 @@ from scalable.wire.json_messages import MessageChanges, labels_to_json
 api = Router("Subscriptions")
 
 POSITION_ERRORS = (SegmentNotFound, PositionInvalid, DatabaseRolledBack, SegmentStoreMissing)
+COPY_ERRORS = (PositionNotCopyable, KeyRangesApart, StoredBatchLost, UpgradeIncomplete)
 SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch)
 MAX_PEEKED = 100
 SESSION_NAMES: Mapping[SessionState, rest.SessionName] = {
@@ -146,8 +149,9 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
 
 
 class CreateSubscriptionQuery(CreateOnlyQuery):
-    """The start position is one of `initialPosition`, `timestamp` or the positions in the body.
+    """The start position is one of `initialPosition`, `timestamp`, `positionOf` or the positions in the body.
 
+    `positionOf` names a subscription that the caller may use, whose unacknowledged messages are copied.
     Each `role` may use the subscription, and so may a caller without the admin permission. If an
     administrator names no role, only administrators may use the subscription.
     With `createOnly`, the request fails if the subscription exists.
@@ -159,6 +163,7 @@ class CreateSubscriptionQuery(CreateOnlyQuery):
     holds_pruning: bool = True
     replicated: bool = False
     initial_position: Literal["earliest", "latest"] | UnsetType = UNSET
+    position_of: str | UnsetType = UNSET
     timestamp: TimeMs | UnsetType = UNSET
 
 
@@ -175,9 +180,14 @@ CLOCK_SKEW_MS = 300_000
 
 
 class SeekQuery(Query):
-    """`timestamp` is in milliseconds. It is required unless the body has positions."""
+    """`timestamp` is in milliseconds. It is required unless the body has positions.
+
+    Instead, `positionOf` can name a subscription that the caller may use. This one then gets exactly the
+    messages that the named one has not acknowledged.
+    """
 
     timestamp: TimeMs | UnsetType = UNSET
+    position_of: str | UnsetType = UNSET
     preview: bool = False
 
 
@@ -190,7 +200,9 @@ class SeekQuery(Query):
         SubscriptionTypeMismatch,
         LimitExceeded,
         AlreadyExists,
+        SubscriptionNotFound,
         *POSITION_ERRORS,
+        *COPY_ERRORS,
         *BACKEND_CHANGE_ERRORS,
     ],
     audit="subscription.create",
@@ -207,7 +219,7 @@ def create_subscription(
     """Create a subscription if it does not exist."""
     request = SubscriptionRequest(
         kind=SubscriptionType(query.type),
-        start=_parse_start(query, body) or "earliest",
+        start=_find_start(topic, subscription, query, body, subject) or "earliest",
         exclusive=query.exclusive,
         holds_pruning=query.holds_pruning,
         replicated=query.replicated,
@@ -248,6 +260,28 @@ def set_subscription_exclusive(
 ) -> None:
     """Choose whether a stream subscription's consumers get whole segments or share them by key."""
     key_ranges.set_exclusive(name=topic, subscription=subscription, exclusive=body.exclusive, subject=subject)
+
+
+def _find_start(
+    topic: TopicName,
+    subscription: str,
+    query: CreateSubscriptionQuery | SeekQuery,
+    body: StartPositionsBody | None,
+    subject: Subject,
+) -> Start | None:
+    """Like `_parse_start`, but also read the position of another subscription."""
+    start = _parse_start(query, body)
+    if query.position_of is UNSET:
+        return start
+    if start is not None:
+        problem = "it excludes timestamp, initialPosition and positions"
+        raise InvalidParameter(parameter="positionOf", value=query.position_of, problem=problem)
+
+    capabilities.require(Capability.COPY_POSITION, Scope(*astuple(topic)))
+    kind = SubscriptionType(query.type) if isinstance(query, CreateSubscriptionQuery) else None
+    return position_copies.read_position(
+        name=topic, source=query.position_of, target=subscription, kind=kind, subject=subject
+    )
 
 
 def _parse_start(query: CreateSubscriptionQuery | SeekQuery, body: StartPositionsBody | None) -> Start | None:
@@ -553,7 +587,7 @@ def _serialize_unit(unit: Unit) -> rest.AssignmentUnit:
 @api.post(
     f"{SUBSCRIPTION}/seek",
     Permission.CONSUME,
-    errors=[*SEEK_ERRORS, *POSITION_ERRORS, ConsumersConnected, *BACKEND_CHANGE_ERRORS],
+    errors=[*SEEK_ERRORS, *POSITION_ERRORS, *COPY_ERRORS, ConsumersConnected, *BACKEND_CHANGE_ERRORS],
     audit="subscription.seek",
     body_limit=BULK,
     needs=Capability.SEEK,
@@ -562,7 +596,7 @@ def seek(
     topic: TopicName, subscription: str, query: SeekQuery, body: StartPositionsBody | None, subject: Subject
 ) -> rest.SeekPreview | None:
     """Seek to a timestamp or to positions, atomically across all segments."""
-    start = _parse_start(query, body)
+    start = _find_start(topic, subscription, query, body, subject)
     if start is None:
         raise InvalidParameter(
             parameter="timestamp", value=None, problem="it is required unless the body has positions"

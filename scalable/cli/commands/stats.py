@@ -162,6 +162,7 @@ def list_annotations(
 @search_option
 @click.option("--name", help="Only the subscriptions of this application.")
 @click.option("--lagging", is_flag=True, help="Only subscriptions whose lag has reached its threshold.")
+@click.option("--without-consumers", is_flag=True, help="Only subscriptions that nothing consumes.")
 @_sort_option(get_args(SubscriptionSort))
 @descending_option
 @limit_option

@@ -90,6 +90,7 @@ class StatsAdmin(RestClient):
         name: str | None = None,
         properties: Mapping[str, str] | None = None,
         lagging: bool = False,
+        without_consumers: bool = False,
         sort: SubscriptionSort = "name",
         descending: bool = False,
         limit: int = 100,
@@ -104,6 +105,7 @@ class StatsAdmin(RestClient):
             name: Include only subscriptions with exactly this name.
             properties: Include only subscriptions of topics that have all of these properties.
             lagging: Include only subscriptions whose lag has reached its threshold.
+            without_consumers: Include only subscriptions that have no consumer and no running job.
             sort: The field to sort by. `rate` is the acknowledgement rate.
             descending: Whether to reverse the order.
             limit: The page size.
@@ -120,6 +122,8 @@ class StatsAdmin(RestClient):
         }
         if name:
             params["name"] = name
+        if without_consumers:
+            params["withoutConsumers"] = "true"
         if properties:
             params["property"] = [f"{key}={value}" for key, value in properties.items()]
 

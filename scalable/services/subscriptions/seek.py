@@ -23,6 +23,7 @@ from typing import Literal
 from django.db import transaction
 
 from scalable import events
+from scalable.domain import ranges as offset_sets
 from scalable.domain.access import Subject
 from scalable.domain.errors import (
     InvalidParameter,
@@ -33,7 +34,14 @@ from scalable.domain.errors import (
 )
 from scalable.domain.keyspace import bucket_hash
 from scalable.domain.names import TopicName, validate_part
-from scalable.domain.ranges import Range, clip_ranges, count_offsets, merge_ranges, subtract_ranges
+from scalable.domain.ranges import (
+    Range,
+    clip_ranges,
+    count_offsets,
+    intersect_ranges,
+    merge_ranges,
+    subtract_ranges,
+)
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.backlog import next_messages, position_after
@@ -63,9 +71,11 @@ from scalable.services.subscriptions.backlog import (
 from scalable.services.subscriptions.counting import Unacknowledged, read_batch
 from scalable.services.subscriptions.cursors import (
     AtTime,
+    CopiedPosition,
     Extent,
     Move,
     Start,
+    acknowledge_runs,
     lock_cursors,
     move_cursors,
     resolve_start,
@@ -125,12 +135,16 @@ class _Plan:
         remaining: The backlog afterwards, by segment id.
         skipped: For a skip by count, the number of messages that it takes, by segment id.
         replays_from_ms: For a seek by time, the time from which every stored message is delivered.
+        source: The subscription whose position is copied.
+        acknowledged: What the source has acknowledged beyond each cursor's new position.
     """
 
     moves: Mapping[Cursor, Move]
     remaining: Mapping[int, int]
     skipped: Mapping[int, int] = field(default_factory=dict)
     replays_from_ms: int | None = None
+    source: str | None = None
+    acknowledged: Mapping[Cursor, offset_sets.Ranges] = field(default_factory=dict)
 
 
 _Verb = SeekKind | Literal["undo"]
@@ -153,6 +167,8 @@ def seek(
         extents = {segment_id: _extent(record, entry) for segment_id, entry in backlog.segments.items()}
         positions = resolve_start(topic, start, extents)
         seek_plan = _plan_seek(record, backlog, positions, forward_only=_is_end(start))
+        if isinstance(start, CopiedPosition):
+            return _plan_copy(record, backlog, seek_plan, start, extents)
         return replace(seek_plan, replays_from_ms=_find_start_time(start))
 
     return _move(name, subscription, plan, verb="seek", preview=preview, subject=subject)
@@ -344,13 +360,19 @@ def _announce_skips(locked: SubscriptionRecord, skipped: Mapping[Cursor, Range])
         _wake_queue(locked)
 
 
-def _restart_at(locked: SubscriptionRecord, moves: Mapping[Cursor, Move]) -> None:
+def _restart_at(
+    locked: SubscriptionRecord,
+    moves: Mapping[Cursor, Move],
+    acknowledged: Mapping[Cursor, offset_sets.Ranges] | None = None,
+) -> None:
     """Carry out a seek: move the cursors, and start the delivery again from there.
 
-    A stream's pending messages return to their ranges in all segments, even if `moves` is empty. Any such
+    A stream's pending messages return to their ranges in all segments, even if no cursor moves. Any such
     message restarts the delivery of the whole subscription, and not only that of the moved segments.
     """
     move_cursors(moves)
+    if acknowledged:
+        acknowledge_runs(locked, acknowledged)
     if moves:
         # Consumers that read in commit order keep a position of their own. This makes them discard it.
         subscriptions.record_seek(locked)
@@ -489,7 +511,7 @@ def _plan_and_move(
             forget_advances(locked.subscription_id, from_ms=plan.replays_from_ms)
 
         if verb in {"seek", "undo"}:
-            _restart_at(locked, plan.moves)
+            _restart_at(locked, plan.moves, plan.acknowledged)
         else:
             ends = {cursor: move.position for cursor, move in plan.moves.items() if move.position}
             get_storage().acknowledge_below(ends)
@@ -500,6 +522,7 @@ def _plan_and_move(
             f"subscription.{verb}",
             f"{name}/subscriptions/{subscription}",
             before={str(segment_id): entry.position for segment_id, entry in backlog.segments.items()},
+            after={"positionOf": plan.source} if plan.source else None,
         )
         schedule_measurement_on_commit(topic.incarnation)
         return _build_result(topic, locked, backlog, plan, applied=True)
@@ -562,6 +585,14 @@ def _count_skipped(
             # That count can be an estimate. A skip by count already knows its exact number.
             counts[segment_id] = plan.skipped.get(segment_id, count)
 
+    if plan.acknowledged:
+        snapshots = get_storage().read_snapshot(incarnation=topic.incarnation, subscription=subscription.name)
+        for store, runs in {cursor.key: runs for cursor, runs in plan.acknowledged.items()}.items():
+            waiting = _remove_invisible(store, subscription, runs)
+            for snapshot in snapshots[store.segment_id]:
+                waiting = intersect_ranges(waiting, snapshot.unacknowledged)
+            counts[store.segment_id] = counts.get(store.segment_id, 0) + count_offsets(waiting)
+
     return counts
 
 
@@ -610,6 +641,38 @@ def _plan_seek(
         incarnation=subscription.incarnation, spans=remaining_offsets, subscription=subscription.name
     )
     return _Plan(moves, remaining)
+
+
+def _plan_copy(
+    subscription: SubscriptionRecord,
+    backlog: Backlog,
+    seek_plan: _Plan,
+    start: CopiedPosition,
+    extents: Mapping[int, Extent],
+) -> _Plan:
+    """Add the source's single acknowledgements to a seek to its oldest unacknowledged messages."""
+    acknowledged: dict[Cursor, offset_sets.Ranges] = {}
+    remaining = dict(seek_plan.remaining)
+    for segment_id, runs in start.list_acknowledged(extents).items():
+        cursors = _list_cursors(subscription, backlog.segments[segment_id])
+        acknowledged |= dict.fromkeys(cursors, runs)
+
+        waiting = clip_ranges(start.unacknowledged[segment_id], *extents[segment_id])
+        remaining[segment_id] = count_offsets(_remove_invisible(cursors[0].key, subscription, waiting))
+
+    return _Plan(seek_plan.moves, remaining, source=start.source, acknowledged=acknowledged)
+
+
+def _remove_invisible(
+    store: SegmentKey, subscription: SubscriptionRecord, runs: offset_sets.Ranges
+) -> offset_sets.Ranges:
+    """Remove the offsets that are aborted, or addressed to another subscription."""
+    if not runs:
+        return runs
+
+    (first, _), (_, end) = runs[0], runs[-1]
+    invisible = get_storage().invisible_ranges(store, subscription=subscription.name, first=first, end=end)
+    return subtract_ranges(runs, tuple(invisible))
 
 
 def _plan_skip(subscription: SubscriptionRecord, backlog: Backlog, layout: Layout, total: int) -> _Plan:

@@ -9,6 +9,8 @@ from scalable.domain.access import SYSTEM_ROLE, Scope
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.dead_letters import redrive_subscription
+from scalable.metadata.subscriptions import write_consumers
+from scalable.models import Subscription
 from scalable.services.access import grants, users
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.services.subscriptions.roles import adopt
@@ -29,6 +31,7 @@ CHANGES: dict[str, tuple[str, str, Any]] = {
     "skip": ("POST", "/skip", None),
     "retryBlockedKeys": ("POST", "/blockedKeys/retry", None),
     "releaseBlockedKey": ("POST", "/blockedKeys/release?keyId=0", None),
+    "disconnectConsumer": ("POST", "/disconnect?consumer=a&registeredAtMs=", None),
     "undoSeek": ("POST", "/undo", None),
     "clearBacklog": ("POST", "/skip-all", None),
     "holdCheckpoint": ("PUT", "/checkpoint", None),
@@ -73,7 +76,14 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     (method, path, body), kind = CHANGES[operation], "QUEUE"
     if operation == "holdCheckpoint":
         body, kind = checkpoint(), "CHECKPOINT"
-    if operation in {"setSubscriptionExclusive", "retryBlockedKeys", "releaseBlockedKey"}:
+    if operation == "disconnectConsumer":
+        kind = "CHECKPOINT"
+    if operation in {
+        "setSubscriptionExclusive",
+        "retryBlockedKeys",
+        "releaseBlockedKey",
+        "disconnectConsumer",
+    }:
         kind = "STREAM"
     if operation == "redriveSelected":
         origin = {"original-topic": "topic://public/default/orders", "original-subscription": "billing"}
@@ -81,6 +91,9 @@ def test_only_the_creator_can_change_a_subscription(operation: str) -> None:
     assert Rest("billing").call("PUT", f"{BILLING}?type={kind}").status_code == 204
     if operation == "undoSeek":
         Rest().call("POST", f"{BILLING}/skip-all")
+    if operation == "disconnectConsumer":
+        write_consumers(Subscription.objects.get(name="billing").pk, {"a": ""})
+        path += str(Rest().json(BILLING)["consumers"][0]["registeredAtMs"])
     before = snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]
     assert Rest("stranger").error(method, BILLING + path, body) == FORBIDDEN
     assert (snapshot_rows(), Rest().json(f"{TOPIC}/stats")["subscriptions"]) == before

@@ -1,9 +1,22 @@
 /** The fixes for each cause of lag, and the key that causes it. */
 
-import { actionDialog, api, button, can, config, format, h, params, render, topicUrl } from "../kit/index.js";
+import {
+  actionDialog,
+  api,
+  button,
+  can,
+  config,
+  format,
+  h,
+  isAttached,
+  params,
+  render,
+  topicUrl,
+} from "../kit/index.js";
 import { messageSummary } from "../messages/summary.js";
 import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
+import { disconnectButton } from "../subscriptions/disconnect.js";
 
 const keysByProblem = new Map();
 /** @param {Api.Problem["details"]} problem */
@@ -18,6 +31,10 @@ export function lagFixes(problem) {
   const isOpen = config.topic === topic && params.get("subscription") === subscription;
   const manage = !isOpen && link("Manage subscription", "subscriptions", { subscription });
   const consumer = link("View consumer", "subscriptions", { subscription, consumer: details.consumer });
+  const disconnect =
+    details.consumer &&
+    !isAttached(topic) &&
+    disconnectButton({ topic, subscription, consumer: details.consumer });
   const message = can("read", topic) && link("View message", "messages", { message: messageId(details) });
   const blocked =
     !isOpen && can("read", topic) && link("View blocked keys", "subscriptions", { subscription });
@@ -32,12 +49,12 @@ export function lagFixes(problem) {
     case "held_keys":
     case "held_limit":
     case "look_ahead_limit":
-      return [blocked, consumer];
+      return [blocked, consumer, disconnect];
     case "stuck_message": // The consumer may be healthy, so a skip is not the recommended fix.
-      return [message, consumer, skip("")];
+      return [message, consumer, disconnect, skip("")];
     case "disconnected_consumer":
     case "stalled_consumer":
-      return [consumer];
+      return [consumer, disconnect];
     case "missing_cursors":
       return [manage, createCursorsButton(problem)];
     case "hot_key":

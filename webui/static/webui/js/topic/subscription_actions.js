@@ -30,7 +30,8 @@ import { peerWarning } from "../replication/shared_progress.js";
 import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
 import { clearRequest } from "../subscriptions/clear.js";
 import { pauseButton } from "../subscriptions/pause.js";
-import { resetFields, resetTime, timeField } from "../subscriptions/reset.js";
+import { positionOfChoice } from "../subscriptions/position_of.js";
+import { RESET_STARTS, resetFields, resetTime, timeField } from "../subscriptions/reset.js";
 import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
 import { topic } from "./store.js";
 
@@ -54,10 +55,11 @@ const rolesField = {
   question: questionRoles,
 };
 
-/** `exists(name)` reports a duplicate before the preview, which would treat it as a change. */
-export function openCreateSubscription(exists) {
+/** @param {string[]} names The existing ones. The preview would treat a duplicate as a change. */
+export function openCreateSubscription(names) {
+  const copy = positionOfChoice(names);
   function parseNewName(name) {
-    if (exists(name)) throw new Error("A subscription with this name already exists.");
+    if (names.includes(name)) throw new Error("A subscription with this name already exists.");
     return name;
   }
 
@@ -74,7 +76,7 @@ export function openCreateSubscription(exists) {
     harmful.add(values);
     return [
       changeList(report.changes),
-      start === "time" && h("p", {}, "This assumes the worst case, a start at the oldest message."),
+      start !== "earliest" && h("p", {}, "This assumes the worst case, a start at the oldest message."),
     ];
   }
 
@@ -125,9 +127,11 @@ export function openCreateSubscription(exists) {
           earliest: "The oldest retained message",
           latest: "The next new message",
           time: "A date and time",
+          ...copy.starts,
         },
       },
       timeField,
+      ...copy.fields,
       {
         ...rolesField,
         when: () => isStoredHere(),
@@ -136,7 +140,7 @@ export function openCreateSubscription(exists) {
           : "The roles that can use it, besides you and the administrators.",
       },
     ],
-    request: ({ name, type, exclusive, replicated, start, timestamp, roles }) => ({
+    request: ({ name, type, exclusive, replicated, start, timestamp, positionOf, roles }) => ({
       method: "PUT",
       path: topic.subscriptionPath(name),
       query: {
@@ -144,19 +148,19 @@ export function openCreateSubscription(exists) {
         exclusive,
         replicated,
         timestamp,
-        initialPosition: timestamp ? null : start,
+        positionOf,
+        initialPosition: timestamp || positionOf ? null : start,
         role: roles,
         createOnly: true,
       },
     }),
-    cli: ({ name, type, exclusive, replicated, start, timestamp, roles }) =>
+    cli: ({ name, type, exclusive, replicated, start, timestamp, positionOf, roles }) =>
       command(
         "create",
         name,
         "--type",
         type,
-        "--from",
-        timestamp ? isoTime(timestamp) : start,
+        ...(positionOf ? ["--position-of", positionOf] : ["--from", timestamp ? isoTime(timestamp) : start]),
         ...(exclusive ? ["--exclusive"] : []),
         ...(replicated ? ["--replicated"] : []),
         ...(roles ?? []).flatMap((role) => ["--role", role]),
@@ -193,7 +197,12 @@ export function subscriptionButtons(subscription, replication) {
       disabledReason: can("read") ? move.disabledReason : `Requires the read permission on ${topic.name}.`,
     }),
     pauseButton(subscription),
-    button("Reset…", { ...move, needs: "seek", icon: "rotate-ccw", onclick: () => openReset(name) }),
+    button("Reset…", {
+      ...move,
+      needs: "seek",
+      icon: "rotate-ccw",
+      onclick: () => openReset(name).catch(report),
+    }),
     menu("More", [
       button("Skip…", { ...move, needs: "skip", icon: "skip-forward", onclick: () => openSkip(name) }),
       button("Clear backlog…", {
@@ -323,13 +332,19 @@ async function openReplication(name) {
   });
 }
 
-function openReset(name) {
+async function openReset(name) {
+  const { subscriptions } = await api.get(topic.path("subscriptions"));
+  const copy = positionOfChoice(subscriptions.map((row) => row.name).filter((other) => other !== name));
+
   openMove(name, "seek", {
     title: "Reset subscription",
     description: `Subscription ${name} will receive the retained messages from this point on. Earlier messages count as acknowledged.`,
-    fields: resetFields(),
-    query: (values) => ({ timestamp: resetTime(values) }),
-    cli: (values) => command("seek", name, "--time", isoTime(resetTime(values))),
+    fields: [...resetFields({ ...RESET_STARTS, ...copy.starts }), ...copy.fields],
+    query: ({ positionOf, ...values }) => (positionOf ? { positionOf } : { timestamp: resetTime(values) }),
+    cli: ({ positionOf, ...values }) =>
+      positionOf
+        ? command("seek", name, "--position-of", positionOf)
+        : command("seek", name, "--time", isoTime(resetTime(values))),
     successMessage: `Reset ${name}.`,
   });
 }

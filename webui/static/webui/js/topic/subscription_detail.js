@@ -19,6 +19,7 @@ import {
 } from "../kit/index.js";
 import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/history.js";
 import { isInternal, isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
+import { disconnectButton } from "../subscriptions/disconnect.js";
 import { pauseBanner } from "../subscriptions/pause.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
@@ -66,6 +67,12 @@ export function mountSubscriptionDetail() {
   mountKeyRanges();
 }
 
+/** @param {Api.ConsumerStats} row */
+function consumerAction({ consumerName: consumer, registeredAtMs }) {
+  const target = { topic: topic.name, subscription: shownSummary.name, consumer, registeredAtMs };
+  return disconnectButton(target, { variant: "quiet", "aria-label": `Disconnect ${consumer}` });
+}
+
 function mountConsumers() {
   consumers = localTable(byId("consumers"), {
     label: "Consumers",
@@ -93,6 +100,7 @@ function mountConsumers() {
       ...(!supports("consume")
         ? []
         : [{ label: "Role", sort: "role", cell: (row) => row.role ?? "Unknown" }]),
+      ...(!supports("disconnect") ? [] : [{ label: "Actions", cell: consumerAction }]),
     ],
     empty() {
       if (job)

@@ -31,7 +31,7 @@ let subscriptions = [];
 /** @type {?Api.BlockingTransaction} */
 let blockedBy = null;
 const find = (name) => subscriptions.find((each) => each.name === name);
-const create = () => openCreateSubscription(find);
+const create = () => openCreateSubscription(subscriptions.map((row) => row.name));
 
 /** @param {Api.SubscriptionSummary} row */
 function selectionLink(row) {
