@@ -34,6 +34,7 @@ from scalable.domain.errors import (
     ScalableError,
     TopicDeleted,
     UnknownField,
+    WritesPaused,
     error_from_json,
 )
 from scalable.domain.failover import TopicDescription
@@ -568,6 +569,8 @@ class LinkReplicator:
             reason = f"{error.reason} {VERSIONS_DIFFER}"
         elif isinstance(error, QuotaExceeded):
             reason = f"The peer is full. {error.reason} {PEER_FULL}"
+        elif isinstance(error, WritesPaused):
+            reason = f"The peer takes no messages. {error.reason} Replication continues when the pause ends."
         elif isinstance(error, ReplicationSourceTaken):  # A rebind makes the peer forget our progress.
             self._exchange = ProgressExchange(self.lease.incarnation)
         return self._fail(LinkState.STOPPED, reason)

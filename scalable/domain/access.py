@@ -179,6 +179,10 @@ class Subject:
         return frozenset((self.role, *(mapping.role for mapping in self.mappings)))
 
     @property
+    def mapped_roles(self) -> tuple[str, ...]:
+        return tuple(mapping.role for mapping in self.mappings)
+
+    @property
     def identity(self) -> tuple[str, bool, bool, frozenset[RoleMapping]]:
         """What stays the same when the caller renews its token."""
         return self.role, self.superuser, self.system, self.mappings

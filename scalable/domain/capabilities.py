@@ -33,6 +33,8 @@ class Capability(StrEnum):
     CHANGE_SCHEMAS = "changeSchemas"
     EDIT_PROPERTIES = "editProperties"
     PAUSE = "pause"
+    PAUSE_WRITES = "pauseWrites"
+    LIMIT_RATE = "limitRate"
     UNDO = "undo"
     SKIP = "skip"
     COPY_POSITION = "copyPosition"
@@ -127,6 +129,13 @@ _RULES = {
         "edit properties", "Pulsar sets a scalable topic's properties only when it creates the topic."
     ),
     Capability.PAUSE: _Rule("pause subscriptions", "Pulsar has no such command. Stop the consumers instead."),
+    Capability.PAUSE_WRITES: _Rule(
+        "pause writes", "Pulsar has no such command. Stop the producers, or revoke their permission."
+    ),
+    Capability.LIMIT_RATE: _Rule(
+        "limit a subscription's rate",
+        "Run `pulsar-admin namespaces set-subscription-dispatch-rate {namespace}`.",
+    ),
     Capability.UNDO: _Rule(
         "undo a reset",
         "Pulsar keeps no earlier position. To go back to a time, run "

@@ -19,6 +19,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.quotas import QuotaLimit
 from scalable.domain.retention import INFINITE_RETENTION_SECONDS, is_past_retention
 from scalable.domain.schemas import Strategy
+from scalable.domain.write_pauses import describe_writers
 
 # What a source says about its topic
 
@@ -261,6 +262,7 @@ class Replica(NamedTuple):
     reached_limits: Sequence[QuotaLimit]
     is_allowed: Callable[[str, Permission, str], bool]
     is_visible: Callable[[str], bool]
+    paused_writers: Collection[str] = ()
 
     def path_of(self, topic_name: str) -> str:
         return f"{self.topic.tenant}/{self.topic.namespace}/{topic_name}"
@@ -334,6 +336,10 @@ def _check_local_state(replica: Replica) -> Iterator[Risk]:
         summary = f"The {QUOTA_NAMES[limit]} is full here, so producers would be rejected."
         command = _command("problems", f"{replica.topic.tenant}/{replica.topic.namespace}")
         yield Risk("quota", summary, f"Raise the limit or free some space. See {command}.")
+
+    for role in replica.paused_writers:
+        summary = f"{describe_writers(role)} are paused here, so producers would be rejected."
+        yield Risk("paused", summary, "Resume the writes before the producers move here.")
 
     for name, subscription in replica.subscriptions.items():
         if subscription.is_paused:

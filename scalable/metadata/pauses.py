@@ -17,7 +17,9 @@ INSERT INTO scalable_pauseversion AS stored (id, version) VALUES (1, 1)
 ON CONFLICT (id) DO UPDATE SET version = stored.version + 1 RETURNING version
 """
 _STATE = """
-SELECT coalesce(array_agg(id) FILTER (WHERE NOT has_ended), '{}'), coalesce(bool_or(has_ended), false),
+SELECT coalesce(array_agg(id) FILTER (WHERE NOT has_ended), '{}'),
+       coalesce(bool_or(has_ended), false)
+       OR EXISTS (SELECT FROM scalable_writepause WHERE paused_until <= clock_timestamp()),
        coalesce((SELECT version FROM scalable_pauseversion), 0),
        (SELECT pause_version FROM scalable_node WHERE id = %(node_id)s),
        EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s AND prefetch_limits IS NULL)
@@ -37,9 +39,9 @@ SELECT EXISTS (SELECT FROM scalable_node AS node WHERE pause_version < %(version
 class PauseState(NamedTuple):
     """All pauses in one snapshot, which includes every pause request up to `version`.
 
-    `has_ended` is set if a pause that has reached its end is still stored. `confirmed_version` is what the
-    reading node last confirmed, or None if that node is not registered. The node `lacks_prefetch_limits` if
-    its row is new.
+    `has_ended` is set if a pause of deliveries or of writes has reached its end, and is still stored.
+    `confirmed_version` is what the reading node last confirmed, or None if that node is not registered. The
+    node `lacks_prefetch_limits` if its row is new.
     """
 
     subscription_ids: frozenset[int]

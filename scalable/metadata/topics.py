@@ -47,7 +47,7 @@ from scalable.metadata.segments import (
     parse_segments,
     update_segment,
 )
-from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone
+from scalable.models import KnownConsumer, Namespace, Operation, Topic, TopicStats, TopicTombstone, WritePause
 from scalable.models import Segment as SegmentRow
 from scalable.models import Topic as TopicRow
 
@@ -569,6 +569,7 @@ class TopicSummaryRecord:
     properties: Mapping[str, str]
     stats: ListedStats | None
     is_lagging: bool
+    writes_paused: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -605,7 +606,8 @@ def summarize(rows: QuerySet[Topic], *, criteria: TopicFilter, limit: int, offse
     """Return a page of the rows that match the criteria."""
     rows = _matching(rows, criteria)
     ordered = _sorted(rows, criteria).select_related("namespace", "stats")
-    ordered = ordered.annotate(changing_layout=_unfinished())
+    write_pauses = WritePause.objects.filter(topic=OuterRef("pk")).exclude(paused_until__lte=ClockTimestamp())
+    ordered = ordered.annotate(changing_layout=_unfinished(), writes_paused=Exists(write_pauses))
 
     page_rows = list(ordered[offset : offset + limit])
     incarnations = [row.pk for row in page_rows]
@@ -663,6 +665,7 @@ def _summary_record(row: Topic, decision: DecisionRecord | None, *, is_lagging: 
         properties=row.properties,
         stats=_to_stats(getattr(row, "stats", None)),
         is_lagging=is_lagging,
+        writes_paused=row.writes_paused,  # type: ignore[attr-defined]
     )
 
 

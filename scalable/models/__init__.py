@@ -67,6 +67,7 @@ from scalable.models.topics import (
     Segment,
     Topic,
     TopicTombstone,
+    WritePause,
 )
 from scalable.models.webhooks import AnnouncedProblem, Webhook, WebhookDelivery, WebhookOrigin
 
@@ -158,4 +159,5 @@ __all__ = [
     "Webhook",
     "WebhookDelivery",
     "WebhookOrigin",
+    "WritePause",
 ]

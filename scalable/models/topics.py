@@ -123,6 +123,23 @@ class Topic(models.Model):
         return f"{self.namespace}/{self.name}"
 
 
+class WritePause(models.Model):
+    """Stops the writes of a role to a topic. Every append looks for one. See `domain.write_pauses`."""
+
+    topic = models.ForeignKey(Topic, on_delete=models.CASCADE, related_name="write_pauses", db_index=False)
+    role = models.CharField(max_length=255)
+    paused_at = models.DateTimeField()
+    paused_until = models.DateTimeField(null=True)
+    paused_by = models.TextField()
+    reason = models.TextField(blank=True)
+
+    class Meta:
+        constraints = [models.UniqueConstraint(fields=["topic", "role"], name="write_pause_unique")]
+
+    def __str__(self) -> str:
+        return f"Pause of {self.role} on topic #{self.topic_id}"
+
+
 class QuotaStamp(models.Model):
     """The version of all quota and storage settings. A trigger writes this single row when one changes."""
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from scalable.metadata import pauses as pause_metadata
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier, pause_key, pauses_key
+from scalable.services import write_pauses
 from scalable.services.subscriptions import pauses
 
 POLL_SECONDS = 1.0
@@ -56,6 +57,7 @@ class PausedSubscriptions:
                     await self._call(pause_metadata.confirm, node_id, state.version)
                 if state.has_ended:
                     await self._call(pauses.remove_ended)
+                    await self._call(write_pauses.remove_ended)
 
                 limits = self._sum_prefetch_limits()
                 if limits != stored_limits or state.lacks_prefetch_limits:

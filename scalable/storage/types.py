@@ -132,6 +132,7 @@ class AppendRequest(msgspec.Struct, frozen=True):
 
     Deduplication state belongs to `producer` and `role` together. The server's own writes have no role.
     Only an exclusive producer has a `lease_id`. The batches can belong to different transactions.
+    A pause of `role`, or of one of the writer's `mapped_roles`, refuses the new batches.
 
     Unless the request `may_omit_version`, a value needs a schema version if the topic's versions differ.
     """
@@ -143,6 +144,7 @@ class AppendRequest(msgspec.Struct, frozen=True):
     role: str = NO_ROLE
     lease_id: int | None = None
     may_omit_version: bool = False
+    mapped_roles: tuple[str, ...] = ()
 
     def lacks_version(self, batch: NewBatch) -> bool:
         return not self.may_omit_version and batch.header.attributes.schema_version is None

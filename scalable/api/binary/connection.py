@@ -82,6 +82,8 @@ class Connection(Lifetime):
         self._is_authenticated = False
         self._can_refresh = False
 
+        self.paused_producer_ids: set[int] = set()
+        """The producers that were closed because their writes are paused."""
         self._tables: dict[type, dict[int, Any]] = {}
         self._requests: set[asyncio.Task[None]] = set()
         self._request_ended = asyncio.Event()

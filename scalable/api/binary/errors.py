@@ -15,6 +15,8 @@ class ServerError(IntEnum):
     AUTHORIZATION = 4
     CONSUMER_BUSY = 5
     SERVICE_NOT_READY = 6
+    PRODUCER_BLOCKED = 7
+    """A producer keeps its unconfirmed messages, and reconnects. After QUOTA_EXCEEDED, it fails them."""
     QUOTA_EXCEEDED = 8
     CHECKSUM = 9
     TOPIC_NOT_FOUND = 11
@@ -48,6 +50,7 @@ _CODES: dict[type, ServerError] = {
     errors.TermSuperseded: ServerError.SERVICE_NOT_READY,
     errors.QuotaExceeded: ServerError.QUOTA_EXCEEDED,
     errors.DiskFull: ServerError.QUOTA_EXCEEDED,
+    errors.WritesPaused: ServerError.PRODUCER_BLOCKED,
     errors.TopicNotFound: ServerError.TOPIC_NOT_FOUND,
     errors.TopicDeleted: ServerError.TOPIC_NOT_FOUND,
     errors.NamespaceNotFound: ServerError.TOPIC_NOT_FOUND,

@@ -48,7 +48,7 @@ from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.frames import Head
 from scalable.pulsar.protocol.protobuf import Message
 from scalable.pulsar.protocol.records import split_entry
-from scalable.services import policies, quotas
+from scalable.services import policies, quotas, write_pauses
 from scalable.services.messages import commit_order, streams
 from scalable.services.topics.dead_letters import create_initial_subscription
 from scalable.storage.postgres.disk import TOAST_THRESHOLD_BYTES
@@ -186,6 +186,10 @@ class Producer:
         incarnation = await find_topic(
             connection, topic, Permission.PRODUCE, create=segment_id is None, recreate=command.epoch == 0
         )
+        # A producer that has lost its connection may lack receipts. It can resend until a pause refuses it.
+        if command.epoch == 0 or self._id in connection.paused_producer_ids:
+            await node.call(write_pauses.require_unpaused, incarnation=incarnation, subject=session.subject)
+            connection.paused_producer_ids.discard(self._id)
         record, has_policy = await node.call(self._prepare_topic, is_shared=is_shared)
 
         name = command.producer_name or generate_name(has_policy=has_policy)
@@ -465,7 +469,11 @@ class Producer:
             await self._update_route(error)
         elif isinstance(error, errors.BatchPartlyDuplicate):  # An earlier connection was still storing.
             await self._update_stored_mark(error)
-        elif not isinstance(error, ENTRY_ERRORS):
+        elif isinstance(error, errors.WritesPaused) and self._attempted == 1:
+            # Holding the entry here would store it even after the client has reported its timeout.
+            self._connection.paused_producer_ids.add(self._id)
+            raise error
+        elif not isinstance(error, (*ENTRY_ERRORS, errors.WritesPaused)):
             raise error
         elif self._attempted > 1:  # Any of the entries can have caused the error.
             self._retry_singly = self._attempted
@@ -569,6 +577,7 @@ def send(connection: Connection, command: commands.Send, entry: bytes) -> Corout
 async def close_producer(connection: Connection, command: commands.CloseProducer) -> None:
     if producer := connection.table(Producer).get(command.producer_id):
         await producer.finish()
+    connection.paused_producer_ids.discard(command.producer_id)
     connection.send(commands.Success(request_id=command.request_id))
 
 

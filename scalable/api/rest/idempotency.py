@@ -11,7 +11,7 @@ from rest_framework.response import Response
 from rest_framework.utils.encoders import JSONEncoder
 
 from scalable.api.core.authentication import get_subject
-from scalable.domain.errors import InvalidParameter, Throttled, TooManyRequests
+from scalable.domain.errors import InvalidParameter, Throttled, TooManyRequests, TopicLeased, WritesPaused
 from scalable.metadata.idempotency import RequestRecord
 from scalable.services import idempotency
 
@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 HEADER = "Idempotency-Key"
 REPLAYED = "Idempotency-Replayed"
 _STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
-_THROTTLED_CODES = (TooManyRequests.code, Throttled.code)
+_RETRIABLE_CODES = (TooManyRequests.code, Throttled.code, WritesPaused.code, TopicLeased.code)
 
 
 class Replay(Exception):
@@ -64,18 +64,18 @@ def _read_key(request: Request) -> str | None:
 
 
 def finish(row_id: int, response: Any) -> None:
-    """Store the response. Release the key instead if the request was throttled, so that a retry can run.
+    """Store the response. Release the key instead if the request must only wait, so that a retry can run.
 
     If the database is down, the client still gets the response and the key stays reserved until it times
     out.
     """
     data = getattr(response, "data", None)
-    is_throttled = isinstance(data, dict) and data.get("code") in _THROTTLED_CODES
+    is_retriable = isinstance(data, dict) and data.get("code") in _RETRIABLE_CODES
 
     try:
         idempotency.finish(
             row_id,
-            status=idempotency.SERVER_ERROR if is_throttled else response.status_code,
+            status=idempotency.SERVER_ERROR if is_retriable else response.status_code,
             body="" if data is None else json.dumps(data, cls=JSONEncoder),
             headers={name: response[name] for name in _STORED_HEADERS if response.has_header(name)},
         )

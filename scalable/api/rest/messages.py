@@ -55,6 +55,7 @@ from scalable.domain.errors import (
     TransactionTooLarge,
     TransactionUnknown,
     ValueUnencodable,
+    WritesPaused,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.search_conditions import Condition, parse_condition
@@ -419,6 +420,7 @@ PUBLISH_ERRORS = (
     QuotaExceeded,
     DiskFull,
     TopicLeased,
+    WritesPaused,
     PulsarUnavailable,
     SchemaNotFound,
     SchemaVersionRequired,
@@ -478,7 +480,7 @@ def _publish(
     size_bytes = sum(message.size_bytes + len(message.record.key or "") for message in messages)
     Throttle.for_publishing(topic).admit(len(messages), size_bytes)
 
-    published = backend_for(topic).publish(messages, append=append, transaction=transaction)
+    published = backend_for(topic).publish(messages, append=append, transaction=transaction, subject=subject)
     count_stored(topic, published.incarnation, published.batches, subject)
     return published.to_json()
 

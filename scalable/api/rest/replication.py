@@ -49,6 +49,7 @@ from scalable.domain.errors import (
     TopicDeleted,
     TopicLeased,
     TopicNotFound,
+    WritesPaused,
 )
 from scalable.domain.failover import NOT_CHECKED, NOTES
 from scalable.domain.names import SettingScope, TopicName, validate_part
@@ -548,6 +549,7 @@ def open_replica(topic: TopicName, body: OpenReplicaBody, subject: Subject) -> R
         SegmentStoreMissing,
         QuotaExceeded,
         TopicLeased,
+        WritesPaused,
         DiskFull,
     ],
     audit="replication.receive",

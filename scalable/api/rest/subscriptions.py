@@ -73,6 +73,7 @@ from scalable.domain.errors import (
     UndoUnavailable,
     UpgradeIncomplete,
     ValueUnencodable,
+    WritesPaused,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
@@ -1035,6 +1036,7 @@ REDRIVE_ERRORS = (
     QuotaExceeded,
     DiskFull,
     TopicLeased,
+    WritesPaused,
     PulsarUnavailable,
     StoredBatchLost,
     LimitExceeded,

@@ -175,6 +175,7 @@ def serialize_summary(summary: topics.TopicSummaryRecord, status: Status) -> res
         "sealedSegments": summary.sealed_segments,
         "createdAtMs": summary.created_at_ms,
         "state": "RESHAPING" if summary.changing_layout else "STEADY",
+        "writesPaused": summary.writes_paused,
         "msgRateIn": round(summary.msg_rate_in, 3),
         "properties": dict(summary.properties),
         "lastDecision": summary.last_decision.to_json() if summary.last_decision else None,

@@ -113,7 +113,7 @@ def upload_file(
     ):
         attempt = None
         if not query.preview:
-            attempt = Attempt(name=topic, incarnation=incarnation, upload_id=upload_id, role=subject.role)
+            attempt = Attempt(name=topic, incarnation=incarnation, upload_id=upload_id, subject=subject)
         file.receive(iter(pacer.transfer.read, b""))
 
         latest = attempt.find_schema(file) if attempt else find_latest_schema(topic)
@@ -151,7 +151,7 @@ def upload_file(
 def stop_upload(topic: TopicName, upload_id: str, subject: Subject) -> rest.UploadPosition:
     """Stop your upload on any node, and tell how far it has got."""
     _check_id(upload_id)
-    attempt = Attempt(name=topic, incarnation=get_incarnation(topic), upload_id=upload_id, role=subject.role)
+    attempt = Attempt(name=topic, incarnation=get_incarnation(topic), upload_id=upload_id, subject=subject)
     return _serialize_position(attempt.record)
 
 

@@ -42,6 +42,7 @@ from scalable.api.rest import (
     transactions,
     uploads,
     webhooks,
+    write_pauses,
 )
 from scalable.api.rest.diagnosis import history, problems, silences
 from scalable.api.rest.view import build_pattern
@@ -53,6 +54,7 @@ SUBJECTS = (
     subscriptions,
     stats,
     pauses,
+    write_pauses,
     consumers,
     applications,
     dependents,

@@ -51,6 +51,7 @@ from scalable.domain.errors import (
     TransactionSequenceUsed,
     TransactionTooLarge,
     TransactionUnknown,
+    WritesPaused,
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
@@ -83,6 +84,7 @@ BATCH_ERRORS = (
     QuotaExceeded,
     DiskFull,
     TopicLeased,
+    WritesPaused,
 )
 """Errors that may apply to only some batches of a request."""
 TRANSACTION_ERRORS = (
@@ -301,6 +303,7 @@ class BaseProducerSession(Lifetime):
             self.subject.role,
             self.lease_id,
             self.may_omit_version,
+            self.subject.mapped_roles,
         )
 
     def _with_transaction(self, accepted: Accepted) -> NewBatch:

@@ -42,6 +42,7 @@ from scalable.client.admin.subscriptions import SubscriptionAdmin
 from scalable.client.admin.tenants import TenantAdmin
 from scalable.client.admin.transactions import TransactionAdmin
 from scalable.client.admin.webhooks import WebhookAdmin
+from scalable.client.admin.write_pauses import WritePauseAdmin
 from scalable.domain.errors import OperationWaitLimit, TopicExists
 from scalable.domain.names import TopicName
 from scalable.domain.ranges import merge_ranges
@@ -98,6 +99,7 @@ class Admin(
     TopologyAdmin,
     SegmentAdmin,
     MessageAdmin,
+    WritePauseAdmin,
     SchemaAdmin,
     MigrationAdmin,
     JobAdmin,

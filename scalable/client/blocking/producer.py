@@ -356,6 +356,7 @@ class Producer(Generic[SentT]):
             QuotaExceeded: The topic or namespace is at its quota. Send the message again later.
             DiskFull: The server's disk is almost full. Send the message again later.
             TopicLeased: A Pulsar producer has exclusive access to the topic.
+            WritesPaused: An administrator has paused the writes. Send the message again later.
             BatchTooLarge: The encoded message exceeds the server's batch size limit.
             ConnectionLost: The producer is closed.
             ScalableError: The producer has failed, for example with `TopicDeleted`.

@@ -52,7 +52,14 @@ from scalable.client.producer.batches import (
 )
 from scalable.client.producer.name_guard import NameGuard
 from scalable.client.watch import Topology
-from scalable.domain.errors import DiskFull, QuotaExceeded, StreamBroken, TopicLeased, error_from_json
+from scalable.domain.errors import (
+    DiskFull,
+    QuotaExceeded,
+    StreamBroken,
+    TopicLeased,
+    WritesPaused,
+    error_from_json,
+)
 from scalable.wire.records.batch import group_positions, pick
 from scalable.wire.records.deduplication import SequenceRange
 
@@ -161,7 +168,7 @@ MAX_RETRY_SECONDS = 2.0
 RESUME_GAP = 1 << 24
 """Sequence ids skipped when a producer name is reused. Exceeds what its last user can have in flight."""
 
-BLOCKED_ERRORS = (QuotaExceeded, DiskFull, TopicLeased)
+BLOCKED_ERRORS = (QuotaExceeded, DiskFull, TopicLeased, WritesPaused)
 """The topic takes no messages for now."""
 BLOCKED_CODES = frozenset(error.code for error in BLOCKED_ERRORS)
 _STALE_LAYOUT_CODES = frozenset({"segment_terminated", "segment_not_active", "segment_not_found"})

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from typing import Any
+
 from scalable.domain.errors.base import Conflict, NotFound, PreconditionFailed
 
 
@@ -57,6 +60,26 @@ class TopicProtected(PreconditionFailed):
     message_template = "Topic {topic} is protected from deletion."
     hint_template = "To delete it, first turn off its deletionProtection setting."
     topic: str
+
+
+class WritesPaused(Conflict):
+    """A producer reacts as it does to `quota_exceeded`. `role` is `*` if the pause applies to everybody."""
+
+    code = "writes_paused"
+    message_template = "Writes to the topic are paused"
+    hint_template = "Resend the rejected messages after the pause. An administrator of the topic can end it."
+    role: str
+    until_ms: int | None
+    note: str
+
+    def __init__(self, **fields: Any) -> None:
+        super().__init__(**fields)
+        if self.role != "*":
+            self.reason += f" for role {self.role}"
+        if self.until_ms is not None:
+            self.reason += f" until {datetime.fromtimestamp(self.until_ms / 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+        self.reason += f" ({self.note})." if self.note else "."
+        self.args = (self.reason,)
 
 
 class TopicInUse(Conflict):

@@ -75,7 +75,12 @@ class TopicBackend(Protocol):
         """Delete this incarnation of the topic. Raises the errors of `lifecycle.delete_topic`."""
 
     def publish(
-        self, messages: Sequence[NewMessage], *, append: Append | None, transaction: TransactionRef | None
+        self,
+        messages: Sequence[NewMessage],
+        *,
+        append: Append | None,
+        transaction: TransactionRef | None,
+        subject: Subject,
     ) -> Published:
         """Store all messages or none. An attached topic takes one at a time, outside of transactions."""
 

@@ -80,9 +80,16 @@ class LocalBackend:
         )
 
     def publish(
-        self, messages: Sequence[NewMessage], *, append: Append | None, transaction: TransactionRef | None
+        self,
+        messages: Sequence[NewMessage],
+        *,
+        append: Append | None,
+        transaction: TransactionRef | None,
+        subject: Subject,
     ) -> Published:
-        return publish(name=self._name, messages=messages, append=append, transaction=transaction)
+        return publish(
+            name=self._name, messages=messages, append=append, transaction=transaction, subject=subject
+        )
 
     def create_subscription(
         self, subscription: str, request: SubscriptionRequest, *, subject: Subject

@@ -237,7 +237,12 @@ class PulsarBackend:
         topics.delete_topic(self._mirror, force=force, expected_epoch=expected_epoch)
 
     def publish(
-        self, messages: Sequence[NewMessage], *, append: Append | None, transaction: TransactionRef | None
+        self,
+        messages: Sequence[NewMessage],
+        *,
+        append: Append | None,
+        transaction: TransactionRef | None,
+        subject: Subject,
     ) -> Published:
         if len(messages) > 1 or transaction:
             capabilities.require(Capability.PRODUCE_BATCHES, self._scope)

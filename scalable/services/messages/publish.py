@@ -9,6 +9,7 @@ from typing import NamedTuple, Self
 from django.conf import settings
 from msgspec.structs import replace
 
+from scalable.domain.access import Subject
 from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
 from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
@@ -72,6 +73,7 @@ def publish(
     append: Append | None = None,
     transaction: TransactionRef | None = None,
     target: str | None = None,
+    subject: Subject | None = None,
 ) -> Published:
     """Store all messages or none, preserving the order of each key.
 
@@ -79,6 +81,7 @@ def publish(
     the same commit stores the result as its response.
 
     With a `target`, no other subscription gets the messages. `append` must then use `appends.append`.
+    Without a `subject`, only a pause of everybody's writes applies.
 
     The batches have no producer name, so they create no deduplication state. Raises TopicNotFound,
     MessageTooLarge, or any error of `appends.append`.
@@ -88,14 +91,14 @@ def publish(
     topic = topics.read_active(name)
     for _ in range(MAX_ATTEMPTS - 1):
         try:
-            return _store(topic, messages, append, transaction, target)
+            return _store(topic, messages, append, transaction, target, subject)
         except SegmentTerminated, SegmentNotFound:
             # A segment is sealed in the transaction that creates its children, so they are visible now.
             stale_epoch = topic.epoch
             topic = topics.read_active(name)
             if topic.epoch == stale_epoch:
                 raise
-    return _store(topic, messages, append, transaction, target)
+    return _store(topic, messages, append, transaction, target, subject)
 
 
 def check_sizes(messages: Sequence[NewMessage]) -> None:
@@ -111,6 +114,7 @@ def _store(
     append: Append | None,
     transaction: TransactionRef | None,
     target: str | None,
+    subject: Subject | None,
 ) -> Published:
     routes = _route(topic, messages)
     frames = []
@@ -126,6 +130,8 @@ def _store(
         for frame in frames
     ]
     request = AppendRequest(topic.incarnation, batches)
+    if subject is not None:
+        request = replace(request, role=subject.role, mapped_roles=subject.mapped_roles)
 
     def describe(results: Sequence[AppendResult]) -> Published:
         return Published(topic.incarnation, _list_message_ids(routes, batches, results), frames)

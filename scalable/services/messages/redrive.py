@@ -226,6 +226,7 @@ class _Route:
         _check_source(name, source)
         self.name = name
         self.subscription = subscription
+        self.subject = subject
         self.origin = subscriptions.find_acknowledging(name=name, subscription=subscription, subject=subject)
 
         self.source = source
@@ -397,7 +398,11 @@ class _Attempt(ABC):
         if self._messages:
             route = self._route
             published = publish(
-                name=route.name, messages=self._messages, append=self._append, target=route.target
+                name=route.name,
+                messages=self._messages,
+                append=self._append,
+                target=route.target,
+                subject=route.subject,
             )
             return self._result._replace(published=published)
         with self._advance():

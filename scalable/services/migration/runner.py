@@ -25,6 +25,7 @@ from scalable.domain.errors import (
     ScalableError,
     SourceInUse,
     SourceNotFound,
+    WritesPaused,
 )
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.migration import MigrationState, migrated_layout, source_name
@@ -72,7 +73,7 @@ POLL_SECONDS = 5
 """The pause after a migration has caught up or a step has failed."""
 REFUSALS = (SourceInUse, CutOverRefused)
 """These end a cut-over, and the copy goes on."""
-TRANSIENT_ERRORS = (PulsarUnavailable, QuotaExceeded, DiskFull, *REFUSALS)
+TRANSIENT_ERRORS = (PulsarUnavailable, QuotaExceeded, DiskFull, WritesPaused, *REFUSALS)
 
 
 def advance_migrations() -> None:

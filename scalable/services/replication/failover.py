@@ -36,6 +36,7 @@ from scalable.metadata.replication import sources
 from scalable.metadata.replication.failover import SourceStatus
 from scalable.metadata.stats import count_consumers
 from scalable.metadata.subscriptions import list_for_topics
+from scalable.metadata.write_pauses import list_paused_roles
 from scalable.services import audit, quotas
 from scalable.services.access import authorization
 from scalable.services.access.authorization import visible_scopes
@@ -126,6 +127,7 @@ def _check_topics(
     subscriptions = facts.describe_subscriptions(incarnations)
     consumed = _list_consumed(incarnations)
     reached_limits = quotas.find_reached_limits(incarnations)
+    paused_writers = list_paused_roles(incarnations)
     rules = authorization.rules.refresh()
 
     for status in statuses:
@@ -142,6 +144,7 @@ def _check_topics(
             reached_limits=reached_limits.get(status.incarnation, ()),
             is_allowed=partial(_is_allowed, rules, status.topic),
             is_visible=partial(_is_visible, scopes, status.topic),
+            paused_writers=paused_writers.get(status.incarnation, ()),
         )
         yield TopicCheck(status, find_risks(replica, now_ms=now_ms))
 

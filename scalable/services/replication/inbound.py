@@ -299,7 +299,7 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     """Store all of a shipment or none of it.
 
     Raises ReplicationRejected, BatchInvalid, MessageTooLarge, ShipmentTooLarge, QuotaExceeded, DiskFull,
-    TopicLeased or an error of `authorize`.
+    TopicLeased, WritesPaused or an error of `authorize`.
     """
     topic = topics.read_active(name)
     source = shipment.source
@@ -333,7 +333,7 @@ def receive(*, name: TopicName, shipment: Shipment, role: str) -> Received:
     try:
         local_headers = _renumber_schemas(topic, shipment, headers, role)
         origin_starts = _continue_starts(topic, stored_starts, before, shipment)
-        return _store(topic, shipment, local_headers, origin_starts)
+        return _store(topic, shipment, local_headers, origin_starts, role)
     except (SegmentTerminated, SegmentNotFound) as error:
         raise ReplicationConflict(problem="a segment was sealed during the request") from error
 
@@ -398,7 +398,11 @@ def _continue_starts(
 
 
 def _store(
-    topic: TopicRecord, shipment: Shipment, headers: Sequence[BatchHeader], origin_starts: OriginStarts
+    topic: TopicRecord,
+    shipment: Shipment,
+    headers: Sequence[BatchHeader],
+    origin_starts: OriginStarts,
+    role: str,
 ) -> Received:
     routed, batches = _route(topic, shipment, headers, origin_starts)
     open_streams = shipment.source.progress.offsets
@@ -408,7 +412,7 @@ def _store(
         if source_segment_id in open_streams
     }
 
-    request = AppendRequest(topic.incarnation, batches, may_omit_version=True)
+    request = AppendRequest(topic.incarnation, batches, role=role, may_omit_version=True)
     if batches:
         quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
         request = appends.upload(request)

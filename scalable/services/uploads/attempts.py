@@ -11,6 +11,7 @@ from functools import partial
 from django.db import transaction
 from msgspec.structs import replace
 
+from scalable.domain.access import Subject
 from scalable.domain.errors import SchemaNotFound, TopicDeleted, UploadChanged, UploadStopped
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import SchemaVersion
@@ -36,12 +37,13 @@ def find_latest_schema(name: TopicName) -> SchemaVersion | None:
 class Attempt:
     """One request of an upload. Creating it stops the previous one. Raises Throttled."""
 
-    def __init__(self, *, name: TopicName, incarnation: int, upload_id: str, role: str) -> None:
+    def __init__(self, *, name: TopicName, incarnation: int, upload_id: str, subject: Subject) -> None:
         self._name = name
         self._incarnation = incarnation
-        self._role = role
+        self._subject = subject
         self._attributes: dict[int | None, BatchAttributes] = {None: NO_ATTRIBUTES}
 
+        role = subject.role
         idempotency.admit_key(role)
         self._token, self.record = uploads.take_over(role=role, incarnation=incarnation, upload_id=upload_id)
 
@@ -65,7 +67,7 @@ class Attempt:
             self.record = UploadRecord(file.digest, version, total=file.total, next_line=file.first_line)
         self._save(self.record)
 
-        for schema_id, version in enumerate(plan.register(role=self._role)):
+        for schema_id, version in enumerate(plan.register(role=self._subject.role)):
             self._attributes[schema_id] = replace(NO_ATTRIBUTES, schema_version=version)
 
     def store(self, checked: Sequence[CheckedMessage]) -> Published:
@@ -78,7 +80,8 @@ class Attempt:
             self.record, stored=self.record.stored + len(checked), next_line=checked[-1].line + 1
         )
 
-        published = publish(name=self._name, messages=messages, append=partial(self._append, advanced))
+        append = partial(self._append, advanced)
+        published = publish(name=self._name, messages=messages, append=append, subject=self._subject)
         self.record = advanced
         return published
 

@@ -26,6 +26,7 @@ from scalable.domain.errors import (
     SegmentStoreMissing,
     TopicLeased,
     TransactionSequenceUsed,
+    WritesPaused,
 )
 from scalable.domain.keyspace import HashRange
 from scalable.domain.producers import NO_ROLE, DeduplicationExpiry
@@ -56,6 +57,7 @@ MAX_BATCHES_PER_APPEND = 1_000
 
 _LOCATION_ERRORS = frozenset({"below_floor", "wrong_topic"})
 """The batch's location is in a part of Pulsar that may be deleted, or in the wrong Pulsar topic."""
+_PAUSED = "paused:"
 _LOG_ERRORS = frozenset({"outside_range", "partly_duplicate"})
 """The errors that concern the log, even if the batch has a transaction."""
 
@@ -181,6 +183,7 @@ class BatchRow(msgspec.Struct, omit_defaults=True):
     lease_id: int | None = None
     stated_version: int | None = None
     lacks_version: bool = False
+    mapped_roles: tuple[str, ...] = ()
 
 
 class Refusal(Exception):
@@ -459,6 +462,7 @@ def group_parameters(requests: Sequence[AppendRequest], *, awaited: AppendReques
                     lease_id=request.lease_id,
                     stated_version=header.attributes.schema_version,
                     lacks_version=request.lacks_version(batch),
+                    mapped_roles=request.mapped_roles,
                 )
             )
 
@@ -501,6 +505,8 @@ def _read_error(error: str, request: AppendRequest, batch: NewBatch) -> Exceptio
     except ScalableError as log_error:
         return log_error
 
+    if error.startswith(_PAUSED):
+        return WritesPaused(**msgspec.json.decode(error.removeprefix(_PAUSED)))
     if error == "fenced":
         return TopicLeased()
     if error == "schema_pruned":

@@ -96,6 +96,7 @@ class Row(msgspec.Struct, omit_defaults=True):
     deliver_at_ms: int | None = None
     producer_id: int | None = None
     role: str | None = None
+    mapped_roles: tuple[str, ...] = ()
     expiry: str | None = None
     step_us: int | None = None
     incarnation: int | None = None
@@ -160,6 +161,8 @@ class OptimisticAppends:
 
                 row = _build_row(batch, tail, last_rows.get(tail), start)
                 row.incarnation = request.incarnation
+                row.role = request.role
+                row.mapped_roles = request.mapped_roles
                 row.schema_version = tail.schema_version
                 row.stated_version = batch.header.attributes.schema_version
                 row.lacks_version = tail.schema_version is not None and request.lacks_version(batch)
@@ -171,7 +174,6 @@ class OptimisticAppends:
                     # If the batch is not stored after all, this only sends its retry to `segment_append`.
                     tail.sequences[known_id] = row.last_sequence
                     row.producer_id = known_id
-                    row.role = request.role
                     row.expiry = request.expiry
 
                 if tail.has_commit_timestamps:

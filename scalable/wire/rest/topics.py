@@ -2,6 +2,7 @@
 
 from typing import Any, Literal, NotRequired, TypedDict
 
+from scalable.domain.write_pauses import WriteWarningCode
 from scalable.wire.described import PolicyOverrideJson
 from scalable.wire.rest.autoscaling import Decision
 from scalable.wire.rest.common import FigureFlags, HashRange, KeyRange, Page, Rates, SegmentState
@@ -83,6 +84,7 @@ class TopicSummary(Diagnosed):
     sealedSegments: int
     createdAtMs: int
     state: TopicState
+    writesPaused: NotRequired[bool]
     msgRateIn: float
     properties: dict[str, str]
     lastDecision: Decision | None
@@ -248,3 +250,36 @@ class OperationPage(Page):
     """A page of operations, newest first."""
 
     operations: list[Operation]
+
+
+class WritePause(TypedDict):
+    """While it lasts, no node stores a message of `role`, which is `*` for everybody.
+
+    Without `untilMs`, it lasts until someone resumes the writes. `by` is the role that last requested it.
+    """
+
+    role: str
+    sinceMs: int
+    untilMs: int | None
+    by: str
+    reason: str
+
+
+class WritePauseList(TypedDict):
+    """The pauses of a topic's writes, by role."""
+
+    pauses: list[WritePause]
+
+
+class WritePauseWarning(TypedDict):
+    """A consequence of a pause of writes, with a sentence that describes it."""
+
+    code: WriteWarningCode
+    message: str
+
+
+class WritePausePreview(TypedDict):
+    """What a pause of writes would affect. `writers` are the roles that have recently written."""
+
+    warnings: list[WritePauseWarning]
+    writers: list[str]

@@ -41,6 +41,18 @@ def test_pause_warns_and_is_listed_until_it_is_resumed(transactional_db: None, c
     assert "paused" not in command("subscriptions", "list", TOPIC).err
 
 
+def test_writes_are_paused_listed_and_resumed(transactional_db: None, command: Command) -> None:
+    command("topics", "create", TOPIC)
+
+    assert "spelling" in command("writes", "pause", TOPIC, "--role", "importer", "--reason", "Runaway").err
+    command("writes", "pause", TOPIC, "--for", "30min")
+    assert "Runaway" in command("writes", "status", TOPIC).out
+
+    assert "Writes are still paused" in command("writes", "resume", TOPIC, "--role", "importer").err
+    command("writes", "resume", TOPIC)
+    assert "Runaway" not in command("writes", "status", TOPIC).out
+
+
 def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     command("settings", "set", "public/default", "lagThreshold", "5min")

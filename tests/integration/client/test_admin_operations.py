@@ -219,6 +219,9 @@ CALLS: dict[str, Call] = {
     "setSubscriptionExclusive": lambda admin: admin.set_subscription_exclusive(
         TOPIC, SUBSCRIPTION, exclusive=True
     ),
+    "pauseWrites": lambda admin: admin.pause_writes(TOPIC, roles=["app"], until_ms=1, reason="repair"),
+    "resumeWrites": lambda admin: admin.resume_writes(TOPIC, roles=["app"]),
+    "listWritePauses": lambda admin: admin.list_write_pauses(TOPIC),
     "pauseSubscription": lambda admin: admin.pause_subscription(TOPIC, SUBSCRIPTION, until_ms=1),
     "resumeSubscription": lambda admin: admin.resume_subscription(TOPIC, SUBSCRIPTION),
     "listBlockedKeys": lambda admin: admin.list_blocked_keys(TOPIC, SUBSCRIPTION),

@@ -593,6 +593,17 @@ def test_time_limit_ends_drain_and_is_no_failure(target: type, method: str) -> N
     assert published() == ["0", "1"]
 
 
+def test_messages_wait_in_the_outbox_while_writes_are_paused(admin: Admin) -> None:
+    write("0", "1")
+    admin.pause_writes("orders", reason="Repair")
+    with pytest.raises(outbox.OutboxBlocked, match="Repair"):
+        outbox.drain()
+
+    admin.resume_writes("orders")
+    outbox.drain()
+    assert published() == ["0", "1"]
+
+
 def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
     write("0", "1")
     with socket.create_server(("127.0.0.1", 0)) as silent_server, monkeypatch.context() as patch:

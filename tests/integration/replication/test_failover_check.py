@@ -558,6 +558,16 @@ def test_full_quota_is_a_risk_while_it_rejects_producers(
         assert "quota" not in list_risks(standby)
 
 
+def test_paused_writes_are_a_risk(east: Site, link: Link, standby: Admin) -> None:
+    east.produce(1)
+    link.drain()
+
+    standby.pause_writes(TOPIC)
+    assert "paused" in list_risks(standby)
+    standby.resume_writes(TOPIC)
+    assert "paused" not in list_risks(standby)
+
+
 # Rebuilt regions
 
 

@@ -226,6 +226,7 @@ def test_topic_reports_the_refusals_that_requests_get(rest: Rest, remote: Remote
         ("produce", "POST", "/messages", f"pulsar-client produce topic://{topic} "),
         ("settings", "POST", "/sessionGrace", f"pulsar-admin namespaces policies {remote.namespace}`"),
         ("policies", "POST", "/retentionPolicy", f"POST /admin/v2/topic/{topic}/retention`"),
+        ("pauseWrites", "POST", "/pauseWrites", "Pulsar has no such command"),
         ("pause", "POST", "/subscriptions/a/pause", "Pulsar has no such command"),
     ]:
         error = rest.call(method, remote.mirror + path).json()

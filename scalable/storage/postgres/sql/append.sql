@@ -62,6 +62,16 @@ BEGIN
 END
 $$;
 
+-- Return the pauses that refuse a write with these roles now. PostgreSQL inlines this function.
+-- Call it in a later statement than the one that locks the log. A pause commits under that lock, and is visible by then.
+CREATE FUNCTION segment_write_pauses(p_incarnation bigint, p_role text, mapped_roles text[])
+RETURNS TABLE (role text, paused_until timestamptz, reason text)
+LANGUAGE sql STABLE AS $$
+    SELECT p.role::text, p.paused_until, p.reason FROM scalable_writepause p
+    WHERE p.topic_id = p_incarnation AND (p.role IN ('*', p_role) OR p.role = ANY (mapped_roles))
+      AND (p.paused_until IS NULL OR p.paused_until > statement_timestamp())
+$$;
+
 CREATE FUNCTION segment_microseconds(moment timestamptz) RETURNS bigint
 LANGUAGE sql STABLE AS $$ SELECT (extract(epoch FROM moment) * 1000000)::bigint $$;
 
@@ -99,6 +109,7 @@ $$;
 -- Each result has one element per batch. The first faulty batch of a request has an error: missing, terminated,
 -- locked, fenced, schema_pruned, version_required, outside_range, partly_duplicate, sequence_used, or a result of
 -- segment_admit_transaction or segment_check_location. The other results of that request have no meaning.
+-- The error of a pause is `paused:`, followed by the fields of WritesPaused as JSON.
 --
 -- For each new batch, `reports` has what a node must remember to call segment_append_optimistic (`Stored` in
 -- scalable/storage/postgres/optimistic.py). `stamps` are in microseconds, and 0 on a topic without commit timestamps.
@@ -173,13 +184,15 @@ BEGIN
                coalesce(tail.end_entry_bytes, 0) AS end_entry_bytes,
                segment_check_location(l.log_id, r.location) AS location_error,
                (SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = l.incarnation AND s.deleted_at IS NULL) AS schema_version,
-               greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at
+               greatest(tail.appended_at, (SELECT clock_timestamp())) AS appended_at,
+               (SELECT jsonb_build_object('role', p.role, 'note', p.reason, 'until_ms', segment_microseconds(p.paused_until) / 1000)
+                FROM segment_write_pauses(l.incarnation, r.role, r.mapped_roles) AS p LIMIT 1) AS pause
         FROM ROWS FROM (jsonb_to_recordset(batches) AS (
             starts_request boolean, log_index integer, stream_index integer, producer text, role text, expiry text,
             count integer, hash_min integer, hash_max integer, first_sequence bigint, last_sequence bigint,
             deliver_at_ms bigint, start integer, size integer, transaction_index integer, origin text,
             origin_start bigint, location jsonb, is_large boolean, continues boolean, lease_id bigint,
-            stated_version bigint, lacks_version boolean)) WITH ORDINALITY AS r
+            stated_version bigint, lacks_version boolean, mapped_roles text[])) WITH ORDINALITY AS r
         LEFT JOIN LATERAL (SELECT log, log.* FROM segment_log log WHERE log.log_id = locked[r.log_index] LIMIT 1) l ON true
         LEFT JOIN LATERAL (
             SELECT b.base_offset + b.count AS next_offset, b.end_bytes, b.end_entry_bytes, b.appended_at FROM segment_batch b
@@ -259,6 +272,9 @@ BEGIN
                     verdict := 'sequence_used';
                 END IF;
             END IF;
+        END IF;
+        IF batch.pause IS NOT NULL AND verdict = 'new' THEN
+            verdict := 'paused:' || batch.pause::text;
         END IF;
         IF batch.checks_leases AND verdict = 'new' THEN
             verdict := CASE WHEN segment_is_fenced(batch.log, batch.lease_id) THEN 'fenced' ELSE verdict END;

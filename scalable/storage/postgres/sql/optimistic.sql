@@ -41,7 +41,7 @@ BEGIN
         END IF;
     END IF;
 
-    -- Insert nothing if another writer has appended at a remembered offset, or if a schema has changed.
+    -- Insert nothing if another writer has appended at a remembered offset, a schema has changed, or a role is paused.
     INSERT INTO segment_batch (
         log_id, base_offset, count, hash_min, hash_max, producer_id, first_sequence, last_sequence, end_bytes,
         end_entry_bytes, deliver_at_ms, payload, appended_at)
@@ -55,14 +55,15 @@ BEGIN
     WHERE NOT EXISTS (
         SELECT FROM jsonb_to_recordset(batches) AS k (
             log_id bigint, base_offset bigint, starts_log boolean, incarnation bigint, schema_version integer, stated_version bigint,
-            lacks_version boolean)
+            lacks_version boolean, role text, mapped_roles text[])
         WHERE k.starts_log AND (
             (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset)
             OR k.schema_version IS DISTINCT FROM (
                 SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL))
            OR k.stated_version <> coalesce(k.schema_version, -1) AND (
             SELECT s.pruning_id IS NOT NULL FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.version = k.stated_version)
-           OR k.lacks_version AND segment_requires_version(k.incarnation));
+           OR k.lacks_version AND segment_requires_version(k.incarnation)
+           OR (SELECT true FROM segment_write_pauses(k.incarnation, k.role, k.mapped_roles) LIMIT 1));
     IF NOT FOUND THEN
         RETURN 0;
     ELSIF stamped_topics IS NOT NULL THEN

@@ -11,7 +11,7 @@ import pytest
 from django.db import IntegrityError, connection, connections, transaction
 
 from scalable import events
-from scalable.domain.access import Scope
+from scalable.domain.access import Scope, Subject
 from scalable.domain.errors import (
     NamespaceDeleting,
     NamespaceNotEmpty,
@@ -33,7 +33,7 @@ from scalable.metadata.pending import raise_floor, write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
 from scalable.models import Namespace, Topic
-from scalable.services import load, producers
+from scalable.services import load, producers, write_pauses
 from scalable.services import retention as pruning
 from scalable.services.access import grants
 from scalable.services.controller import sessions as controller
@@ -114,6 +114,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
     )
     register_schema(topic=name, schema=Schema(SchemaType.STRING), role=ACTOR)
     start_commit_timestamps(name=name)
+    write_pauses.pause(name=name, roles=["importer"], until_ms=None, reason=None, subject=Subject(ACTOR))
     applicant = Applicant(AccessMode.EXCLUSIVE, None, "r", "p", "p", None)
     ticket = producers.acquire(incarnation=topic.incarnation, applicant=applicant)
     producers.release(incarnation=topic.incarnation, segment_id=None, ticket=ticket)

@@ -16,6 +16,7 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { openSkipLost } from "../messages/lost.js";
+import { resumeWritesButton } from "../topic/write_pauses.js";
 import { lagFixes } from "./lag.js";
 
 const MAX_SEGMENTS = 65_536;
@@ -96,6 +97,7 @@ function capacityFix({ resource, details }) {
 
 /** @param {Api.Problem} problem */
 function quotaFix({ resource, details }) {
+  if (details.cause === "writes_paused") return resumeWritesButton(resource, details.role);
   if (["segments", "cursors"].includes(details.cause)) return primaryLink("View limits", scopeUrl(resource));
   const keeper = keeperLink(resource, details);
   if (details.cause === "backlog_age") return keeper; // The console cannot change a quota by age.

@@ -45,6 +45,8 @@ const fullName = (topic) => `${topic.namespace}/${topic.name}`;
 /** @param {Api.TopicSummary} topic */
 function statusCell(topic) {
   const { problem, state, lastDecision } = topic;
+  if (topic.writesPaused && problem?.details.cause !== "writes_paused")
+    return [pill("Writes paused", "accent"), problem && [" ", statusPill(topic)]];
   if (problem) return statusPill(topic);
   if (lastDecision?.rule === "CLUSTER_STALE") return pill("No current data", "warning");
   if (state !== "STEADY") return pill("Scaling", "accent");

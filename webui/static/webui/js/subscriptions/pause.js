@@ -25,7 +25,7 @@ const WARNINGS = {
 };
 
 /** Return the fields of one dialog. `pauseEnd` reads their values. @param {?number} [untilMs] */
-function pauseFields(untilMs) {
+export function pauseFields(untilMs) {
   return [
     {
       name: "end",
@@ -49,7 +49,13 @@ function pauseFields(untilMs) {
   ];
 }
 
-function pauseEnd({ end, untilMs }) {
+/** Return the CLI's options for the values of `pauseFields`. */
+export function pauseOptions({ end, untilMs }) {
+  if (end === "resume") return [];
+  return end === "time" ? ["--until", new Date(untilMs).toISOString()] : ["--for", `${end}min`];
+}
+
+export function pauseEnd({ end, untilMs }) {
   if (end === "resume") return null;
   return end === "time" ? untilMs : Date.now() + Number(end) * MINUTE_MS;
 }
@@ -87,13 +93,6 @@ function describeEnd(pause) {
 function openPause(subscription) {
   const { topic, name, pause } = subscription;
 
-  function cli(values) {
-    const command = ["subscriptions", "pause", topic, "--subscription", name];
-    if (values.end === "resume") return command;
-    if (values.end === "time") return [...command, "--until", new Date(values.untilMs).toISOString()];
-    return [...command, "--for", `${values.end}min`];
-  }
-
   async function preview(values) {
     const { warnings } = await previewPause(subscription, values);
     if (warnings.length === 0) return h("p", {}, "No TTL or quota is reached at the current rate.");
@@ -120,7 +119,7 @@ function openPause(subscription) {
     request: (values) => pauseRequest(subscription, values),
     send,
     preview,
-    cli,
+    cli: (values) => ["subscriptions", "pause", topic, "--subscription", name, ...pauseOptions(values)],
     successMessage: pause ? `Saved the pause of ${name}.` : `Paused ${name}.`,
   });
 }

@@ -19,6 +19,7 @@ import {
 } from "../kit/index.js";
 import { mountAttachment } from "./attachment.js";
 import { startWatch, topic } from "./store.js";
+import { mountWritePauses, openPauseWrites } from "./write_pauses.js";
 
 const REFRESH_INTERVAL_MS = 30_000;
 
@@ -48,6 +49,12 @@ function showActions() {
         icon: "gauge",
         permission: "admin",
         href: topic.url("autoscaling"),
+      }),
+      button("Pause writes…", {
+        icon: "pause",
+        permission: "admin",
+        needs: "pauseWrites",
+        onclick: () => openPauseWrites(topic.name),
       }),
       button("Delete topic", {
         icon: "trash-2",
@@ -104,6 +111,7 @@ decorate(
 
 if (config.attached) mountAttachment();
 else topic.subscribe((state) => render(byId("topic-status"), statusPill(state)));
+if (!config.attached) topic.gone.then(mountWritePauses(byId("write-pauses"), topic.name).stop);
 topic.onBlocked(showBlocked);
 
 topic.gone.then((reason) => {
