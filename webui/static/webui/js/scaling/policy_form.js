@@ -37,7 +37,7 @@ import {
   toInput,
   withLabels,
 } from "./policy_fields.js";
-import { changedFields, reviewPolicy } from "./policy_review.js";
+import { changedFields, describeIgnored, reviewPolicy } from "./policy_review.js";
 import { schedulesField } from "./schedules_field.js";
 
 const OPEN_GROUPS = ["General", "Split thresholds"];
@@ -169,7 +169,10 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
     for (const [name, note] of ignoredNotes) {
       const reason = policy.ignored?.[name];
       note.hidden = !reason;
-      render(note, reason && [pill("Ignored", name in override ? "warning" : ""), " ", withLabels(reason)]);
+      render(
+        note,
+        reason && [pill("Ignored", name in override ? "warning" : ""), " ", describeIgnored(reason)],
+      );
     }
   }
 

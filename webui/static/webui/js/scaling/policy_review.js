@@ -1,12 +1,17 @@
 /** The dialog that shows a policy's changes and saves them. */
 
 import { actionDialog, api, h } from "../kit/index.js";
-import { cliPairs, describeValue, FIELDS, labelWithUnit, toText, withLabels } from "./policy_fields.js";
+import { cliPairs, describeValue, FIELDS, labelWithUnit, toText } from "./policy_fields.js";
 
 export const changedFields = (before, after) =>
   [...FIELDS.keys()].filter((name) => toText(before[name]) !== toText(after[name]));
 
-const ignoredNote = (reason) => reason && h("p", { class: "muted small" }, `Ignored. ${withLabels(reason)}`);
+/** Put the reason why a field is ignored into the form's labels. @param {string} reason */
+export const describeIgnored = (reason) =>
+  reason.replace(/\b[a-z]+[A-Z]\w+/g, (name) => (FIELDS.has(name) ? `“${FIELDS.get(name).label}”` : name));
+
+const ignoredNote = (reason) =>
+  reason && h("p", { class: "muted small" }, `Ignored. ${describeIgnored(reason)}`);
 
 /**
  * Compare the draft with the `current` effective policy, including the fields that change through the
