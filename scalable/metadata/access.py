@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from uuid import UUID, uuid4
 
@@ -13,6 +13,7 @@ from django.db import connection
 from django.db.models import Exists, F, OuterRef, Q, QuerySet, Value
 from django.db.models.functions import Concat
 
+from scalable.db import prepared
 from scalable.domain.access import (
     SYSTEM_TENANT,
     Grants,
@@ -257,6 +258,8 @@ def count_role_grants(role: str, *, tenant: str, namespace: str) -> int:
 
 def list_role_topics(roles: Collection[str], *, tenant: str, namespace: str) -> list[tuple[str, str]]:
     """Return (role, topic) for each grant of these roles on a topic of the namespace."""
+    if not roles:
+        return []
     rows = Grant.objects.filter(role__in=roles, tenant=tenant, namespace=namespace).exclude(topic="")
     return list(rows.order_by("topic", "role").values_list("role", "topic"))
 
@@ -297,19 +300,14 @@ def lock_role_grants(role: str) -> list[Scope]:
 
 def delete_grants_within(scope: Scope) -> bool:
     """Delete the grants on a scope and on everything inside it. Return whether there were any."""
-    within = Q(tenant=scope.tenant)
-    if scope.namespace:
-        within &= Q(namespace=scope.namespace)
-    if scope.topic:
-        within &= Q(topic=scope.topic)
+    parts = {column: name for column, name in asdict(scope).items() if name or column == "tenant"}
+    within = " AND ".join(f"{column} = %({column})s" for column in parts)
 
     # DELETE locks rows in an arbitrary order. Lock them by primary key first to avoid deadlocks.
-    rows = Grant.objects.filter(within)
-    locked_ids = list(rows.select_for_update().order_by("pk").values_list("pk"))
-    if not locked_ids:
+    if not prepared.execute(f"SELECT 1 FROM scalable_grant WHERE {within} ORDER BY id FOR UPDATE", parts):
         return False
 
-    deleted, _ = rows.delete()
+    deleted, _ = Grant.objects.filter(**parts).delete()
     return bool(deleted)
 
 

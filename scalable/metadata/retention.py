@@ -6,6 +6,7 @@ from django.db import connection
 from django.db.models import Max, Value
 from django.db.models.functions import Greatest
 
+from scalable.db import prepared
 from scalable.domain.segments import Segment
 from scalable.metadata.clock import ClockTimestamp, optional_milliseconds, to_datetime
 from scalable.metadata.segments import all_parents
@@ -104,7 +105,7 @@ def read_expired(incarnation: int, *, sealed_by_ms: int) -> tuple[int, list[int]
 
 def sweep_soon(incarnation: int) -> None:
     """Make a topic due for the next sweep."""
-    Topic.objects.filter(pk=incarnation).update(next_sweep_at=None)
+    prepared.execute("UPDATE scalable_topic SET next_sweep_at = NULL WHERE id = %s", [incarnation])
 
 
 def raise_deleted_until(incarnation: int, stored_at_ms: int) -> None:

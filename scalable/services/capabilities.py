@@ -11,6 +11,9 @@ from scalable.metadata import attached
 
 def list_refusals(scope: Scope) -> dict[Capability, ScalableError]:
     """Return what a topic, or the topics of a namespace or tenant, cannot do. The scope need not exist."""
+    if not is_attached(scope.tenant):
+        return {}
+
     access = _read_access(scope)
     refusals = {capability: find_refusal(capability, scope, access) for capability in Capability}
     return {capability: refusal for capability, refusal in refusals.items() if refusal}

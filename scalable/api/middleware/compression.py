@@ -1,9 +1,11 @@
 """Compress static files and JSON responses."""
 
-from django.http import HttpRequest, HttpResponseBase
+from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.middleware.gzip import GZipMiddleware
 
 COMPRESSED_TYPES = ("application/json", "image/svg+xml", "text/css", "text/javascript")
+MIN_BYTES = 8_192
+"""A smaller response fits TCP's first window, so compressing it saves no round trip."""
 
 
 class CompressionMiddleware(GZipMiddleware):
@@ -19,6 +21,7 @@ class CompressionMiddleware(GZipMiddleware):
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
         is_compressible = response.get("Content-Type", "").startswith(COMPRESSED_TYPES)
-        if request.method == "GET" and response.status_code == 200 and is_compressible:
+        is_small = isinstance(response, HttpResponse) and len(response.content) < MIN_BYTES
+        if request.method == "GET" and response.status_code == 200 and is_compressible and not is_small:
             return super().process_response(request, response)
         return response

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -282,13 +283,16 @@ class EffectivePolicy:
     sources: Mapping[str, PolicySource]
 
     def to_json(self) -> dict[str, Any]:
-        sources = {name: source.value for name, source in self.sources.items()}
-        return {
-            "policy": self.policy.to_json(),
-            "sources": sources,
-            "ignored": find_ignored(self.policy),
-            "violations": violations(self.policy),
-        }
+        sources = msgspec.to_builtins(dict(self.sources))
+        return {**msgspec.json.decode(_describe(self.policy)), "sources": sources}
+
+
+@lru_cache(maxsize=256)
+def _describe(policy: AutoScalePolicy) -> bytes:
+    """Most topics share a few policies, and all their stats include one. Encoded, it cannot be modified."""
+    return msgspec.json.encode(
+        {"policy": policy.to_json(), "ignored": find_ignored(policy), "violations": violations(policy)}
+    )
 
 
 def find_ignored(policy: AutoScalePolicy) -> dict[str, str]:
@@ -439,11 +443,12 @@ def resolve(
         (PolicySource.DEFAULT, DEFAULTS),
     )
 
+    providers = {name: provider for provider in reversed(levels) for name in provider[1]}
+
     values: dict[str, Any] = {}
     sources: dict[str, PolicySource] = {}
     for name, default in DEFAULTS.items():
-        source, level = next((source, level) for source, level in levels if name in level)
-        sources[name] = source
+        sources[name], level = providers[name]
         if name == "schedules":
             values[ATTRIBUTES[name]] = parse_schedules(level[name])
         elif name == "oneTimeSchedules":

@@ -1,9 +1,10 @@
 """Read the values that changes refer to, with a constant number of statements per namespace."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
+from scalable.db import prepared
 from scalable.domain.configuration.changes import Address, Configuration, namespace_of
 from scalable.domain.configuration.settings import (
     GRANT,
@@ -14,9 +15,15 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.errors import NamespaceNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.models import Grant, Namespace, Subscription, Topic
 
 _Row = Mapping[str, Any]
+
+_NAMESPACE = "scalable_namespace WHERE tenant = %s AND name = %s"
+_TOPICS = "scalable_topic WHERE namespace_id = %s AND name = ANY(%s::text[])"
+_SUBSCRIPTIONS = "scalable_subscription WHERE topic_id = ANY(%s::bigint[]) AND name = ANY(%s::text[])"
+_GRANTS = """
+scalable_grant WHERE tenant = %s AND namespace = %s AND topic = ANY(%s::text[]) AND role = ANY(%s::text[])
+"""
 
 
 def read(addresses: Iterable[Address], *, defaults: Mapping[Setting, Any]) -> Configuration:
@@ -30,7 +37,7 @@ def read(addresses: Iterable[Address], *, defaults: Mapping[Setting, Any]) -> Co
     for namespace, wanted in by_namespace.items():
         settings = {address.setting for address in wanted if address.setting.column}
         for scope, row in _read_rows(namespace, wanted, settings).items():
-            ids[scope] = row["pk"]
+            ids[scope] = row["id"]
             values |= {Address(scope, setting): setting.read(row) for setting in settings}
             if isinstance(scope, TopicName):
                 values[Address(scope, NEW_TOPIC)] = True
@@ -44,29 +51,30 @@ def _read_rows(
     namespace: NamespaceName, wanted: Iterable[Address], settings: Collection[Setting]
 ) -> dict[SettingScope, _Row]:
     columns = {setting.column for setting in settings if "namespace" in setting.levels}
-    namespaces = Namespace.objects.filter(tenant=namespace.tenant, name=namespace.namespace)
-    namespace_row = namespaces.values("pk", *columns).first()
-    if namespace_row is None:
+    found = _select(["id", *sorted(columns)], _NAMESPACE, [namespace.tenant, namespace.namespace])
+    if not found:
         raise NamespaceNotFound(namespace=str(namespace))
 
-    rows: dict[SettingScope, _Row] = {namespace: namespace_row}
+    rows: dict[SettingScope, _Row] = {namespace: found[0]}
     names = {address.scope.name: address.scope for address in wanted if isinstance(address.scope, TopicName)}
-    columns = {setting.column for setting in settings if "topic" in setting.levels}
-    topics = Topic.objects.filter(namespace_id=namespace_row["pk"], name__in=list(names))
-    for row in topics.values("pk", "name", *columns):
-        rows[names[row["name"]]] = row
+    if names:
+        columns = {setting.column for setting in settings if "topic" in setting.levels}
+        for row in _select(["id", "name", *sorted(columns)], _TOPICS, [found[0]["id"], list(names)]):
+            rows[names[row["name"]]] = row
     return rows
 
 
 def _read_subscriptions(wanted: Collection[Address], ids: Mapping[SettingScope, int]) -> dict[Address, Any]:
-    settings = list_settings("subscription")
     topics = {ids[address.scope]: address.scope for address in wanted if address.scope in ids}
-    rows = Subscription.objects.filter(
-        topic_id__in=list(topics), name__in={address.subscription for address in wanted}
-    )
+    if not topics:
+        return {}
+
+    settings = list_settings("subscription")
+    columns = ["topic_id", "name", "type", *(setting.column for setting in settings)]
+    names = list({address.subscription for address in wanted})
 
     values: dict[Address, Any] = {}
-    for row in rows.values("topic_id", "name", "type", *(setting.column for setting in settings)):
+    for row in _select(columns, _SUBSCRIPTIONS, [list(topics), names]):
         topic = topics[row["topic_id"]]
         values[Address(topic, NEW_SUBSCRIPTION, row["name"])] = {"type": row["type"]}
         values |= {Address(topic, setting, row["name"]): setting.read(row) for setting in settings}
@@ -74,11 +82,21 @@ def _read_subscriptions(wanted: Collection[Address], ids: Mapping[SettingScope, 
 
 
 def _read_grants(namespace: NamespaceName, wanted: Collection[Address]) -> dict[Address, Any]:
+    if not wanted:
+        return {}
+
     scopes = {getattr(address.scope, "name", ""): address.scope for address in wanted}
-    rows = Grant.objects.filter(
-        tenant=namespace.tenant,
-        namespace=namespace.namespace,
-        topic__in=list(scopes),
-        role__in={address.role for address in wanted},
+    roles = list({address.role for address in wanted})
+    rows = _select(
+        ["topic", "role", "actions"], _GRANTS, [namespace.tenant, namespace.namespace, list(scopes), roles]
     )
-    return {Address(scopes[row.topic], GRANT, role=row.role): sorted(row.actions) for row in rows}
+    return {Address(scopes[row["topic"]], GRANT, role=row["role"]): sorted(row["actions"]) for row in rows}
+
+
+def _select(columns: Sequence[str], source: str, values: Sequence[Any]) -> list[_Row]:
+    """Each applied change reads its value again, and the ORM would take longer than the change itself.
+
+    The statement is not prepared, because applying a large file multiplies the tables' sizes.
+    """
+    rows = prepared.execute(f"SELECT {', '.join(columns)} FROM {source}", values, prepare=False)
+    return [dict(zip(columns, row, strict=True)) for row in rows]

@@ -3,11 +3,18 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from scalable.db import prepared
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
 from scalable.metadata import namespaces, topics
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.models import Namespace, Topic
+
+_READ = """
+SELECT topic.{column}, namespace.{column}
+FROM scalable_topic AS topic JOIN scalable_namespace AS namespace ON namespace.id = topic.namespace_id
+WHERE topic.id = %s
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +53,7 @@ def read(scope: SettingScope, column: str) -> Overrides:
 
 def read_incarnation(incarnation: int, column: str) -> Overrides:
     """Raises TopicNotFound."""
-    for own, inherited in Topic.objects.filter(pk=incarnation).values_list(column, f"namespace__{column}"):
+    for own, inherited in prepared.execute(_READ.format(column=column), [incarnation]):
         return Overrides(column, "topic", incarnation, own, inherited)
     raise TopicNotFound(topic=f"#{incarnation}")
 
@@ -54,7 +61,7 @@ def read_incarnation(incarnation: int, column: str) -> Overrides:
 def lock(scope: SettingScope, column: str) -> Overrides:
     """Lock the topic or namespace, then read the setting. Raises TopicNotFound or NamespaceNotFound."""
     if isinstance(scope, TopicName):
-        return read_incarnation(topics.lock(scope).incarnation, column)
+        return read_incarnation(topics.lock_name(scope), column)
 
     namespaces.lock(scope.tenant, scope.namespace)
     return read(scope, column)

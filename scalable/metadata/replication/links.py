@@ -61,7 +61,12 @@ def list_unmeasured(*, limit: int) -> list[LinkRecord]:
 
 
 def lock_for_topic(incarnation: int) -> list[LinkRecord]:
-    return _to_records(_locked().filter(topic_id=incarnation))
+    statement = """
+    SELECT link.id, link.topic_id, peer.name, link.backlog_quota_bytes
+    FROM scalable_replicationlink AS link JOIN scalable_peer AS peer ON peer.id = link.peer_id
+    WHERE link.topic_id = %s ORDER BY link.id FOR NO KEY UPDATE OF link
+    """
+    return [LinkRecord(*row) for row in prepared.execute(statement, [incarnation])]
 
 
 def lock_for_peer(peer_id: int) -> list[int]:

@@ -70,10 +70,7 @@ SELECT segment, deleted, visible, missed FROM segment_trim(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::int8multirange[], %(queues)s::text[])
 """
 DELETE = "SELECT segment_delete(%(incarnation)s::bigint, %(segment_ids)s::bigint[])"
-KEYS = """
-SELECT incarnation, segment_id FROM segment_log
-WHERE incarnation = coalesce(%(incarnation)s::bigint, incarnation) ORDER BY incarnation, segment_id
-"""
+KEYS = "SELECT incarnation, segment_id FROM segment_log {condition} ORDER BY incarnation, segment_id"
 
 
 class SegmentLifecycle(StorageStats):
@@ -166,7 +163,9 @@ class SegmentLifecycle(StorageStats):
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:
         """Return the sorted keys of all stores, or of one topic's stores."""
-        rows = prepared.run(KEYS, {"incarnation": incarnation}, prepare=True).fetchall()
+        # One condition for both cases could not use the index.
+        condition = "" if incarnation is None else "WHERE incarnation = %(incarnation)s"
+        rows = prepared.execute(KEYS.format(condition=condition), {"incarnation": incarnation})
         return [SegmentKey(*row) for row in rows]
 
     def _shrink(self, incarnation: int, segment_ids: Sequence[int]) -> None:

@@ -23,3 +23,11 @@ def test_compressed_file_can_be_revalidated(admin_client: Client) -> None:
 
 def test_pages_with_secrets_are_not_compressed(admin_client: Client) -> None:
     assert "Content-Encoding" not in admin_client.get("/topics", headers=GZIP)
+
+
+def test_small_response_is_not_compressed(admin_client: Client) -> None:
+    response = admin_client.get(
+        "/admin/v2/namespaces/public/default/scalableTopicAutoScalePolicy/effective", headers=GZIP
+    )
+    assert response.json()["policy"]
+    assert "Content-Encoding" not in response
