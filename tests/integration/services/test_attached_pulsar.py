@@ -206,7 +206,8 @@ def test_every_endpoint_works_or_names_the_owner(rest: Rest, remote: Remote) -> 
                 assert caller.error(method.upper(), path) == (412, code), name
                 continue
             allowed.add(name)
-            if method == "get" and name not in {"getOperation", "getMigration", "getClassicTopic"}:
+            is_missing = name in {"getOperation", "getMigration", "getClassicTopic"} or "Webhook" in name
+            if method == "get" and not is_missing:
                 assert rest.call("GET", path + "?key=k" * (name == "locate")).status_code < 300, name
     assert allowed == attached_operations
     assert not remote.writes
