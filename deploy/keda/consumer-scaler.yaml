@@ -17,15 +17,23 @@ metadata:
 spec:
   scaleTargetRef:
     name: billing
-  minReplicaCount: 0  # Only the standby of a replicated subscription suggests no consumers.
-  maxReplicaCount: 32
+  # The subscription's settings minConsumers and maxConsumers limit the suggestion. It is 0 only for a
+  # standby, and for an idle subscription with minConsumers 0.
+  minReplicaCount: 0
+  maxReplicaCount: 100
+  pollingInterval: 5  # How soon the first pod starts.
+  cooldownPeriod: 120  # When the last pod stops.
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
         scaleUp:
-          stabilizationWindowSeconds: 60  # Lets new consumers show in the measurements.
+          stabilizationWindowSeconds: 0
+          policies:  # By default, Kubernetes would only double the pods, or add four.
+            - type: Pods
+              value: 100
+              periodSeconds: 15
         scaleDown:
-          stabilizationWindowSeconds: 600
+          stabilizationWindowSeconds: 120
   triggers:
     - type: metrics-api
       metricType: AverageValue

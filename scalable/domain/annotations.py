@@ -164,6 +164,9 @@ def scaling_windows(periods: Sequence[PolicyPeriod], from_ms: int, to_ms: int) -
 
         for schedule in period.policy.all_schedules:
             text = f"Scaling window “{schedule.label}”: at least {schedule.min_segments} segments"
+            text += "".join(
+                f", {count} consumers of {name}" for name, count in schedule.min_consumers.items()
+            )
             for window in schedule.windows(max(from_ms, period.from_ms), min(to_ms, period.to_ms)):
                 start_ms = max(window.start_ms, period.from_ms)
                 end_ms = min(window.end_ms, period.to_ms)

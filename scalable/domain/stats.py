@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from scalable.domain.subscriptions.blocked_keys import PendingCounts
+from scalable.domain.subscriptions.key_ranges import KeyRange
 
 STEP_MS = 10_000
 """Nodes report their traffic at multiples of this interval."""
@@ -82,8 +83,8 @@ class SubscriptionLevels(NamedTuple):
     lag_ms: int | None
     acknowledged: Mapping[str, int] | None
     backlog_exact: bool = True
-    behind: Sequence[tuple[int, tuple[int, int]]] = ()
-    """The segment id and the hashes of each key range whose next message has waited for several seconds."""
+    waits: Sequence[tuple[KeyRange, int]] = ()
+    """The key ranges whose next message has waited for a second or more, each with those milliseconds."""
     counts: PendingCounts = PendingCounts()
     due_messages: int = 0
     """The pending messages that wait only for their consumers' time."""
@@ -96,6 +97,10 @@ class SubscriptionLevels(NamedTuple):
     """False if the lag is only a lower bound."""
     is_backlog_known: bool = True
     """False if `backlog` leaves out segments, in which a subscription in Pulsar has no cursor."""
+    passed_messages: int = 0
+    """How many of the `acknowledged` messages were skipped or deleted instead."""
+    may_have_due: bool = False
+    """Whether so many delayed messages are unread that a due one could hide behind them."""
 
     def acknowledged_since(self, earlier: Mapping[str, int]) -> int:
         """Return the number of messages acknowledged since the `earlier` counts.

@@ -25,7 +25,15 @@ from scalable.domain.subscriptions import dead_letters
 from scalable.metadata import limits as limit_metadata
 from scalable.metadata import presence
 from scalable.metadata.clock import ClockTimestamp, Milliseconds, optional_milliseconds
-from scalable.models import AttachedTopic, ConsumerRegistration, Namespace, RetiredCount, Subscription, Topic
+from scalable.models import (
+    AttachedTopic,
+    ConsumerRegistration,
+    Namespace,
+    RetiredCount,
+    Subscription,
+    SubscriptionStats,
+    Topic,
+)
 
 COUNTERS = ("dropped_messages", "expired_messages", "trimmed_messages", "expired_subscriptions")
 MAX_CACHED_TOPICS = 50_000
@@ -201,7 +209,9 @@ def find_expiry_candidates(*, limit: int) -> list[int]:
     connections = presence.live_connections().filter(
         incarnation=OuterRef("topic_id"), subscription_id=OuterRef("pk")
     )
-    is_in_use = Q(replicated=True) | Q(paused_at__isnull=False) | Exists(registrations) | Exists(connections)
+    is_scaled_to_zero = Exists(SubscriptionStats.objects.filter(pk=OuterRef("pk"), suggested_consumers=0))
+    is_wanted = Q(replicated=True) | Q(paused_at__isnull=False) | is_scaled_to_zero
+    is_in_use = is_wanted | Exists(registrations) | Exists(connections)
     is_marked = Q(idle_since__isnull=False)
     idle_seconds = (Milliseconds(ClockTimestamp()) - Milliseconds("idle_since")) / 1000
     is_overdue = Q(expiry_seconds__lte=idle_seconds)

@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from operator import attrgetter
 from typing import Any, cast
 
 from django.db import connection, transaction
@@ -26,9 +25,10 @@ from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Coalesce, Concat
 
 from scalable.db.rows import update_rows
+from scalable.domain.autoscale.schedules import next_change_ms
 from scalable.domain.diagnosis.problems import Thresholds
 from scalable.domain.replication import SUBSCRIPTION_PREFIX
-from scalable.domain.sizing import BEHIND_MS, Consumption, Sizing, estimate_clear_seconds, update_sizing
+from scalable.domain.sizing import estimate_clear_seconds
 from scalable.domain.stats import (
     LAGGING_MS,
     MAX_WINDOW_MS,
@@ -38,11 +38,9 @@ from scalable.domain.stats import (
     Levels,
     Measurement,
     Rates,
-    SubscriptionLevels,
     Traffic,
     rewind,
 )
-from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.domain.subscriptions.jobs import (
     INTERVALS_BEHIND,
@@ -51,10 +49,10 @@ from scalable.domain.subscriptions.jobs import (
     Engine,
     StreamJob,
 )
-from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
-from scalable.metadata import consumer_history, presence, subscriptions
+from scalable.domain.suggestions import Suggestion
+from scalable.metadata import consumer_history, presence, sizing, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.dead_letters import count_dead_letters
 from scalable.metadata.name_search import match_subscription
@@ -293,7 +291,7 @@ class SubscriptionSummary:
     lag_ms: int | None
     ack_rate: float | None
     consumer_capacity: float
-    suggested_consumers: int
+    suggestion: Suggestion
     msg_rate_in: float
     active_segments: int
     thresholds: Thresholds
@@ -307,6 +305,10 @@ class SubscriptionSummary:
     is_stale: bool = False
     counts_entries: bool = False
     is_backlog_known: bool = True
+
+    @property
+    def suggested_consumers(self) -> int:
+        return self.suggestion.consumers
 
     @property
     def lag_seconds(self) -> float | None:
@@ -522,7 +524,7 @@ def _to_summary(
 
     if sharing:  # The stored flag can be a few seconds old.
         sharing = replace(sharing, has_consumers=consumers > 0)
-    suggested_consumers = stats.suggested_consumers if stats else max(1, consumers)
+    suggestion = sizing.read_record(stats).suggestion if stats else Suggestion(max(1, consumers))
 
     return SubscriptionSummary(
         subscription_id=row.pk,
@@ -539,7 +541,7 @@ def _to_summary(
         lag_exact=stats.lag_exact if stats else True,
         ack_rate=stats.known_ack_rate if stats else None,
         consumer_capacity=stats.consumer_capacity if stats else 0,
-        suggested_consumers=suggested_consumers if sharing is None or sharing.expects_consumers else 0,
+        suggestion=suggestion if sharing is None or sharing.expects_consumers else suggestion.for_standby(),
         msg_rate_in=topic_stats.msg_rate_in if topic_stats else 0,
         active_segments=row.topic.active_segments,
         thresholds=Thresholds.resolve(row.thresholds, row.topic.thresholds, row.topic.namespace.thresholds),
@@ -561,7 +563,7 @@ _MEASURED_COLUMNS = ("backlog", "lag_ms", "has_lag", "lag_exact", "backlog_exact
 _COUNTED_COLUMNS = ("pending_messages", "blocked_keys", "failing_keys")
 _STORED_COLUMNS = (
     *_MEASURED_COLUMNS,
-    *Sizing._fields,
+    *sizing.COLUMNS,
     *_COUNTED_COLUMNS,
     "ack_rate",
     "has_ack_rate",
@@ -589,6 +591,8 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
     locked_rows = TopicStats.objects.select_for_update().filter(pk__in=existing_incarnations).order_by("pk")
     rows = [row for row in locked_rows if (row.measured_at_ms or 0) < at_ms]
 
+    settings_by_topic = sizing.read_topic_settings([row.pk for row in rows])
+
     deltas = {}
     by_subscription = {}
     for row in rows:
@@ -599,18 +603,23 @@ def store_measurements(measurements: Mapping[int, Measurement], *, at_ms: int) -
         previous_levels = Levels(row.backlog, row.storage_bytes, row.active_segments)
         deltas[row.pk] = _subtract(measurement.levels, previous_levels)
 
+        # Consumers start and stop with a scaling window, even if the topic is idle.
+        schedules = settings_by_topic[row.pk].schedules
+        last_change_ms = next_change_ms(schedules, row.measured_at_ms or at_ms)
+        if any(deltas[row.pk]) or (last_change_ms and last_change_ms <= at_ms):
+            row.active_at_ms = at_ms
+        due_at_ms = next_due_ms(measured_at_ms=at_ms, active_at_ms=row.active_at_ms)
+        row.due_at_ms = min(due_at_ms, next_change_ms(schedules, at_ms) or due_at_ms)
+
         _assign_measurement(row, measurement)
         row.measured_at_ms = at_ms
-        if any(deltas[row.pk]):
-            row.active_at_ms = at_ms
-        row.due_at_ms = next_due_ms(measured_at_ms=at_ms, active_at_ms=row.active_at_ms)
 
     columns = [*Rates._fields, *Levels._fields, "lag_ms", "measured_at_ms", "active_at_ms", "due_at_ms"]
     update_rows(rows, [*columns, *_FLAG_COLUMNS])
     add_history("topic", Levels._fields, deltas, at_ms=at_ms)
 
     consumer_counts = count_consumers(list(by_subscription), list(measurements))
-    _store_subscriptions(by_subscription, consumer_counts, at_ms)
+    _store_subscriptions(by_subscription, settings_by_topic, consumer_counts, at_ms)
     consumer_history.record([row.pk for row in rows], at_ms=at_ms)
 
 
@@ -627,7 +636,10 @@ def _assign_measurement(row: TopicStats, measurement: Measurement) -> None:
 
 
 def _store_subscriptions(
-    measurements: Mapping[int, tuple[Measurement, int]], consumer_counts: Mapping[int | None, int], at_ms: int
+    measurements: Mapping[int, tuple[Measurement, int]],
+    settings_by_topic: Mapping[int, sizing.TopicSettings],
+    consumer_counts: Mapping[int | None, int],
+    at_ms: int,
 ) -> None:
     """Store the stats of subscriptions, and add the changes to their history.
 
@@ -635,65 +647,46 @@ def _store_subscriptions(
     topic's previous measurement.
     """
     subscription_ids = _protect(Subscription, measurements)
-
-    # The owners are needed only to count the consumers that are behind.
-    behind_ids = []
-    for subscription_id in subscription_ids:
-        topic, _ = measurements[subscription_id]
-        if topic.subscriptions[subscription_id].behind and subscription_id in consumer_counts:
-            behind_ids.append(subscription_id)
-    ownerships = subscriptions.ownerships_by_subscription(behind_ids) if behind_ids else {}
-
     is_sole = Exists(ConsumerRegistration.objects.filter(subscription=OuterRef("pk"), is_sole=True))
     rows = Subscription.objects.filter(pk__in=subscription_ids).select_related("stats")
+
+    measured_rows = []
+    for row in rows.annotate(is_sole=is_sole):
+        topic, elapsed_ms = measurements[row.pk]
+        first_stats = SubscriptionStats(acknowledged=topic.subscriptions[row.pk].acknowledged or {})
+        measured = sizing.Measured(
+            row=row,
+            topic=topic,
+            topic_settings=settings_by_topic[row.topic_id],
+            previous=getattr(row, "stats", first_stats),
+            consumers=consumer_counts.get(row.pk, row.remote_consumers),
+            is_sole=row.is_sole,
+            elapsed_ms=elapsed_ms,
+        )
+        measured_rows.append(measured)
 
     created_rows = []
     changed_rows = []
     deltas = {}
-    for row in rows.annotate(is_sole=is_sole):
-        topic, elapsed_ms = measurements[row.pk]
-        levels = topic.subscriptions[row.pk]
-        previous = getattr(row, "stats", None) or SubscriptionStats(acknowledged=levels.acknowledged or {})
-
-        ack_rate = levels.ack_rate or 0
-        if levels.acknowledged is not None:
-            ack_rate = round(levels.acknowledged_since(previous.acknowledged) * 1000 / elapsed_ms, 3)
-
-        owned = ownerships[row.pk].owned if row.pk in ownerships else {}
-        consumers = consumer_counts.get(row.pk, row.remote_consumers)
-        consumption = _to_consumption(row, topic, owned, consumers, ack_rate)
-        if row.is_sole:  # Other consumers would be refused, or only stand by.
-            consumption = replace(consumption, limit=1)
-
-        stats = _build_stats(row.pk, levels, consumption, previous, at_ms=at_ms, elapsed_ms=elapsed_ms)
+    for measured, sized in zip(measured_rows, sizing.size_all(measured_rows, at_ms=at_ms), strict=True):
+        previous = measured.previous
+        stats = _build_stats(measured, sized, at_ms)
         if previous.pk is None:
             created_rows.append(stats)
         elif any(getattr(stats, column) != getattr(previous, column) for column in _STORED_COLUMNS):
             changed_rows.append(stats)
-        deltas[row.pk] = _subtract(_to_history(stats), _to_history(previous))
+        deltas[stats.pk] = _subtract(_to_history(stats), _to_history(previous))
 
     SubscriptionStats.objects.bulk_create(created_rows, batch_size=1_000)
     update_rows(changed_rows, _STORED_COLUMNS)
     add_history("subscription", SUBSCRIPTION_LEVEL_COLUMNS, deltas, at_ms=at_ms)
 
 
-def _build_stats(
-    subscription_id: int,
-    levels: SubscriptionLevels,
-    consumption: Consumption,
-    previous: SubscriptionStats,
-    *,
-    at_ms: int,
-    elapsed_ms: int,
-) -> SubscriptionStats:
-    """Return the row that replaces `previous`, which has no primary key at the first measurement."""
-    previous_sizing = Sizing(*attrgetter(*Sizing._fields)(previous))
-    if levels.acknowledged is None:  # Without counts, the consumers' capacity cannot be measured.
-        sizing = Sizing(suggested_consumers=max(1, consumption.consumers), consumers=consumption.consumers)
-    else:
-        sizing = update_sizing(previous_sizing, consumption, elapsed_ms=elapsed_ms)
+def _build_stats(measured: sizing.Measured, sized: sizing.Sized, at_ms: int) -> SubscriptionStats:
+    """Return the row that replaces the previous one, which has no primary key at the first measurement."""
+    levels, previous, elapsed_ms = measured.levels, measured.previous, measured.elapsed_ms
 
-    have_consumers_left = previous.pk is not None and previous.consumers and not sizing.consumers
+    have_consumers_left = previous.pk is not None and previous.consumers and not measured.consumers
     consumers_seen_at_ms = at_ms - elapsed_ms if have_consumers_left else previous.consumers_seen_at_ms
 
     # If the lag has grown by exactly the elapsed time, the oldest message is still the same.
@@ -702,9 +695,9 @@ def _build_stats(
     stalled_since_ms = at_ms - lag_ms if is_stalled else 0
 
     values = {column: getattr(levels.counts, column) for column in _COUNTED_COLUMNS}
-    values |= sizing._asdict()
+    values |= sized.record.to_columns()
     return SubscriptionStats(
-        pk=subscription_id,
+        pk=measured.row.pk,
         backlog=levels.backlog,
         backlog_exact=levels.backlog_exact,
         is_backlog_known=levels.is_backlog_known,
@@ -712,7 +705,7 @@ def _build_stats(
         has_lag=levels.lag_ms is not None,
         lag_exact=levels.lag_exact,
         acknowledged=levels.acknowledged or {},
-        ack_rate=consumption.ack_rate,
+        ack_rate=sized.ack_rate,
         has_ack_rate=levels.acknowledged is not None or levels.ack_rate is not None,
         stalled_since_ms=stalled_since_ms,
         consumers_seen_at_ms=consumers_seen_at_ms,
@@ -722,40 +715,6 @@ def _build_stats(
 
 def _subtract(new_values: Sequence[int], old_values: Sequence[int]) -> list[int]:
     return [new - old for new, old in zip(new_values, old_values, strict=True)]
-
-
-def _to_consumption(
-    row: Subscription,
-    topic: Measurement,
-    owned: Mapping[KeyRange, Ownership],
-    consumers: int,
-    ack_rate: float,
-) -> Consumption:
-    levels = topic.subscriptions[row.pk]
-    ranges_behind = set(levels.behind)
-    owners_behind = {
-        key: ownership.owner for key, ownership in owned.items() if ownership.owner and key in ranges_behind
-    }
-
-    consumption = Consumption(
-        consumers=consumers,
-        behind=len(set(owners_behind.values())),
-        is_divisible=any(key.size > 1 for key in owners_behind),
-        backlog=max(0, levels.backlog - levels.counts.pending_messages) + levels.due_messages,
-        lag_ms=levels.lag_ms or 0,
-        ack_rate=ack_rate,
-        msg_rate_in=topic.rates.msg_rate_in if topic.rates else 0,
-        shares_segments=not row.exclusive,
-        is_outage=levels.counts.is_outage(ack_rate),
-        is_paused=levels.is_paused,
-    )
-
-    if row.type == SubscriptionType.QUEUE:  # Any consumer can take any message.
-        behind = min(consumers, levels.backlog) if consumption.lag_ms >= BEHIND_MS else 0
-        return replace(consumption, behind=behind, is_divisible=True, shares_segments=True)
-    if row.type == SubscriptionType.CHECKPOINT:  # A group that rarely commits always seems to be behind.
-        return replace(consumption, shares_segments=False, limit=topic.levels.active_segments)
-    return consumption
 
 
 def _protect(model: type[Topic | Subscription], keys: Collection[int]) -> list[int]:

@@ -46,10 +46,11 @@ class TopicStats(models.Model):
 
 
 class SubscriptionStats(models.Model):
-    """A subscription's last measurement and its `Sizing`. `acknowledged` counts messages by segment id.
+    """A subscription's last measurement. `acknowledged` counts messages by segment id.
 
     `stalled_since_ms` is the start of the lag if the last two measurements agree on it, and otherwise 0.
     `consumers_seen_at_ms` is the last measurement that found consumers, and is written when they are gone.
+    `sizing` is a `SizingRecord`, some of whose figures have columns too.
     Unknown figures are stored as in `TopicStats`.
     """
 
@@ -71,6 +72,7 @@ class SubscriptionStats(models.Model):
     blocked_keys = models.PositiveIntegerField(default=0, db_default=0)
     failing_keys = models.PositiveIntegerField(default=0, db_default=0)
     acknowledged = models.JSONField(default=dict)
+    sizing = models.JSONField(null=True)
     has_lag = models.BooleanField(default=True, db_default=True)
     has_ack_rate = models.BooleanField(default=True, db_default=True)
     is_backlog_known = models.BooleanField(default=True, db_default=True)

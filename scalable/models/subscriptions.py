@@ -24,7 +24,8 @@ class Subscription(models.Model):
     a Key_Shared consumer and a change of type, which can all leave many batches partly acknowledged.
     `has_deferred` is set once such a consumer has set a delayed message aside.
     `seek_id` is PostgreSQL's id of the last transaction that reset a cursor. `last_move` is a `LastMove`.
-    The `paused_` columns describe its `Pause`, if `paused_at` is set. `thresholds` override the topic's.
+    The `paused_` columns describe its `Pause`, if `paused_at` is set. `thresholds` override the topic's,
+    and so do `consumer_limits`.
     After a late start, `start_offsets` has the offsets before which the subscription has received
     nothing, by segment id. `last_restore` is a group's `LastRestore`. `lost_segment_ids` were pruned before
     the group had read them, and since it last committed.
@@ -63,6 +64,7 @@ class Subscription(models.Model):
     paused_until = models.DateTimeField(null=True)
     paused_by = models.TextField(db_default="", blank=True)
     thresholds = models.JSONField(null=True)
+    consumer_limits = models.JSONField(null=True)
     created_at = models.DateTimeField()
 
     class Meta:

@@ -11,6 +11,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
+from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import (
     EffectivePolicy,
@@ -18,15 +19,22 @@ from scalable.domain.autoscale.policy import (
     read_one_time_schedules,
     validate,
 )
-from scalable.domain.autoscale.schedules import admit_one_time_schedules, parse_schedules, require_closing
+from scalable.domain.autoscale.schedules import (
+    admit_one_time_schedules,
+    names_consumers,
+    parse_schedules,
+    require_closing,
+)
 from scalable.domain.configuration.settings import RETENTION, Setting
+from scalable.domain.errors import MalformedPolicy
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import Resolved, SettingSource, resolve
-from scalable.metadata import autoscale, namespaces, retention, topics
+from scalable.metadata import autoscale, namespaces, retention, sizing, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
 from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import audit, limits
+from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
 
@@ -127,6 +135,9 @@ def _write_policy(
 
     audit.record(f"{stored.level}.policy", scope, before=stored.own, after=override)
     overrides.write(stored, override)
+    # A topic's own windows also hide those that it inherits.
+    if any(map(_starts_consumers, (override, stored.own, stored.namespace))):
+        sizing.resize_on_commit(stored.level, stored.key)
 
     if isinstance(scope, TopicName):
         autoscale.schedule(stored.key)
@@ -144,7 +155,25 @@ def admit_policy(
     max_segments = _resolve_valid(stored.with_own(override)).policy.max_segments
     if limited and max_segments > _find_max_segments(stored):
         limits.check_max_segments(scope, max_segments)
+    if names_consumers(override):
+        _admit_consumer_windows(scope)
     return admit_windows(override, stored=stored.own, max_segments=max_segments)
+
+
+def _admit_consumer_windows(scope: SettingScope) -> None:
+    if is_attached(scope.tenant):
+        problem = "this server suggests no consumers for the topics of an attached cluster"
+        raise MalformedPolicy(field="minConsumers", value="of a window", problem=problem)
+
+    # An older process could not read the policy at all.
+    require_upgraded("0.9.0", feature="A scaling window with minConsumers")
+
+
+def _starts_consumers(override: Mapping[str, Any] | None) -> bool:
+    try:
+        return names_consumers(override)
+    except MALFORMED_POLICY_ERRORS:  # A corrupt policy must remain replaceable.
+        return False
 
 
 def _find_max_segments(stored: Overrides) -> int:

@@ -13,9 +13,9 @@ from django.db import transaction
 from scalable.domain.access import Subject
 from scalable.domain.autoscale.policy import read_one_time_schedules
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules
-from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound
+from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound, SubscriptionNotFound
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.metadata import audit, scaling_windows
+from scalable.metadata import audit, scaling_windows, subscriptions
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.audit import AuditRecord
 from scalable.metadata.clock import database_now, milliseconds
@@ -125,8 +125,14 @@ def set_window(
     With `replaces` or `create_only`, no other window may have its name.
 
     Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy,
-    PolicyInvalid or AlreadyExists.
+    PolicyInvalid, AlreadyExists, SubscriptionNotFound or UpgradeIncomplete.
     """
+    if isinstance(scope, TopicName) and schedule.min_consumers:
+        incarnation = subscriptions.get_incarnation(scope)
+        existing = {record.name for record in subscriptions.list_for_topics([incarnation])}
+        if unknown := sorted(schedule.min_consumers.keys() - existing):
+            raise SubscriptionNotFound(subscription=unknown[0])
+
     _replace(scope, replaces, schedule, keeps_others=create_only or replaces is not None)
 
 

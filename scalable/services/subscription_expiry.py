@@ -11,7 +11,7 @@ from scalable.domain.quotas import Quota
 from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.dead_letters import REDRIVE_PREFIX
 from scalable.metadata import quotas as quota_metadata
-from scalable.metadata import stats, subscriptions, topics
+from scalable.metadata import sizing, stats, subscriptions, topics
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
 from scalable.services.subscriptions.backlog import read_backlog
@@ -33,13 +33,13 @@ def plan_subscription_expiry() -> Iterator[Callable[[], None]]:
     records = subscriptions.list_for_topics(list(quotas))
     subscription_ids = [record.subscription_id for record in records]
     idle_ms = subscriptions.read_idle_ms(subscription_ids)
-    consumers = stats.count_consumers(subscription_ids, list(quotas))
+    served_ids = list_served(subscription_ids, list(quotas))
 
     for subscription_id, subscription in zip(subscription_ids, records, strict=True):
         if not can_expire(subscription):
             continue
 
-        if is_in_use(subscription, consumers):
+        if is_in_use(subscription, served_ids):
             if subscription_id in idle_ms:
                 yield partial(subscriptions.mark_active, subscription_id)
         elif subscription_id not in idle_ms:
@@ -54,9 +54,20 @@ def can_expire(subscription: SubscriptionRecord) -> bool:
     return not (is_redrive or is_reserved(subscription.name))
 
 
-def is_in_use(subscription: SubscriptionRecord, ids_with_consumers: Collection[int | None]) -> bool:
+def list_served(subscription_ids: Collection[int], incarnations: Collection[int]) -> set[int | None]:
+    """Return the subscriptions that have consumers, or have scaled to zero.
+
+    One that has scaled to zero stops counting when a message waits, so an abandoned one still expires.
+    """
+    return {
+        *stats.count_consumers(subscription_ids, incarnations),
+        *sizing.list_scaled_to_zero(subscription_ids),
+    }
+
+
+def is_in_use(subscription: SubscriptionRecord, served_ids: Collection[int | None]) -> bool:
     # The consumers of a replicated subscription may be on a peer.
-    has_consumers = subscription.replicated or subscription.subscription_id in ids_with_consumers
+    has_consumers = subscription.replicated or subscription.subscription_id in served_ids
     return has_consumers or subscription.pause is not None
 
 
@@ -73,6 +84,8 @@ def _expire_subscription(subscription: SubscriptionRecord) -> None:
     idle_ms = subscriptions.read_idle_ms([subscription.subscription_id]).get(subscription.subscription_id, 0)
     if not is_overdue(idle_ms, quota_metadata.read(topic.incarnation).quota):
         return  # A consumer has just connected.
+    if sizing.list_scaled_to_zero([subscription.subscription_id]):
+        return
 
     target = f"{topic.name}/subscriptions/{subscription.name}"
     backlog = read_backlog(subscription, topic.layout).messages

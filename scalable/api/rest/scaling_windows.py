@@ -10,7 +10,9 @@ from scalable.domain.errors import (
     PolicyInvalid,
     ScalingWindowEnded,
     ScalingWindowNotFound,
+    SubscriptionNotFound,
     TopicNotFound,
+    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope
 from scalable.services import scaling_windows
@@ -42,6 +44,7 @@ def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:
         "timeZone": schedule.time_zone,
         "durationSeconds": schedule.duration_seconds,
         "minSegments": schedule.min_segments,
+        "minConsumers": dict(schedule.min_consumers),
         "description": schedule.explain(),
         "enabled": window.is_enabled,
         "open": window.is_open,
@@ -72,6 +75,8 @@ class SetWindowQuery(CreateOnlyQuery):
         AlreadyExists,
         MalformedPolicy,
         PolicyInvalid,
+        SubscriptionNotFound,
+        UpgradeIncomplete,
     ],
     audit="topic.policy",
     attached=True,

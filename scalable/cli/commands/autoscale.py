@@ -45,7 +45,18 @@ from scalable.domain.strict_json import DuplicateKey, NestedTooDeep
 from scalable.wire import rest
 
 DECISION_COLUMNS = ("at", "id", "decision", "reason")
-WINDOW_COLUMNS = ("scope", "name", "opens", "durationSeconds", "minSegments", "status", "last", "next", "id")
+WINDOW_COLUMNS = (
+    "scope",
+    "name",
+    "opens",
+    "durationSeconds",
+    "minSegments",
+    "minConsumers",
+    "status",
+    "last",
+    "next",
+    "id",
+)
 
 
 @click.group()
@@ -124,6 +135,7 @@ def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) 
         {
             **window,
             "opens": f"{window['description']} ({window['timeZone']})",
+            "minConsumers": window.get("minConsumers", {}),
             "status": _describe_status(window),
             "last": format_timestamp(window["lastOpeningMs"]),
             "next": format_timestamp(window["nextOpeningMs"]),
@@ -152,6 +164,18 @@ def _fetch_own_windows(admin: Admin, target: Target) -> list[rest.ScalingWindow]
     return [window for window in _fetch_windows(admin, target) if window["scope"] == target.path]
 
 
+def _parse_min_consumers(
+    _context: click.Context, _parameter: click.Parameter, pairs: tuple[str, ...]
+) -> dict[str, int]:
+    counts = {}
+    for pair in pairs:
+        subscription, _, count = pair.rpartition("=")
+        if not subscription or not count.isdecimal():
+            raise click.BadParameter(f"{pair!r} is not a subscription and a count, such as billing=8.")
+        counts[subscription] = int(count)
+    return counts
+
+
 @autoscale.command("set-schedule")
 @target_argument
 @click.argument("name")
@@ -163,7 +187,14 @@ def _fetch_own_windows(admin: Admin, target: Target) -> list[rest.ScalingWindow]
     help="When a one-time window opens, such as 2027-11-26T08:00.",
 )
 @click.option("--duration", type=DURATION, required=True, help="How long the window stays open.")
-@click.option("--min-segments", type=int, required=True, help="The minimum segment count in the window.")
+@click.option("--min-segments", type=int, help="The minimum segment count in the window.")
+@click.option(
+    "--min-consumers",
+    multiple=True,
+    metavar="SUBSCRIPTION=COUNT",
+    callback=_parse_min_consumers,
+    help="The fewest consumers to suggest in the window. Can be repeated. 0 removes a subscription.",
+)
 @click.option(
     "--time-zone", help="The IANA time zone of --cron or --at. Defaults to the window's present one, or UTC."
 )
@@ -176,19 +207,28 @@ def set_schedule(
     cron: str | None,
     at: datetime | None,
     duration: float,
-    min_segments: int,
+    min_segments: int | None,
+    min_consumers: dict[str, int],
     time_zone: str | None,
 ) -> None:
-    """Add or replace a window with a higher segment count.
+    """Add or replace a window with more segments or consumers.
 
     A topic's recurring windows replace those of its namespace. One-time windows apply in addition.
+    A window keeps the minimums that you leave out.
     """
     if (cron is None) == (at is None):
         raise click.UsageError("Specify either --cron or --at.")
+    if min_segments is None and not min_consumers:
+        raise click.UsageError("Specify --min-segments, --min-consumers or both.")
 
+    windows = {window["name"]: window for window in _fetch_own_windows(admin, target)}
+    present = windows.get(name)
     if time_zone is None:
-        zones = {window["name"]: window["timeZone"] for window in _fetch_own_windows(admin, target)}
-        time_zone = zones.get(name, "UTC")
+        time_zone = present["timeZone"] if present else "UTC"
+    if min_segments is None:
+        min_segments = present["minSegments"] if present else 1
+    counts = (present.get("minConsumers", {}) if present else {}) | min_consumers
+    min_consumers = {subscription: count for subscription, count in counts.items() if count}
 
     starts_at = at.isoformat(timespec="minutes") if at else None
     duration_seconds = math.ceil(duration)
@@ -200,6 +240,7 @@ def set_schedule(
         time_zone=time_zone,
         duration_seconds=duration_seconds,
         min_segments=min_segments,
+        min_consumers=min_consumers,
     )
 
     opening = {"startsAt": starts_at} if starts_at else {"cron": cron}
@@ -209,6 +250,7 @@ def set_schedule(
         "timeZone": time_zone,
         "durationSeconds": duration_seconds,
         "minSegments": min_segments,
+        **({"minConsumers": min_consumers} if min_consumers else {}),
     }
     invocation.output.done(f"Set the window {name} of {target}", **target_field(target), schedule=schedule)
 

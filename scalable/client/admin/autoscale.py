@@ -80,7 +80,8 @@ class AutoscaleAdmin(RestClient):
         cron: str | None = None,
         starts_at: str | None = None,
         duration_seconds: int,
-        min_segments: int,
+        min_segments: int = 1,
+        min_consumers: Mapping[str, int] | None = None,
         time_zone: str = "UTC",
         replaces: str | None = None,
     ) -> None:
@@ -95,6 +96,7 @@ class AutoscaleAdmin(RestClient):
             starts_at: When a one-time window opens, as a local time such as `2027-11-26T08:00`.
             duration_seconds: How long it stays open.
             min_segments: The minimum segment count while it is open.
+            min_consumers: The fewest consumers to suggest while it is open, by subscription.
             time_zone: The IANA time zone of `cron` or `starts_at`.
             replaces: The id of a window to remove in the same step.
 
@@ -104,6 +106,8 @@ class AutoscaleAdmin(RestClient):
             PolicyInvalid: `min_segments` is above the policy's `maxSegments`.
             ScalingWindowEnded: The one-time window lies in the past.
             ScalingWindowNotFound: No window has the id `replaces`.
+            SubscriptionNotFound: The topic lacks a subscription of `min_consumers`.
+            UpgradeIncomplete: It has `min_consumers`, and a process of version 0.8 is running.
         """
         opening = {"cron": cron, "startsAt": starts_at}
         body = {
@@ -112,6 +116,7 @@ class AutoscaleAdmin(RestClient):
             "timeZone": time_zone,
             "durationSeconds": duration_seconds,
             "minSegments": min_segments,
+            **({"minConsumers": dict(min_consumers)} if min_consumers else {}),
         }
 
         params = {} if replaces is None else {"replaces": replaces}

@@ -1,13 +1,13 @@
-"""Schedules, which raise a topic's minimum segment count in recurring windows or on one date."""
+"""Schedules, which raise a topic's minimum segments and consumers in recurring windows or on one date."""
 
 from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -15,13 +15,16 @@ from cronsim import CronSim
 from msgspec import Meta
 
 from scalable.domain.autoscale import cron
-from scalable.domain.errors import MalformedPolicy, PolicyInvalid, ScalingWindowEnded
+from scalable.domain.errors import InvalidName, MalformedPolicy, PolicyInvalid, ScalingWindowEnded
 from scalable.domain.field_problems import InvalidField, describe_problem
 from scalable.domain.load import MINUTE_MS
+from scalable.domain.names import validate_part
+from scalable.domain.suggestions import MAX_CONSUMERS
 
 MAX_SCHEDULES = 20
 MAX_LISTED_ONE_TIME = 100
 """A list of one-time schedules may exceed MAX_SCHEDULES, because those that have ended do not count."""
+MAX_WINDOW_SUBSCRIPTIONS = 100
 MAX_DURATION_SECONDS = 31 * 86_400
 LOCAL_TIME = re.compile(r"2\d{3}-\d\d-\d\dT\d\d:\d\d", re.ASCII)
 
@@ -34,6 +37,7 @@ class Schedule(
     """A window opens whenever `cron` matches, or once at `startsAt`, such as `2027-11-26T08:00`.
 
     Both are local times in `timeZone`. The window lasts `durationSeconds` of elapsed time.
+    `minConsumers` has the fewest consumers to suggest meanwhile, by the name of the subscription.
     """
 
     name: Text = ""
@@ -42,11 +46,24 @@ class Schedule(
     time_zone: Text = "UTC"
     duration_seconds: Annotated[int, Meta(ge=1, le=MAX_DURATION_SECONDS)]
     min_segments: Annotated[int, Meta(ge=1)]
+    min_consumers: Annotated[
+        dict[str, Annotated[int, Meta(ge=1, le=MAX_CONSUMERS)]], Meta(max_length=MAX_WINDOW_SUBSCRIPTIONS)
+    ] = {}
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.cron, self.starts_at, self.time_zone, self.duration_seconds))
 
     def __post_init__(self) -> None:
         for field, text in {"name": self.name, "cron": self.cron, "timeZone": self.time_zone}.items():
             if not text.isprintable():
                 raise InvalidField(field, f"{field} must contain only printable characters")
+
+        for subscription in self.min_consumers:
+            try:
+                validate_part(subscription, "subscription")
+            except InvalidName:
+                problem = f"minConsumers has {subscription[:100]!r}, which is not a subscription's name"
+                raise InvalidField("minConsumers", problem) from None
 
         if bool(self.cron) == bool(self.starts_at):
             raise ValueError("specify either cron or startsAt")
@@ -70,7 +87,7 @@ class Schedule(
     @property
     def id(self) -> str:
         """Identifies the schedule by its content, because its name is optional."""
-        return hashlib.sha256(msgspec.json.encode(self)).hexdigest()[:12]
+        return hashlib.sha256(msgspec.json.encode(self, order="deterministic")).hexdigest()[:12]
 
     def explain(self) -> str:
         """Say when a window opens, as in "At 07:45 on Monday through Friday"."""
@@ -197,6 +214,18 @@ def open_window(schedules: Sequence[Schedule], now_ms: int) -> Window | None:
     """Return the open window with the highest minimum, if there is one."""
     open_windows = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
     return max(open_windows, key=lambda window: (window.schedule.min_segments, window.end_ms), default=None)
+
+
+def find_min_consumers(schedules: Sequence[Schedule], subscription: str, now_ms: int) -> int:
+    """Return the highest minimum that an open window has for a subscription's consumers, or 0."""
+    open_windows = (window for window in _next_windows(schedules, now_ms) if window.start_ms <= now_ms)
+    return max((window.schedule.min_consumers.get(subscription, 0) for window in open_windows), default=0)
+
+
+def names_consumers(override: Mapping[str, Any] | None) -> bool:
+    """Return whether a window of a policy override has the field `minConsumers`."""
+    lists = ((override or {}).get(field) or () for field in ("schedules", "oneTimeSchedules"))
+    return any("minConsumers" in window for windows in lists for window in windows)
 
 
 def next_change_ms(schedules: Sequence[Schedule], now_ms: int) -> int | None:

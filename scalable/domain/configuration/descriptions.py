@@ -40,6 +40,7 @@ _DECLARED = {
 }
 """The settings by their audit action and their field in its events."""
 _GROUPS = {
+    "consumer_limits": Action("Consumer limits changed", ()),
     "policy": Action("Autoscaling policy changed", POLICY.may_cause),
     "quota": Action("Quota changed", ()),
     "thresholds": Action("Problem thresholds changed", ()),
@@ -51,6 +52,7 @@ SETTING_ACTIONS = {
     **{action: Action(f"{setting.label} changed", ()) for (action, _), setting in _DECLARED.items()},
     **{f"{level}.{name}": group for level in ("topic", "namespace") for name, group in _GROUPS.items()},
     "namespace.limits": Action("Limits changed", _LIMITS_MAY_CAUSE),
+    "subscription.consumer_limits": _GROUPS["consumer_limits"],
     "subscription.thresholds": _GROUPS["thresholds"],
 }
 """The audit actions that record the old and the new fields of a setting.

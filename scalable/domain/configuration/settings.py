@@ -23,6 +23,7 @@ from scalable.domain.properties import SERVER_PROPERTIES, Properties
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.schemas import DEFAULT_STRATEGY, Strategy
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.suggestions import DEFAULT_MIN_CONSUMERS, MAX_CONSUMERS
 from scalable.domain.units import COUNT, DURATION, PERCENT, SIZE
 
 MAX_SECONDS = 100 * 366 * 24 * 3600
@@ -30,7 +31,9 @@ MAX_BYTES = 2**63 - 1
 MAX_THRESHOLD = 2**31 - 1
 
 SettingLevel = Literal["namespace", "topic", "subscription"]
-Group = Literal["time", "quota", "threshold", "storage", "schema", "clients", "subscription", "other"]
+Group = Literal[
+    "time", "quota", "threshold", "storage", "schema", "clients", "consumers", "subscription", "other"
+]
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -274,6 +277,34 @@ _declare_threshold(
     _TIME,
     key="replication_lag_seconds",
     may_cause=("replication",),
+)
+
+# The limits of the suggested consumers
+
+_declare_consumer_limit = partial(
+    _declare,
+    may_cause=("lag",),
+    group="consumers",
+    levels=("namespace", "topic", "subscription"),
+    column="consumer_limits",
+    action="consumer_limits",
+)
+
+MIN_CONSUMERS = _declare_consumer_limit(
+    "minConsumers",
+    "Minimum consumers",
+    "The fewest consumers to suggest for a subscription. With 0, an idle one scales to zero.",
+    Quantity("count", COUNT, MAX_CONSUMERS, minimum=0),
+    default=DEFAULT_MIN_CONSUMERS,
+    key="min_consumers",
+)
+_declare_consumer_limit(
+    "maxConsumers",
+    "Maximum consumers",
+    "The most consumers to suggest for a subscription. It also caps the minimum and scaling windows.",
+    Quantity("count", COUNT, MAX_CONSUMERS, unlimited="no limit"),
+    default=UNLIMITED,
+    key="max_consumers",
 )
 
 # Storage, schemas and clients

@@ -95,7 +95,9 @@ CAUSE_TITLES = {
     "REJECTED": "split rejected",
     "SEGMENT_TOO_NARROW": "single key hash",
     "hidden": "",
+    "max_consumers": "consumer limit",
     "message_ttl": "message TTL",
+    "no_gain": "more consumers did not help",
     "open": "blocks consumers",
     "outdated_brokers": "Pulsar is outdated",
     "stale_topics": "stale topics in Pulsar",
@@ -647,6 +649,18 @@ def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tu
         "too_few_consumers": (
             f"It needs {_count(lag.suggested_consumers, 'consumer')} to catch up soon.",
             f"Add {_count(lag.suggested_consumers - lag.consumers, 'consumer')}.",
+        ),
+        "max_consumers": (
+            f"It needs more consumers than its maximum of {lag.suggested_consumers:,}.",
+            "Raise the setting maxConsumers, or make the handler faster.",
+        ),
+        "no_gain": (
+            "More consumers were tried, and did not raise the rate.",
+            "Find what they all wait for, such as one database, and make that faster.",
+        ),
+        "node_saturated": (
+            "A node that serves the topic is saturated, so more consumers would not help.",
+            "Receive and acknowledge in batches, or relieve the node. A superuser sees how in its problem.",
         ),
         "catching_up": (
             "It is catching up.",

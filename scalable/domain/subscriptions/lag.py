@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from scalable.domain.keyspace import bucket_hash
+from scalable.domain.sizing import CATCH_UP_SECONDS, Need
 from scalable.domain.subscriptions.backlog import Blockers
 from scalable.domain.subscriptions.balance import MIN_HOT_MESSAGES
 from scalable.domain.subscriptions.blocked_keys import MANY_KEYS, BlockedKey, PendingCounts
@@ -28,7 +29,6 @@ from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Bound
 from scalable.domain.subscriptions.standby import Sharing
 
-CATCH_UP_SECONDS = 300
 OBSERVATION_MS = 8_000
 """A little less than the time between two diagnoses."""
 STANDSTILL_MESSAGES = 5
@@ -57,11 +57,23 @@ Cause = Literal[
     "hot_key",
     "idle_consumers",
     "too_few_consumers",
+    "max_consumers",
+    "no_gain",
+    "node_saturated",
     "catching_up",
     "slow_consumers",
 ]
 PREDICTABLE_CAUSES: frozenset[Cause] = frozenset(
-    {"slow_job", "idle_consumers", "too_few_consumers", "catching_up", "slow_consumers"}
+    {
+        "slow_job",
+        "idle_consumers",
+        "too_few_consumers",
+        "max_consumers",
+        "no_gain",
+        "node_saturated",
+        "catching_up",
+        "slow_consumers",
+    }
 )
 """With any other cause, a subscription's total rates do not tell when its lag ends."""
 
@@ -168,7 +180,10 @@ def _blame(cause: Cause, progress: RangeProgress, key: WaitingKey) -> Explanatio
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lag:
-    """The stats of a lagging subscription. `capacity` is one consumer's rate, or 0 if that is unknown."""
+    """The stats of a lagging subscription. `capacity` is one consumer's rate, or 0 if that is unknown.
+
+    `need` is why the load asks for the consumers that it does, or None if that is unknown.
+    """
 
     lag_ms: int
     threshold_ms: int
@@ -179,6 +194,14 @@ class Lag:
     clears_in_seconds: int | None
     job: StreamJob | None = None
     sharing: Sharing | None = None
+    need: Need | None = None
+    is_at_maximum: bool = False
+
+    @property
+    def _needs_consumers(self) -> bool:
+        """A minimum or a scaling window also suggests more consumers, but says nothing about the lag."""
+        has_too_few = self.suggested_consumers > self.consumers or self.is_at_maximum
+        return has_too_few and self.need in {"falling_behind", None}
 
     def update(self, known: Explanation | None) -> Explanation:
         """Return the `known` explanation from an earlier diagnosis, or a new one from the current rates.
@@ -199,8 +222,11 @@ class Lag:
             return Explanation("slow_job" if self.job.state == "running" else "stopped_job")
         if not self.consumers:
             return Explanation("no_consumers")
-        if self.suggested_consumers > self.consumers:
-            return Explanation("too_few_consumers")
+        if self._needs_consumers:
+            has_room = self.suggested_consumers > self.consumers
+            return Explanation("too_few_consumers" if has_room else "max_consumers")
+        if self.need == "no_gain" or self.need == "node_saturated":
+            return Explanation(self.need)
         return Explanation("slow_consumers" if self.clears_in_seconds is None else "catching_up")
 
     def explain_blockage(
@@ -225,7 +251,7 @@ class Lag:
         watch = _continue_watch(previous, consumer=None, positions=0, now_ms=now_ms)
         if counts.bound:
             return Explanation("blocked_limit", keys=counts.blocked_keys, bound=counts.bound, watch=watch)
-        if self.suggested_consumers > self.consumers:  # The keys that are not blocked are behind too.
+        if self._needs_consumers:  # The keys that are not blocked are behind too.
             return None
         if counts.failing_keys >= MANY_KEYS:
             return Explanation("failing_keys", keys=counts.failing_keys, watch=watch)

@@ -5,12 +5,19 @@ from dataclasses import astuple
 
 from scalable.domain.access import Scope, Subject
 from scalable.domain.configuration.changes import Change
-from scalable.domain.configuration.settings import EXCLUSIVE, LAG_THRESHOLD, NEW_TOPIC, REPLICATED, ROLES
+from scalable.domain.configuration.settings import (
+    EXCLUSIVE,
+    LAG_THRESHOLD,
+    MIN_CONSUMERS,
+    NEW_TOPIC,
+    REPLICATED,
+    ROLES,
+)
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import Strategy
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata import namespaces, subscriptions, topics
-from scalable.services import policies, quotas, storage
+from scalable.services import consumer_limits, policies, quotas, storage
 from scalable.services.access import grants
 from scalable.services.diagnosis import thresholds
 from scalable.services.schemas import registry
@@ -77,6 +84,10 @@ def _write_subscription(change: Change, subscription: str, subject: Subject) -> 
         thresholds.set_subscription_threshold(
             name=name, subscription=subscription, key=change.setting.key, value=new, subject=subject
         )
+    elif change.setting.column == MIN_CONSUMERS.column:
+        consumer_limits.set_subscription_limit(
+            name=name, subscription=subscription, key=change.setting.key, value=new, subject=subject
+        )
     else:
         subscription_lifecycle.create_subscription(
             name=name,
@@ -99,6 +110,9 @@ def _write_policy(change: Change, subject: Subject) -> None:
 
 _SETTERS: Mapping[str, Callable[[Change, Subject], None]] = {
     "auto_scale_policy": _write_policy,
+    "consumer_limits": lambda change, _: consumer_limits.set_limit(
+        scope=change.scope, key=change.setting.key, value=change.new
+    ),
     "properties": lambda change, _: topic_lifecycle.set_properties(
         name=change.topic, properties=change.new or {}
     ),

@@ -129,6 +129,8 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
         clears_in_seconds=summary.clears_in_seconds,
         job=None if summary.consumers else summary.job,
         sharing=summary.sharing,
+        need=summary.suggestion.need,
+        is_at_maximum=summary.suggestion.reason == "maximum",
     )
 
 

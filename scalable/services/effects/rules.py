@@ -6,7 +6,7 @@ from sys import maxsize
 
 from scalable.domain.effects import Effect
 from scalable.domain.quotas import QuotaUsage
-from scalable.metadata import stats, subscriptions
+from scalable.metadata import subscriptions
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import eviction, message_ttl, quotas, subscription_expiry
 from scalable.services.effects.dry_run import Candidates, Cut, DryRun, Proposal, examine
@@ -176,7 +176,7 @@ def _expire_subscriptions(runs: Sequence[DryRun]) -> None:
 
     ids = [record.subscription_id for _, record, _ in exposed]
     idle_ms = subscriptions.read_idle_ms(ids)
-    consumers = stats.count_consumers(ids, list({run.incarnation for run, _, _ in exposed}))
+    consumers = subscription_expiry.list_served(ids, list({run.incarnation for run, _, _ in exposed}))
 
     for run, record, cause in exposed:
         if not subscription_expiry.is_in_use(record, consumers):

@@ -19,6 +19,7 @@ from scalable.domain.stats import (
     Levels,
     Measurement,
     Rates,
+    SubscriptionLevels,
     TimeRange,
     Traffic,
     history_steps,
@@ -27,6 +28,7 @@ from scalable.domain.stats import (
     reported_until_ms,
     step_start,
 )
+from scalable.domain.suggestions import Suggestion
 from scalable.metadata import access, attached_gaps, consumer_history, stats, stats_schedule, subscriptions
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.stats import SubscriptionFilter, SubscriptionSummary, Totals
@@ -257,6 +259,7 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
             backlog_exact=levels.backlog_exact,
             lag_ms=levels.lag_ms,
             lag_exact=levels.lag_exact,
+            suggestion=_wake_if_due(summary, levels),
             ack_rate=None if measured.is_stale else summary.ack_rate,
             is_stale=measured.is_stale,
             counts_entries=measured.counts_entries,
@@ -267,6 +270,11 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
 
     activity = stats_backend_for(name.tenant).read_activity(incarnation)
     return StatsSummary(measured, activity.producers, current, activity.block)
+
+
+def _wake_if_due(summary: SubscriptionSummary, levels: SubscriptionLevels) -> Suggestion:
+    has_work = levels.lag_ms or levels.may_have_due
+    return summary.suggestion.wake() if has_work and not summary.pause else summary.suggestion
 
 
 def lagging_subscriptions(*, incarnation: int) -> dict[str, SubscriptionSummary]:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import cache
 
 from scalable.domain.errors import SegmentStoreMissing, TopicNotFound
-from scalable.domain.sizing import BEHIND_MS
+from scalable.domain.sizing import BEHIND_MS, MIN_TRIGGER_MS
 from scalable.domain.stats import (
     RATE_WINDOW_MS,
     STEP_MS,
@@ -36,6 +36,8 @@ from scalable.storage.types import SegmentLag
 
 TENANT_SCAN_SECONDS = 2.0
 """How long one run counts a tenant's divided backlogs. The rest are estimates."""
+LAG_LOOK_AHEAD = 100
+"""A lag is found only among this many unread batches of a segment."""
 
 
 class DividedCounter:
@@ -141,12 +143,17 @@ def _subscription_levels(
             ages_ms[segment.segment_id] = now_ms - waiting_since_ms
     lag_ms = max([0, *ages_ms.values()])
 
-    behind = []
+    waits = []
+    may_have_due = False
     for segment in segments:
-        segment_age_ms = ages_ms.get(segment.segment_id, 0)
         for first_hash, last_hash, since_ms in segment.ranges:
-            if since_ms and min(now_ms - since_ms, segment_age_ms) >= BEHIND_MS:
-                behind.append(KeyRange(segment.segment_id, (first_hash, last_hash)))
+            if not since_ms:
+                continue
+
+            may_have_due |= unacknowledged[segment.segment_id] > LAG_LOOK_AHEAD
+            waited_ms = min(now_ms - since_ms, ages_ms.get(segment.segment_id, 0))
+            if waited_ms >= MIN_TRIGGER_MS:
+                waits.append((KeyRange(segment.segment_id, (first_hash, last_hash)), waited_ms))
 
     counts = read_counts(record, sum(segment.set_aside for segment in segments))
     due = _count_due(record) if counts.pending_messages and lag_ms >= BEHIND_MS else {}
@@ -155,11 +162,13 @@ def _subscription_levels(
         lag_ms,
         acknowledged,
         is_exact,
-        [*behind, *due],
+        [*waits, *((key_range, lag_ms) for key_range in due)],
         counts,
         sum(due.values()),
         is_paused=record.pause is not None,
         is_redrive=record.name.startswith(REDRIVE_PREFIX),
+        passed_messages=record.skipped_messages + record.missed_messages,
+        may_have_due=may_have_due,
     )
 
 

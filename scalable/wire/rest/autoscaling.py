@@ -60,7 +60,7 @@ class ScalingWindow(TypedDict):
     """A schedule that raises the minimum segment count. `description` says in words when it opens.
 
     A recurring window has `cron`. A one-time window has `startsAt`, a local time in `timeZone`, and is
-    `ended` once it has closed.
+    `ended` once it has closed. `minConsumers` raises the suggested consumers, by subscription.
 
     `scope` is the namespace or topic that defines it, or null for the server's default. `id` changes with
     every edit. `enabled` is false if that scope has autoscaling off. The openings are those of `cron`, so
@@ -75,6 +75,7 @@ class ScalingWindow(TypedDict):
     timeZone: str
     durationSeconds: int
     minSegments: int
+    minConsumers: NotRequired[dict[str, int]]
     description: str
     enabled: bool
     open: bool

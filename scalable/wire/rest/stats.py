@@ -270,6 +270,9 @@ class SubscriptionSummary(Diagnosed, FigureFlags):
     The stats are null until the first measurement, and while they are unknown.
     With `backlogInEntries`, `suggestedConsumers` is only the present number, and at least 1.
     `suggestedConsumers` would handle the incoming rate and clear the backlog in five minutes, at 80% load.
+    It was kept between `minConsumers`, which includes an open scaling window, and `maxConsumers`.
+    `suggestionReason` is a code, such as `falling_behind`, for why it is what it is. `suggestionText` is the
+    same as a sentence. Both are null if that is unknown.
     If `backlogExact` is false, `msgBacklog` is an estimate. `clearsInSeconds` estimates when the backlog
     is gone at the current rates. It is null unless the subscription is lagging and the backlog is shrinking.
     It is also null if a key, a consumer or a transaction holds up the backlog.
@@ -294,6 +297,10 @@ class SubscriptionSummary(Diagnosed, FigureFlags):
     lagSeconds: float | None
     lagExact: NotRequired[bool]
     suggestedConsumers: int
+    suggestionReason: NotRequired[str | None]
+    suggestionText: NotRequired[str | None]
+    minConsumers: NotRequired[int]
+    maxConsumers: NotRequired[int | None]
     msgAckRate: float | None
     lagging: bool
     lagThresholdSeconds: NotRequired[int]

@@ -24,3 +24,23 @@ def test_set_replace_and_remove_a_schedule(transactional_db: None, command: Comm
     assert "maxSegments" in command("stats", "annotations", TOPIC).out
     command("autoscale", "remove-schedule", TOPIC, "sale")
     assert command("-o", "json", "autoscale", "get-policy", TOPIC).body == {"maxSegments": 8}
+
+
+def test_window_keeps_the_minimums_that_a_command_leaves_out(transactional_db, command):
+    command("topics", "create", TOPIC)
+    for subscription in ("billing", "audit"):
+        command("subscriptions", "create", TOPIC, subscription)
+
+    def set_window(*options):
+        arguments = ("autoscale", "set-schedule", TOPIC, "sale", "--cron", "0 7 * * *", "--duration", "2h")
+        return command(*arguments, *options)
+
+    assert "--min-consumers or both" in set_window().err
+    assert "such as billing=8" in set_window("--min-consumers", "8").err
+    assert "biling" in set_window("--min-consumers", "biling=8").err
+
+    set_window("--min-consumers", "billing=8", "--min-consumers", "audit=2")
+    set_window("--min-segments", "4")
+    set_window("--min-consumers", "audit=0")
+    (schedule,) = command("-o", "json", "autoscale", "get-policy", TOPIC).body["schedules"]
+    assert (schedule["minSegments"], schedule["minConsumers"]) == (4, {"billing": 8})

@@ -107,6 +107,9 @@ async def test_schedule_a_window(console: Console) -> None:
     await click(page, "Save window")
     await expect(dialog.get_by_label("Date and time")).to_have_accessible_description(re.compile("ended"))
     await dialog.get_by_label("Date and time").fill("2100-11-26T08:00")
+    console.call("PUT", f"{TOPIC}/subscriptions/billing")
+    await dialog.get_by_label("Minimum consumers").fill("billing=8")
+    await console.screenshot("scaling-window")
     await click(page, "Save window")
     await expect(page.locator("#windows")).to_contain_text(re.compile("November 26, 2100.*Upcoming"))
 
@@ -115,6 +118,7 @@ async def test_schedule_a_window(console: Console) -> None:
     await click(page, "Review and save", "Save policy")
     await expect(dialog).to_be_hidden()
     assert console.call("GET", POLICY)["oneTimeSchedules"][0]["name"] == "launch"
+    assert console.call("GET", POLICY)["oneTimeSchedules"][0]["minConsumers"] == {"billing": 8}
 
 
 @pytest.mark.nightly

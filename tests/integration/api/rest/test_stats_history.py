@@ -8,8 +8,9 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from scalable.domain.names import TopicName
 from scalable.domain.stats import Traffic
-from scalable.metadata import stats_schedule
+from scalable.metadata import stats_schedule, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Subscription, SubscriptionDelta, Topic, TopicDelta
 from scalable.node import cluster_metrics
@@ -18,6 +19,7 @@ from scalable.services.stats.collector import collect_stats, record_traffic
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
+from tests.support.services.aged_topics import acknowledge
 
 ORDERS = f"{NAMESPACE}/orders"
 Advance = Callable[[int], int]
@@ -59,7 +61,7 @@ def test_history_follows_traffic_backlog_and_layout(rest: Rest, advance: Advance
         record_traffic(traffic={key: Traffic(150, 3_000, 30, 600), key + 99: Traffic(1)}, at_ms=advance(0))
     collect_stats()
     advance(20)
-    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=30")
+    acknowledge(topics.read(TopicName.resolve("orders")), 30, cursor="billing")
     complete_operation(rest, f"{ORDERS}/split/0")
     collect_stats()
     advance(15)
@@ -91,7 +93,7 @@ def test_lag_and_suggested_consumers_are_exported(
     record_traffic(traffic={key: Traffic(75)}, at_ms=advance(0))
     collect_stats()
     advance(20)
-    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=40")
+    acknowledge(topics.read(TopicName.resolve("orders")), 40, cursor="billing")
     collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)

@@ -23,7 +23,7 @@ POLL_SECONDS = 1.5
 async def test_deployment_catches_up_on_one_segment_and_then_shrinks(
     live_node: LiveNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (("LAGGING_MS", 5_000), ("CATCH_UP_SECONDS", 6), ("SETTLE_MS", 4_000)):
+    for name, value in (("CATCH_UP_SECONDS", 6), ("SETTLE_MS", 4_000)):
         monkeypatch.setattr(f"scalable.domain.sizing.{name}", value)
     url, token = live_node.url, live_node.admin_token
     counts, workers, handled = [0], set[int](), defaultdict[str | None, list[int]](list)

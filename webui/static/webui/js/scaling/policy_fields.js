@@ -4,6 +4,7 @@
 
 import { BYTE_RATE, DURATION } from "../admin/units.js";
 import { config, format } from "../kit/index.js";
+import { describeMinimums } from "./min_consumers.js";
 
 const number = (label, help, unit) => ({ label, help, unit });
 const seconds = (label, help) => ({ label, help, quantity: DURATION });
@@ -149,9 +150,16 @@ export const FIELDS = new Map(Object.values(GROUPS).flatMap(Object.entries));
 export const SCHEDULE_FIELDS = ["schedules", "oneTimeSchedules"];
 const SCHEDULE_KEYS = ["name", "cron", "startsAt", "timeZone", "durationSeconds", "minSegments"];
 
+/** The keys of windows in a fixed order. A key that is not listed would be left out, also a nested one. */
+const listKeys = (schedules) => [
+  ...SCHEDULE_KEYS,
+  "minConsumers",
+  ...schedules.flatMap(({ minConsumers }) => Object.keys(minConsumers ?? {})).sort(),
+];
+
 /** Return a field's value as text. Equal values have equal text, and an inherited value has none. */
 export const toText = (value) =>
-  Array.isArray(value) ? JSON.stringify(value, SCHEDULE_KEYS) : String(value ?? "");
+  Array.isArray(value) ? JSON.stringify(value, listKeys(value)) : String(value ?? "");
 
 /** Return a typed value in the field's base unit. Text that is not understood stays, and the server refuses it. */
 export function parseInput(name, text) {
@@ -181,8 +189,8 @@ export function toInput(name, value) {
   return text && readQuantity(name, text).value === value ? text : toText(value);
 }
 
-function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeconds, minSegments }) {
-  return `${name ? `${name}: ` : ""}${format.count(minSegments, "segment")} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
+function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeconds, ...minimums }) {
+  return `${name ? `${name}: ` : ""}${describeMinimums(minimums)} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
 }
 
 /**

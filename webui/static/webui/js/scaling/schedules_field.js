@@ -5,6 +5,7 @@
 
 import { createField } from "../kit/fields.js";
 import { button, format, h, render } from "../kit/index.js";
+import { formatMinConsumers, parseMinConsumers } from "./min_consumers.js";
 import { FIELDS, toText } from "./policy_fields.js";
 
 const DAY_MS = 86_400_000;
@@ -12,6 +13,7 @@ const SHARED_INPUTS = {
   timeZone: { label: "Time zone", placeholder: "UTC", suggestions: Intl.supportedValuesOf("timeZone") },
   durationSeconds: { label: "Duration (seconds)", inputmode: "numeric" },
   minSegments: { label: "Segments in the window", inputmode: "numeric" },
+  minConsumers: { label: "Consumers in the window", placeholder: "Optional, such as billing=8" },
 };
 const KINDS = {
   schedules: {
@@ -28,14 +30,21 @@ const KINDS = {
   },
 };
 
+/** Text that is not understood stays, and the server refuses it. @param {HTMLInputElement} input */
+function readInput({ dataset, inputMode, value }) {
+  if (dataset.property !== "minConsumers")
+    return inputMode === "numeric" && Number.isFinite(Number(value)) ? Number(value) : value.trim();
+
+  try {
+    return parseMinConsumers(value);
+  } catch {
+    return value.trim();
+  }
+}
+
 function readRow(row) {
   const filled = [...row.querySelectorAll("input")].filter((input) => input.value.trim());
-  return Object.fromEntries(
-    filled.map(({ dataset, inputMode, value }) => [
-      dataset.property,
-      inputMode === "numeric" && Number.isFinite(Number(value)) ? Number(value) : value.trim(),
-    ]),
-  );
+  return Object.fromEntries(filled.map((input) => [input.dataset.property, readInput(input)]));
 }
 
 /** @param {string} name The policy field. */
@@ -69,12 +78,13 @@ export function schedulesField(name) {
     text.replace(/\b[a-z]+[A-Z]\w+/g, (key) => (key in inputs ? `“${inputs[key].label}”` : key));
 
   function createRow(schedule) {
+    const texts = { ...schedule, minConsumers: formatMinConsumers(schedule.minConsumers) };
     const row = h(
       "div",
       { class: "policy-fields schedule" },
       Object.entries(inputs).map(
         ([key, options]) =>
-          createField({ ...options, name: undefined, value: schedule[key], "data-property": key }).element,
+          createField({ ...options, name: undefined, value: texts[key], "data-property": key }).element,
       ),
       button(`Remove ${noun}`, {
         variant: "quiet",

@@ -16,6 +16,7 @@ import {
   topicUrl,
   withoutScheme,
 } from "../kit/index.js";
+import { describeMinimums, formatMinConsumers, parseMinConsumers } from "./min_consumers.js";
 import { withLabels } from "./policy_fields.js";
 
 const EXAMPLE_CRON = "45 7 * * MON-FRI";
@@ -106,6 +107,15 @@ const windowFields = (entry) => [
     required: true,
     errorCodes: ["policy_invalid"],
   },
+  {
+    name: "minConsumers",
+    label: "Minimum consumers",
+    value: formatMinConsumers(entry.minConsumers),
+    placeholder: "Optional",
+    parse: parseMinConsumers,
+    help: "By subscription, such as billing=8, audit=2. It raises the suggested consumers.",
+    errorCodes: ["subscription_not_found", "upgrade_incomplete"],
+  },
 ];
 
 /** The server's message is about the whole policy, which this dialog does not show. */
@@ -137,11 +147,11 @@ function openEditor(existing, onSuccess) {
   const entry = existing ?? { durationSeconds: 7200, minSegments: 4, timeZone: format.timeZone() };
 
   /** @returns {Api.Request} */
-  const request = ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => ({
+  const request = ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers }) => ({
     method: "POST",
     path: path(scope),
     query: existing ? { replaces: existing.id } : { createOnly: true },
-    body: { name, cron, startsAt, timeZone, durationSeconds, minSegments },
+    body: { name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers: minConsumers || undefined },
   });
 
   const dialog = actionDialog({
@@ -158,10 +168,11 @@ function openEditor(existing, onSuccess) {
       return describeCaps(capped);
     },
     send: (values) => api.send(request(values)).catch(explainViolations),
-    cli: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments }) => [
+    cli: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers }) => [
       ...["autoscale", "set-schedule", scope, name],
       ...(startsAt ? ["--at", startsAt] : ["--cron", cron]),
       ...["--time-zone", timeZone, "--duration", `${durationSeconds}s`, "--min-segments", minSegments],
+      ...Object.entries(minConsumers || {}).flatMap((pair) => ["--min-consumers", pair.join("=")]),
     ],
     successMessage: "Saved the scaling window.",
     onSuccess,
@@ -219,14 +230,15 @@ const windowCell = (entry) =>
     h(
       "p",
       { class: "muted" },
-      `${entry.description} (${entry.timeZone}), keep at least ${format.count(entry.minSegments, "segment")} for ${DURATION.format(entry.durationSeconds)}.`,
+      `${entry.description} (${entry.timeZone}), keep at least ${describeMinimums(entry)} for ${DURATION.format(entry.durationSeconds)}.`,
     ),
   );
 
 /** @param {Api.ScalingWindow} window */
-function statusCell({ enabled, open, ended, startsAt }) {
+function statusCell({ enabled, open, ended, startsAt, minConsumers }) {
   if (ended) return pill("Ended");
-  if (!enabled) return pill("Autoscaling off", "warning");
+  // Consumers start even if the segments do not scale.
+  if (!enabled && !formatMinConsumers(minConsumers)) return pill("Autoscaling off", "warning");
   if (open) return pill("Open", "success");
   return startsAt ? pill("Upcoming", "accent") : pill("Closed");
 }

@@ -95,6 +95,8 @@ function status(row) {
   const progress = row.lagging ? pill("Lagging", "warning") : unproven || pill("Keeping up", "success");
   if (row.consumerCount > 0 || row.job?.running) return statusPill(row) ?? progress;
   if (isInternal(row.name)) return statusPill(row) ?? pill(format.capitalize(describeInternal(row.name)));
+  if (row.suggestedConsumers === 0 && row.suggestionReason === "idle" && !row.job)
+    return statusPill(row) ?? pill("Scaled to zero", "success");
   if (row.job?.finished) return statusPill(row) ?? pill("Between runs");
   return statusPill(row) ?? pill(row.job ? "Job stopped" : "No consumers");
 }

@@ -23,6 +23,7 @@ import { disconnectButton } from "../subscriptions/disconnect.js";
 import { pauseBanner } from "../subscriptions/pause.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
+import { consumerLimitButtons } from "./consumer_limits.js";
 import { consumerLink, foldKeyRanges, hashShare, mountKeyRanges, showKeyRanges } from "./key_ranges.js";
 import { lagThresholdButton, lagThresholdLines } from "./lag_threshold.js";
 import { topic } from "./store.js";
@@ -210,6 +211,7 @@ function showHistory(history) {
 
 function showHeader() {
   render(byId("lag-threshold"), lagThresholdButton(shownSummary));
+  render(byId("consumer-limits"), hasOwnConsumers(shownSummary) && consumerLimitButtons(shownSummary));
   render(byId("suggestion"), hasOwnConsumers(shownSummary) && shownSummary.suggestionText);
   render(
     byId("subscription-header"),
