@@ -22,7 +22,8 @@ SELECT coalesce(array_agg(id) FILTER (WHERE NOT has_ended), '{}'),
        OR EXISTS (SELECT FROM scalable_writepause WHERE paused_until <= clock_timestamp()),
        coalesce((SELECT version FROM scalable_pauseversion), 0),
        (SELECT pause_version FROM scalable_node WHERE id = %(node_id)s),
-       EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s AND prefetch_limits IS NULL)
+       EXISTS (SELECT FROM scalable_node WHERE id = %(node_id)s AND prefetch_limits IS NULL),
+       ARRAY(SELECT ARRAY[id, rate_limit] FROM scalable_subscription WHERE rate_limit IS NOT NULL)
   FROM (SELECT id, coalesce(paused_until <= clock_timestamp(), false) AS has_ended
           FROM scalable_subscription WHERE paused_at IS NOT NULL) AS paused
 """
@@ -49,6 +50,8 @@ class PauseState(NamedTuple):
     version: int
     confirmed_version: int | None
     lacks_prefetch_limits: bool
+    rate_limits: Mapping[int, int]
+    """In messages per second, by subscription id. Their changes have versions too."""
 
 
 class EndedPause(NamedTuple):
@@ -89,8 +92,11 @@ def increment_version() -> int:
 
 
 def read_state(node_id: uuid.UUID) -> PauseState:
-    [(subscription_ids, *fields)] = prepared.execute(_STATE, {"node_id": node_id})
-    return PauseState(frozenset(subscription_ids), *fields)
+    [row] = prepared.execute(_STATE, {"node_id": node_id})
+    paused_ids, has_ended, version, confirmed_version, lacks_prefetch_limits, rate_limits = row
+    return PauseState(
+        frozenset(paused_ids), has_ended, version, confirmed_version, lacks_prefetch_limits, dict(rate_limits)
+    )
 
 
 def confirm(node_id: uuid.UUID, version: int) -> None:

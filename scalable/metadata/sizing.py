@@ -18,7 +18,7 @@ from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.suggestions import ConsumerLimits, Suggestion, suggest
 from scalable.domain.usage import NodeUsage
-from scalable.metadata import controller, presence, subscriptions
+from scalable.metadata import controller, presence, rate_limits, subscriptions
 from scalable.metadata.stats_schedule import schedule_measurement
 from scalable.models import ControllerLease, Node, Problem, Subscription, SubscriptionStats, Topic
 
@@ -167,6 +167,7 @@ class _LagFacts:
 
     owned: dict[int, Mapping[KeyRange, Ownership]] = field(default_factory=dict)
     saturated_topics: set[int] = field(default_factory=set)
+    at_rate_limit: set[int] = field(default_factory=set)
     with_hot_key: set[tuple[int | None, str]] = field(default_factory=set)
 
 
@@ -184,6 +185,9 @@ def size_all(measurements: Sequence[Measured], *, at_ms: int) -> list[Sized]:
         facts.saturated_topics = _find_on_saturated_nodes(lagging_topics)
         hot = Problem.objects.filter(incarnation__in=lagging_topics, kind="lag", details__cause="hot_key")
         facts.with_hot_key = set(hot.values_list("incarnation", "subject"))
+
+    if limited_ids := [measured.row.pk for measured in measurements if measured.row.rate_limit]:
+        facts.at_rate_limit = rate_limits.list_at_limit(limited_ids)
 
     return [_size(measured, facts, at_ms) for measured in measurements]
 
@@ -273,6 +277,8 @@ def _find_hold(measured: Measured, facts: _LagFacts, ack_rate: float) -> Hold | 
         return "paused"
     if measured.levels.counts.is_outage(ack_rate):
         return "failing_keys"
+    if measured.row.pk in facts.at_rate_limit:
+        return "rate_limit"
     if measured.row.topic_id in facts.saturated_topics:
         return "node_saturated"
     return None

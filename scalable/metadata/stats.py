@@ -56,6 +56,7 @@ from scalable.metadata import consumer_history, presence, sizing, subscriptions
 from scalable.metadata.clock import milliseconds, seconds_from_now
 from scalable.metadata.dead_letters import count_dead_letters
 from scalable.metadata.name_search import match_subscription
+from scalable.metadata.rate_limits import IS_AT_RATE_LIMIT
 from scalable.metadata.replication import standby
 from scalable.metadata.stats_schedule import next_due_ms
 from scalable.models import (
@@ -300,6 +301,8 @@ class SubscriptionSummary:
     failing_keys: int
     sharing: Sharing | None = None
     pause: Pause | None = None
+    rate_limit: int | None = None
+    is_at_rate_limit: bool = False
     consumers_seen_at_ms: int | None = None
     lag_exact: bool = True
     is_stale: bool = False
@@ -319,8 +322,13 @@ class SubscriptionSummary:
         # The rates count messages, so they do not tell how fast entries are cleared.
         if not self.is_lagging or self._is_held_up or self.counts_entries:
             return None
+
+        # The measured rate is a mean, which can still include the time before the limit.
+        ack_rate = self.ack_rate or 0
+        if self.rate_limit is not None:
+            ack_rate = self.rate_limit if self.is_at_rate_limit else min(ack_rate, self.rate_limit)
         return estimate_clear_seconds(
-            backlog=self.backlog or 0, ack_rate=self.ack_rate or 0, msg_rate_in=self.msg_rate_in
+            backlog=self.backlog or 0, ack_rate=ack_rate, msg_rate_in=self.msg_rate_in
         )
 
     @property
@@ -372,6 +380,7 @@ def list_subscriptions(
     column = F(_SUMMARY_COLUMNS[criteria.sort])
     order = column.desc(nulls_last=True) if criteria.descending else column.asc(nulls_first=True)
     rows = _matching(topics, criteria).select_related("topic__namespace", "topic__stats", "stats")
+    rows = rows.annotate(is_at_rate_limit=IS_AT_RATE_LIMIT)
     if criteria.sort == "deadLetters":
         rows = rows.alias(dead_letters=count_dead_letters(topics))
     rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
@@ -550,6 +559,8 @@ def _to_summary(
         failing_keys=stats.failing_keys if stats else 0,
         sharing=sharing,
         pause=subscriptions.to_pause(row.paused_at, row.paused_until, row.paused_by),
+        rate_limit=row.rate_limit,
+        is_at_rate_limit=getattr(row, "is_at_rate_limit", False),
         consumers_seen_at_ms=stats.consumers_seen_at_ms if stats and not consumers else None,
         is_stale=is_stale,
         counts_entries=bool(topic_stats and topic_stats.counts_entries),

@@ -57,7 +57,7 @@ ON CONFLICT (subscription_id, segment_id, hash_start) DO UPDATE SET
 _COLUMNS = """
 id, topic_id, name, type, assignment_generation, created_at, exclusive, holds_pruning, restored_generation,
 multi_topic, replicated, missed_messages, skipped_messages, has_deferred, roles,
-paused_at, paused_until, paused_by, lost_segment_ids, start_offsets IS NOT NULL
+paused_at, paused_until, paused_by, rate_limit, lost_segment_ids, start_offsets IS NOT NULL
 """
 _SUBSCRIPTIONS = f"SELECT {_COLUMNS} FROM scalable_subscription"
 _INSERT = f"""
@@ -164,6 +164,7 @@ class SubscriptionRecord:
     has_deferred: bool = False
     roles: tuple[str, ...] = ()
     pause: Pause | None = None
+    rate_limit: int | None = None
     lost_segment_ids: tuple[int, ...] = ()
     started_late: bool = False
 
@@ -742,7 +743,7 @@ def _to_record(row: prepared.Row) -> SubscriptionRecord:
     subscription_id, incarnation, name, kind, generation, created_at, *rest = row
     exclusive, holds_pruning, restored_generation, multi_topic, replicated, *rest = rest
     missed_messages, skipped_messages, has_deferred, roles, *rest = rest
-    paused_at, paused_until, paused_by, lost_segment_ids, started_late = rest
+    paused_at, paused_until, paused_by, rate_limit, lost_segment_ids, started_late = rest
 
     return SubscriptionRecord(
         subscription_id=subscription_id,
@@ -761,6 +762,7 @@ def _to_record(row: prepared.Row) -> SubscriptionRecord:
         has_deferred=has_deferred,
         roles=tuple(roles),
         pause=to_pause(paused_at, paused_until, paused_by),
+        rate_limit=rate_limit,
         lost_segment_ids=tuple(lost_segment_ids),
         started_late=started_late,
     )

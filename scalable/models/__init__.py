@@ -55,6 +55,7 @@ from scalable.models.subscriptions import (
     ConsumerRegistration,
     PauseVersion,
     PendingKey,
+    RateBooking,
     SegmentSuspects,
     Subscription,
 )
@@ -122,6 +123,7 @@ __all__ = [
     "ProducerLease",
     "PrunedSegment",
     "QuotaStamp",
+    "RateBooking",
     "Release",
     "ReplicationGap",
     "ReplicationLink",

@@ -63,6 +63,7 @@ class Subscription(models.Model):
     paused_at = models.DateTimeField(null=True)
     paused_until = models.DateTimeField(null=True)
     paused_by = models.TextField(db_default="", blank=True)
+    rate_limit = models.PositiveIntegerField(null=True)
     thresholds = models.JSONField(null=True)
     consumer_limits = models.JSONField(null=True)
     created_at = models.DateTimeField()
@@ -71,6 +72,7 @@ class Subscription(models.Model):
         indexes = [
             models.Index(fields=["id"], condition=Q(multi_topic=True), name="subscription_multi_topic"),
             models.Index(fields=["id"], condition=Q(paused_at__isnull=False), name="subscription_paused"),
+            models.Index(fields=["id"], condition=Q(rate_limit__isnull=False), name="subscription_limited"),
         ]
         constraints = [
             models.UniqueConstraint(fields=["topic", "name"], name="subscription_unique"),
@@ -87,6 +89,22 @@ class Subscription(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class RateBooking(models.Model):
+    """What the nodes have taken of a subscription's `rate_limit`, which is in messages per second.
+
+    They have booked the time before `booked_until`. `waited_at` is when a node last found it in the future.
+    """
+
+    subscription = models.OneToOneField(
+        Subscription, on_delete=models.CASCADE, primary_key=True, related_name="rate_booking"
+    )
+    booked_until = models.DateTimeField()
+    waited_at = models.DateTimeField(null=True)
+
+    def __str__(self) -> str:
+        return f"Booking of subscription #{self.subscription_id}"
 
 
 class PauseVersion(models.Model):

@@ -41,6 +41,7 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node.cpu_accounting import DELIVERY_COSTS
 from scalable.node.fairness import Reservation
 from scalable.node.limits import Throttle
+from scalable.node.rate_limits import Allowance
 from scalable.node.runtime import node
 from scalable.node.sampling import sampler
 from scalable.services import audited_reads
@@ -120,16 +121,30 @@ class DeliveryStages:
     def is_paused(self) -> bool:
         return self._subscription is not None and self._subscription.subscription_id in node.paused
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether the subscription has a rate limit of its own, for which it is worth cutting batches."""
+        return self._allowance is not None
+
+    @property
+    def _allowance(self) -> Allowance | None:
+        return node.rate_limits.find(self._subscription.subscription_id) if self._subscription else None
+
     async def wait_for_room(self) -> None:
         """Wait for the end of a pause, and then until the rate limits allow a delivery."""
         if self._subscription is not None and self.is_paused:
             await node.paused.wait_until_resumed(self._subscription.subscription_id)
         if not self._throttle.is_open:
             await self._throttle.wait()
+        if allowance := self._allowance:
+            await allowance.wait(self)
 
     def measure_room(self) -> tuple[int, int]:
         """Return the messages and bytes after which a delivery should end. Both are at least 1."""
-        return self._throttle.measure_room()
+        messages, size_bytes = self._throttle.measure_room()
+        if allowance := self._allowance:
+            messages = min(messages, allowance.share_messages)
+        return messages, size_bytes
 
     async def read(
         self,
@@ -274,6 +289,8 @@ class DeliveryStages:
         """Count a delivery towards the rate limits."""
         _, messages, sizes = zip(*sent, strict=True)
         self._throttle.spend(sum(messages), sum(sizes))
+        if allowance := self._allowance:
+            allowance.spend(self, sum(messages))
 
     def _count(self, sent: Sequence[Sent]) -> None:
         """Add a delivery to the topic's statistics and to the estimate of this node's CPU work."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from scalable.metadata import pauses as pause_metadata
 from scalable.node.executor import Call
 from scalable.node.notifier import notifier, pause_key, pauses_key
+from scalable.node.rate_limits import RateLimits
 from scalable.services import write_pauses
 from scalable.services.subscriptions import pauses
 
@@ -17,8 +18,9 @@ POLL_SECONDS = 1.0
 class PausedSubscriptions:
     """A copy of all pauses, so that a delivery needs no query. Use it only on the event loop."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Call, rate_limits: RateLimits) -> None:
         self._call = call
+        self._rate_limits = rate_limits
         self._subscription_ids = frozenset[int]()
         self._prefetchers: dict[object, tuple[int, Callable[[], int]]] = {}
         """The arguments of `track_prefetch`, by consumer."""
@@ -51,6 +53,7 @@ class PausedSubscriptions:
             while True:
                 state = await self._call(pause_metadata.read_state, node_id)
                 self.apply(state.subscription_ids)
+                self._rate_limits.apply(state.rate_limits)
 
                 # A pause request returns once all nodes have confirmed it, so confirm only after `apply`.
                 if state.confirmed_version != state.version:

@@ -40,6 +40,7 @@ from scalable.node.executor import ServiceExecutor
 from scalable.node.fairness import TenantAllocation
 from scalable.node.leader import SessionTracker
 from scalable.node.pauses import PausedSubscriptions
+from scalable.node.rate_limits import RateLimits
 from scalable.node.sampling import FINISH_SECONDS, SamplePublisher, sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.node.usage import SHED_CHECK_SECONDS, UsageMeter
@@ -82,7 +83,8 @@ class Node:
         self.poller = poll.Poller(self.call)
         self.appender = Appender(self.call)
         self.cursors = CursorWriter(self.call)
-        self.paused = PausedSubscriptions(self.call)
+        self.rate_limits = RateLimits(self.call)
+        self.paused = PausedSubscriptions(self.call, self.rate_limits)
         self.usage = UsageMeter()
         self._sample_publisher: SamplePublisher | None = None
 
@@ -152,6 +154,7 @@ class Node:
         self.timeline = await self._executor.call(retry_during_outage, self._register)
         pauses = await self._executor.call(retry_during_outage, partial(pause_metadata.read_state, self.id))
         self.paused.apply(pauses.subscription_ids)  # This must precede the first consumer.
+        self.rate_limits.apply(pauses.rate_limits)
 
         self._heartbeat_at = time.monotonic()
         self._not_ready_reason = None

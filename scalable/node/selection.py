@@ -72,10 +72,18 @@ def hash_records(batch: StoredBatch) -> Sequence[int] | None:
     return None if index.hidden else index.hashes
 
 
-def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledged: Ranges) -> Selection:
+def select(
+    batch: StoredBatch,
+    hashes: Hashes,
+    *,
+    first_offset: int,
+    acknowledged: Ranges,
+    max_records: int | None = None,
+) -> Selection:
     """Select the records with these `hashes` that are at or after `first_offset` and not `acknowledged`.
 
-    The selection covers the whole batch, unless the new batch would be too large. Thread-safe.
+    The selection covers the whole batch, unless the new batch would be too large, or would have more than
+    `max_records`. Thread-safe.
 
     Raises:
         BatchInvalid: The batch is corrupt, or a single selected record is too large.
@@ -100,11 +108,15 @@ def select(batch: StoredBatch, hashes: Hashes, *, first_offset: int, acknowledge
         raise KeysHidden
     if not positions:
         return Selection(b"", (), batch.count)
+
+    scanned_count = batch.count
+    if max_records is not None and len(positions) > max_records:
+        scanned_count = positions[max_records]
+        positions = positions[:max_records]
     if len(positions) == batch.count:
         return Selection(batch.payload, (), batch.count)
 
     # A part can compress worse than the whole, and exceed the size limit. Halve it until it fits.
-    scanned_count = batch.count
     while True:
         try:
             return Selection(index.select(positions), tuple(positions), scanned_count)

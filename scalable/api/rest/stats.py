@@ -278,6 +278,7 @@ def serialize_subscription_summary(summary: SubscriptionSummary, status: Status)
         "type": SubscriptionType(summary.type).value,
         "exclusive": summary.exclusive,
         "pause": serialize_pause(summary.pause),
+        "rateLimit": summary.rate_limit,
         "consumerCount": summary.consumers,
         "consumersLastSeenAtMs": summary.consumers_seen_at_ms,
         "job": _serialize_job(summary.job) if summary.job else None,

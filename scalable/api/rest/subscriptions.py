@@ -145,6 +145,7 @@ def _serialize_settings(record: SubscriptionRecord) -> rest.SubscriptionSettings
         "holdsPruning": record.holds_pruning,
         "replicated": record.replicated,
         "pause": serialize_pause(record.pause),
+        "rateLimit": record.rate_limit,
         "createdAtMs": record.created_at_ms,
     }
 
@@ -432,6 +433,7 @@ def _serialize_reader_group(readers: Sequence[ConnectedClient]) -> rest.Subscrip
         "holdsPruning": False,
         "replicated": False,
         "pause": None,
+        "rateLimit": None,
         "createdAtMs": min(reader.connected_at_ms for reader in readers),
         "durable": False,
         "msgBacklog": 0,

@@ -70,10 +70,13 @@ RESOURCE_ACTIONS = {
     "subscription.clear_backlog": Action("Backlog cleared", ()),
     "subscription.exclusive": Action("Sharing of segments changed", EXCLUSIVE.may_cause),
     "subscription.pause": Action("Subscription paused", ("lag", "quota")),
+    "subscription.rate_limit": Action("Rate limit changed", ("lag", "quota", "overload")),
     "subscription.resume": Action("Subscription resumed", ("lag", "overload")),
     "subscription.seek": Action("Subscription reset", ("lag", "quota", "overload", "dead_letters")),
     "subscription.type": Action("Subscription type changed", ("lag",)),
     "subscription.undo": Action("Reset or clearing undone", ("lag", "quota", "overload", "dead_letters")),
+    "topic.pause_writes": Action("Writes paused", ("quota", "replication", "lag")),
+    "topic.resume_writes": Action("Writes resumed", ("lag", "overload")),
     "topic.properties": Action("Properties changed", PROPERTIES.may_cause),
 }
 """The audit actions on a topic or namespace whose results a role with `lookup` there can read."""

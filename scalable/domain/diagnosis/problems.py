@@ -596,7 +596,16 @@ def _list_cause_sentences(lag: Lag, explanation: Explanation) -> Mapping[str, tu
             " deliveries, so new messages wait."
         )
 
+    if lag.clears_in_seconds is None:
+        rate_limit_fix = "The backlog is not shrinking, so raise or remove the limit."
+    else:
+        rate_limit_fix = f"Wait about {_duration(1000 * lag.clears_in_seconds)}, or raise the limit."
+
     return {
+        "rate_limit": (
+            f"It is at its rate limit of {_count(lag.rate_limit or 0, 'message')} per second.",
+            f"{rate_limit_fix} More consumers would not help.",
+        ),
         "no_consumers": (
             "",
             "Start a consumer. If nobody needs the messages, clear the backlog or delete the subscription.",

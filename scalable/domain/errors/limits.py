@@ -41,6 +41,16 @@ class LimitExceeded(PreconditionFailed):
     remedy: str = LIMIT_REMEDY
 
 
+class RateLimitUnconfirmed(ScalableError):
+    code = "rate_limit_unconfirmed"
+    http_status = 409
+    message_template = (
+        "The rate limit of subscription {subscription} is stored, but a node has not applied it."
+    )
+    hint_template = "Check the cluster's health, and repeat the request until it succeeds."
+    subscription: str
+
+
 class QuotaExceeded(ScalableError):
     """A producer fails this batch and the later messages for its segment. The connection stays usable."""
 

@@ -41,6 +41,7 @@ Obstacle = Literal["sole_consumer", "exclusive", "encrypted_batches", "checkpoin
 """What keeps consumers from sharing a segment."""
 Cause = Literal[
     "paused",
+    "rate_limit",
     "no_consumers",
     "stopped_job",
     "slow_job",
@@ -65,6 +66,7 @@ Cause = Literal[
 ]
 PREDICTABLE_CAUSES: frozenset[Cause] = frozenset(
     {
+        "rate_limit",
         "slow_job",
         "idle_consumers",
         "too_few_consumers",
@@ -76,6 +78,10 @@ PREDICTABLE_CAUSES: frozenset[Cause] = frozenset(
     }
 )
 """With any other cause, a subscription's total rates do not tell when its lag ends."""
+_CAUSES_BEFORE_RATE_LIMIT: frozenset[Cause] = frozenset(
+    {"disconnected_consumer", "blocked_limit", "unacknowledged_limit", "failing_keys", "failing_message"}
+)
+"""The others look the same when consumers just wait for their turn."""
 
 
 class RangeProgress(NamedTuple):
@@ -194,6 +200,8 @@ class Lag:
     clears_in_seconds: int | None
     job: StreamJob | None = None
     sharing: Sharing | None = None
+    rate_limit: int | None = None
+    """The subscription's limit in messages per second, if that is what holds its rate."""
     need: Need | None = None
     is_at_maximum: bool = False
 
@@ -209,6 +217,8 @@ class Lag:
         An explanation that names a consumer, a message, keys or a limit came from a closer look than the
         rates allow, so it stays.
         """
+        if self.rate_limit and self.consumers and not (known and known.cause in _CAUSES_BEFORE_RATE_LIMIT):
+            return Explanation("rate_limit")
         if known is None:
             return self._explain_by_rates()
 

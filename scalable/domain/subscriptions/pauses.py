@@ -7,7 +7,13 @@ from typing import Literal, NamedTuple
 from scalable.domain.quotas import Quota
 
 WarningCode = Literal[
-    "messages_expire", "messages_dropped", "producers_rejected", "not_retained", "local", "prefetched"
+    "messages_expire",
+    "messages_dropped",
+    "producers_rejected",
+    "not_retained",
+    "local",
+    "prefetched",
+    "falls_behind",
 ]
 
 

@@ -131,6 +131,7 @@ def _to_lag(summary: SubscriptionSummary) -> Lag:
         sharing=summary.sharing,
         need=summary.suggestion.need,
         is_at_maximum=summary.suggestion.reason == "maximum",
+        rate_limit=summary.rate_limit if summary.is_at_rate_limit else None,
     )
 
 

@@ -32,7 +32,7 @@ def pause(
 
     With `keep_longer`, an existing pause is never shortened. Raises the errors of `check_pause`.
     """
-    locked = subscriptions.lock(_find(name, subscription).subscription_id)
+    locked = subscriptions.lock(find(name, subscription).subscription_id)
     _check(name, locked, until_ms, subject)
 
     if keep_longer and locked.pause and until_ms is not None:
@@ -58,7 +58,7 @@ def check_pause(
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionNotPausable,
     SubscriptionReserved or InvalidParameter.
     """
-    record = _find(name, subscription)
+    record = find(name, subscription)
     _check(name, record, until_ms, subject)
     return record
 
@@ -74,7 +74,7 @@ def resume(*, name: TopicName, subscription: str, subject: Subject) -> None:
 
     Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionReserved or SubscriptionForbidden.
     """
-    locked = subscriptions.lock(_find(name, subscription).subscription_id)
+    locked = subscriptions.lock(find(name, subscription).subscription_id)
     roles.require(subject, name, locked)
     _end(name, locked)
 
@@ -86,7 +86,7 @@ def remove_ended() -> None:
         _end(topic, subscriptions.get(subscription_id), actor=END_ACTOR)
 
 
-def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
+def find(name: TopicName, subscription: str) -> SubscriptionRecord:
     """Return a subscription. Refuse those of replication links, whose names are reserved."""
     reject_reserved(validate_part(subscription, "subscription"))
     record = subscriptions.find(subscriptions.get_incarnation(name), subscription)

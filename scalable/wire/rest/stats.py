@@ -288,6 +288,7 @@ class SubscriptionSummary(Diagnosed, FigureFlags):
     type: SubscriptionKind
     exclusive: bool
     pause: NotRequired[Pause | None]
+    rateLimit: NotRequired[int | None]
     consumerCount: int
     consumersLastSeenAtMs: NotRequired[int | None]
     job: StreamJob | None

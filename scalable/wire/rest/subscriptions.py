@@ -33,7 +33,7 @@ class Pause(TypedDict):
 
 
 class PauseWarning(TypedDict):
-    """A consequence of a pause, with a sentence that describes it."""
+    """A consequence of a pause or a rate limit, with a sentence that describes it."""
 
     code: WarningCode
     message: str
@@ -50,6 +50,14 @@ class PausePreview(TypedDict):
     prefetchedMessages: int | None
 
 
+class RateLimitPreview(TypedDict):
+    """What a rate limit would cost. `clearsInSeconds` is null if unknown, or if the backlog would grow."""
+
+    warnings: list[PauseWarning]
+    msgBacklog: int | None
+    clearsInSeconds: int | None
+
+
 class SubscriptionSettings(TypedDict):
     """The settings of a subscription.
 
@@ -63,6 +71,7 @@ class SubscriptionSettings(TypedDict):
     holdsPruning: bool
     replicated: bool
     pause: NotRequired[Pause | None]
+    rateLimit: NotRequired[int | None]
     createdAtMs: int
 
 

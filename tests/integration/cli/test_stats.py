@@ -53,6 +53,19 @@ def test_writes_are_paused_listed_and_resumed(transactional_db: None, command: C
     assert "Runaway" not in command("writes", "status", TOPIC).out
 
 
+def test_rate_limit_is_listed_until_it_is_removed(transactional_db: None, command: Command) -> None:
+    billing = TOPIC, "-s", "billing"
+    command("topics", "create", TOPIC)
+    command("subscriptions", "create", *billing)
+
+    assert "clearsInSeconds" in command("subscriptions", "set-rate-limit", *billing, "200", "--preview").out
+    command("subscriptions", "set-rate-limit", *billing, "200")
+    assert "limited to 200 msg/s" in command("subscriptions", "list", TOPIC).err
+
+    command("subscriptions", "remove-rate-limit", *billing)
+    assert "limited" not in command("subscriptions", "list", TOPIC).err
+
+
 def test_thresholds_are_inherited_and_removed_one_by_one(transactional_db: None, command: Command) -> None:
     command("topics", "create", TOPIC)
     command("settings", "set", "public/default", "lagThreshold", "5min")

@@ -21,6 +21,7 @@ from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.node import delivery
 from scalable.node.notifier import notifier, segment_key
+from scalable.node.rate_limits import RateLimits
 from scalable.node.sampling import Sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services import transactions
@@ -177,7 +178,7 @@ def make_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeGroup]:
         groups.append(Group(runners.enter_context(runner).get_loop(), size, **options))
         return groups[-1]
 
-    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=call, paused=()))
+    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=call, paused=(), rate_limits=RateLimits(call)))
     monkeypatch.setattr(delivery, "sampler", Sampler())
     # The counts must not depend on the machine's speed.
     monkeypatch.setattr("scalable.utils.budget.Budget.is_spent", False)

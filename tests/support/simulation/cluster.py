@@ -265,7 +265,7 @@ async def _skip(*_: object, **__: object) -> None:
 class _Stages:
     """Replaces `DeliveryStages`, without pauses, rate limits and statistics."""
 
-    is_filtered = is_paused = False
+    is_filtered = is_paused = is_limited = False
     __init__ = record = _ignore
     wait_for_room = _skip
 

@@ -25,6 +25,29 @@ def split(console: Console) -> None:
     connection.close()
 
 
+async def test_rate_is_limited_and_released(console: Console) -> None:
+    page, dialog = console.page, console.page.get_by_role("dialog")
+    billing = f"{ORDERS}/subscriptions/billing"
+    console.call("PUT", ORDERS)
+    console.call("PUT", billing)
+    console.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 200)
+    console.call("POST", f"{ORDERS}/quota", {"messageTtlSeconds": 120})
+
+    await console.open_topic("orders", "subscriptions?subscription=billing")
+    await page.get_by_role("button", name="Limit rate…").click()
+    await dialog.get_by_label("Messages per second").fill("1")
+    await expect(dialog).to_contain_text("TTL deletes unread messages")
+    await console.screenshot("rate-limit-dialog")
+    await dialog.locator("[type=submit]").click()
+
+    await expect(page.get_by_text("billing receives at most 1 message per second.")).to_be_visible()
+    await console.screenshot("rate-limit")
+    await page.get_by_role("button", name="Remove limit…").click()
+    await dialog.locator("[type=submit]").click()
+    await expect(page.get_by_role("button", name="Limit rate…")).to_be_visible()
+    assert console.call("GET", billing)["rateLimit"] is None
+
+
 @pytest.mark.nightly
 async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")

@@ -109,6 +109,7 @@ class SegmentConsumer(StreamConsumer):
     def __init__(self, connection: Connection, command: commands.Subscribe, target: Target) -> None:
         super().__init__(connection, command, target)
         self.is_key_shared = command.sub_type == commands.SubType.KEY_SHARED
+        self.session.needs_whole_entries = not self.is_key_shared
         self.prefetch_limit = PrefetchLimit(FIRST_DOUBLING_SECONDS)
         self._registry_key = self.topic, command.subscription, self.name
         self._reader_identity = repr(

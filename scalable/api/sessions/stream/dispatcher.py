@@ -121,6 +121,10 @@ class _Round:
             or self.budget.is_spent
         )
 
+    @property
+    def room_messages(self) -> int:
+        return max(1, self._max_messages - self.messages)
+
     def add(self, delivery: Delivery, messages: int) -> None:
         """Add a delivery, and count it towards the limits of the round and the consumer's window."""
         self.deliveries.append(delivery)
@@ -142,7 +146,9 @@ class Dispatcher:
         on_error: Callable[[SegmentReader, ScalableError], None],
         source: LoadSource = "segments",
         subject: Subject | None = None,
+        needs_whole_entries: bool = False,
     ) -> None:
+        self._needs_whole_entries = needs_whole_entries
         self._topic = topic
         self._incarnation = ownership.subscription.incarnation
         self._ownership = ownership
@@ -580,9 +586,10 @@ class Dispatcher:
             # The round that found the batch has since moved the reader past it, because it is acknowledged.
             return
 
+        max_records = self._limit_records(batch, _Round(self.window, self.stages))
         try:
             selection = await decoding.run(
-                partial(reader.select, batch), size_bytes=estimate_decoded_bytes(batch)
+                partial(reader.select, batch, max_records), size_bytes=estimate_decoded_bytes(batch)
             )
         except KeysHidden:
             # The batch is encrypted, so its records cannot be divided among key ranges.
@@ -671,14 +678,15 @@ class Dispatcher:
                 continue
 
             selection = None
-            if reader.must_select(batch):
+            max_records = self._limit_records(batch, this_round)
+            if max_records or reader.must_select(batch):
                 if is_oversized(batch):
                     this_round.oversized = reader, batch
                     break
 
                 this_round.budget.charge(batch.payload)
                 try:
-                    selection = reader.select(batch)
+                    selection = reader.select(batch, max_records)
                 except KeysHidden:
                     # The batch is encrypted, so its records cannot be divided among key ranges.
                     self._postpone_until_whole(reader)
@@ -689,6 +697,12 @@ class Dispatcher:
             if reader.permits <= 0 or has_rest_of_batch or this_round.is_full:
                 break
         return this_round.scanned_batches - scanned_before
+
+    def _limit_records(self, batch: StoredBatch, this_round: _Round) -> int | None:
+        """Return how many records of a batch the subscription's rate limit allows, or None for all."""
+        if batch.count <= this_round.room_messages or not self.stages.is_limited or self._needs_whole_entries:
+            return None
+        return this_round.room_messages
 
     def _add_batch(
         self, reader: SegmentReader, batch: StoredBatch, selection: Selection | None, this_round: _Round

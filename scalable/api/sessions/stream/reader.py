@@ -255,14 +255,20 @@ class SegmentReader:
         end_offset = batch.base_offset + batch.count
         return bool(self._acknowledged and clip_ranges(self._acknowledged, self.offset, end_offset))
 
-    def select(self, batch: StoredBatch) -> Selection | None:
+    def select(self, batch: StoredBatch, max_records: int | None = None) -> Selection | None:
         """Return the records of a batch that this reader must deliver.
 
         Return None for a corrupt batch. It is delivered whole, so that the consumer reports the error. Raises
         KeysHidden if the batch is encrypted and the key range is not whole.
         """
         try:
-            return select(batch, self.key.hashes, first_offset=self.offset, acknowledged=self._acknowledged)
+            return select(
+                batch,
+                self.key.hashes,
+                first_offset=self.offset,
+                acknowledged=self._acknowledged,
+                max_records=max_records,
+            )
         except BatchInvalid:
             return None
 

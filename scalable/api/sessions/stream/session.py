@@ -62,6 +62,8 @@ class StreamSession(SubscriptionSession):
     ack_error: ScalableError | None = None
     """Why the last rejected acknowledgement failed."""
     load_source: LoadSource = "segments"
+    needs_whole_entries = False
+    """Whether the client gets the rest of a batch with any part of it, so that cutting would not slow it."""
     _ownership: OwnershipVerifier
     _acks: Acknowledgements
     dispatcher: Dispatcher
@@ -96,6 +98,7 @@ class StreamSession(SubscriptionSession):
             sink=self.sink,
             on_error=self._detach_with_error,
             source=self.load_source,
+            needs_whole_entries=self.needs_whole_entries,
             subject=self.subject,
         )
         self.dispatcher.window.set_limit(hello.window_bytes)

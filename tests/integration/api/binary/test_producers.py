@@ -272,6 +272,30 @@ def test_other_clients_are_fenced_after_a_bad_entry(
     assert read_all(topic) == []
 
 
+def test_paused_producer_gets_its_lost_receipts_before_it_is_blocked(
+    live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
+) -> None:
+    name = open_producer(client, CLASSIC).producer_name
+    send(client, single_entry(b"stored", 0), 0)
+    admin.pause_writes(topic.name)
+
+    returning = {"producer_name": name, "user_provided_producer_name": False, "epoch": 1}
+    with RawClient(live_node.binary_url) as second:
+        open_producer(second, CLASSIC, **returning)
+        second.send(send_command(0), single_entry(b"stored", 0))
+        second.send(send_command(1), single_entry(b"new", 1))
+
+        assert second.expect(commands.SendReceipt).sequence_id == 0
+        second.expect(commands.CloseProducer)
+        assert refusal(second, CLASSIC, **returning).error == ServerError.PRODUCER_BLOCKED
+
+        admin.resume_writes(topic.name)
+        open_producer(second, CLASSIC, **returning)
+        send(second, single_entry(b"new", 1), 1)
+
+    assert read_all(topic) == ["stored", "new"]
+
+
 def test_full_quota_closes_the_producer_and_refuses_it(
     client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:

@@ -60,6 +60,7 @@ def test_create_get_and_delete(api: Rest) -> None:
         "roles": [],
         "replicated": False,
         "pause": None,
+        "rateLimit": None,
         "createdAtMs": 0,
     }
     result = api.json(SUBSCRIPTION)

@@ -96,6 +96,16 @@ def test_each_role_has_its_own_pause(rest: Rest) -> None:
     assert AuditEvent.objects.filter(action="topic.resume_writes", outcome="done").count() == 2
 
 
+def test_upload_of_a_paused_role_can_be_repeated_afterwards(rest: Rest) -> None:
+    upload = "PUT", f"{ORDERS}/uploads/prices?fileName=prices.txt", b"one\ntwo\n"
+    pause(rest, roles=["importer"])
+    assert Rest("importer").error(*upload) == PAUSED
+
+    post(rest, f"{ORDERS}/resumeWrites", {})
+    assert Rest("importer").call(*upload).status_code == 200
+    assert count_stored(rest) == 2
+
+
 def test_pause_of_a_mapped_role_applies_to_all_who_have_it(rest: Rest) -> None:
     pause(rest, roles=["importer"])
     subject = Subject("ada", mappings=frozenset({RoleMapping("group", "batch-jobs", "importer")}))

@@ -11,6 +11,7 @@ from scalable.api.sessions.stream import dispatcher as module
 from scalable.api.ws.sessions import ConsumeSocket
 from scalable.node import delivery
 from scalable.node.notifier import notifier, segment_key
+from scalable.node.rate_limits import RateLimits
 from scalable.node.sampling import Sampler
 from scalable.node.tail_cache import tail_cache
 from scalable.services.subscriptions.lifecycle import OwnershipClaim, ReadPosition
@@ -60,7 +61,9 @@ class Socket:
 @pytest.fixture
 async def socket(transactional_db: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Socket]:
     socket = await run_sync(Socket)
-    monkeypatch.setattr(delivery, "node", SimpleNamespace(call=socket.call, paused=()))
+    monkeypatch.setattr(
+        delivery, "node", SimpleNamespace(call=socket.call, paused=(), rate_limits=RateLimits(socket.call))
+    )
     monkeypatch.setattr(delivery, "sampler", Sampler())
     dispatcher = socket.dispatcher
     for segment_id in SEGMENTS:

@@ -16,6 +16,7 @@ import {
 import { messageSummary } from "../messages/summary.js";
 import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
+import { rateLimitButton } from "../subscriptions/rate_limit.js";
 import { disconnectButton } from "../subscriptions/disconnect.js";
 
 const keysByProblem = new Map();
@@ -57,6 +58,8 @@ export function lagFixes(problem) {
       return [consumer, disconnect];
     case "missing_cursors":
       return [manage, createCursorsButton(problem)];
+    case "rate_limit": // The open subscription has this button in its own banner.
+      return !isOpen && [manage, rateLimitButton({ topic, name: subscription }, "Change limit…")];
     case "hot_key":
       return [message, details.consumer && consumer];
     default:

@@ -21,6 +21,7 @@ export const KIND_LABELS = {
 };
 const CAUSE_LABELS = {
   paused: "Long pause",
+  rate_limit: "At rate limit",
   writes_paused: "Writes paused",
   message_ttl: "Expiring",
   missing_cursors: "Missing cursors",

@@ -30,6 +30,7 @@ import { peerWarning } from "../replication/shared_progress.js";
 import { applicationUrl, isInternal, isReserved } from "../stats/subscriptions.js";
 import { clearRequest } from "../subscriptions/clear.js";
 import { pauseButton } from "../subscriptions/pause.js";
+import { rateLimitButton } from "../subscriptions/rate_limit.js";
 import { positionOfChoice } from "../subscriptions/position_of.js";
 import { RESET_STARTS, resetFields, resetTime, timeField } from "../subscriptions/reset.js";
 import { describeLastMove, undoRequest } from "../subscriptions/undo.js";
@@ -197,6 +198,7 @@ export function subscriptionButtons(subscription, replication) {
       disabledReason: can("read") ? move.disabledReason : `Requires the read permission on ${topic.name}.`,
     }),
     pauseButton(subscription),
+    !subscription.rateLimit && !isInternal(name) && rateLimitButton(subscription, "Limit rate…"),
     button("Reset…", {
       ...move,
       needs: "seek",

@@ -21,6 +21,7 @@ import { HISTORY_INTERVAL_MS, loadHistory, timeAxis, withTimes } from "../stats/
 import { isInternal, isReserved, jobLabel, lastSeen, typeLabel } from "../stats/subscriptions.js";
 import { disconnectButton } from "../subscriptions/disconnect.js";
 import { pauseBanner } from "../subscriptions/pause.js";
+import { rateLimitBanner } from "../subscriptions/rate_limit.js";
 import { watchAnnotations } from "./annotations.js";
 import { showBlockedKeys } from "./blocked_keys.js";
 import { consumerLimitButtons } from "./consumer_limits.js";
@@ -240,7 +241,7 @@ export function showSubscription(summary) {
   shownSummary = summary;
   if (key !== shownKey) shownReplication = undefined;
 
-  render(byId("subscription-problem"), summary && pauseBanner(summary), problem && problemBanner(problem));
+  render(byId("subscription-problem"), summary && pauseBanner(summary), summary && rateLimitBanner(summary), problem && problemBanner(problem));
   if (summary) {
     showHeader();
     foldKeyRanges(summary, key !== shownKey);

@@ -1,0 +1,127 @@
+"""A subscription's rate limit over REST: its state, refusals, preview and diagnosis."""
+
+import uuid
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from django.db import connection
+from django.db.models import F
+from pytest_django.fixtures import Settings
+
+from scalable.metadata import rate_limits
+from scalable.models import AuditEvent, ClientConnection, Node, RateBooking, Subscription, TopicStats
+from scalable.services.controller.sessions import register_node
+from scalable.services.diagnosis import runs
+from scalable.services.stats.collector import collect_stats
+from tests.support.rest.client import NAMESPACE, Rest
+
+pytestmark = pytest.mark.core
+
+ORDERS = f"{NAMESPACE}/orders"
+BILLING = f"{ORDERS}/subscriptions/billing"
+LIMIT = f"{BILLING}/rateLimit"
+
+
+@pytest.fixture(autouse=True)
+def billing(rest: Rest) -> None:
+    """A subscription that is 600 messages and ten minutes behind."""
+    rest.call("PUT", ORDERS)
+    rest.call("PUT", f"{BILLING}?type=QUEUE")
+    rest.call("POST", f"{ORDERS}/messages", [{"key": "key", "value": "order"}] * 600)
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE segment_batch SET appended_at = appended_at - interval '10 minutes'")
+
+
+def limit(rest: Rest, rate: int) -> None:
+    response = rest.call("PUT", LIMIT, {"messagesPerSecond": rate})
+    assert response.status_code == 204, response.content
+
+
+def book(messages: int) -> float:
+    return rate_limits.book(Subscription.objects.get(name="billing").pk, messages, past_seconds=0)
+
+
+def test_limit_is_shown_and_only_its_changes_are_audited(rest: Rest) -> None:
+    for rate in (10, 10, 20):
+        limit(rest, rate)
+    assert rest.json(BILLING)["rateLimit"] == 20
+
+    assert [rest.call("DELETE", LIMIT).status_code for _ in range(2)] == [204, 204]
+    assert rest.json(BILLING)["rateLimit"] is None
+    events = AuditEvent.objects.filter(action="subscription.rate_limit").order_by("pk")
+    assert [event.after["messagesPerSecond"] for event in events] == [10, 20, None]
+
+
+def test_repeated_request_keeps_the_bookings_and_a_new_limit_cancels_them(rest: Rest) -> None:
+    limit(rest, 1)
+    book(3_600)
+
+    limit(rest, 1)
+    assert book(0) > 3_000
+    limit(rest, 2)
+    assert book(0) <= 0
+
+
+@pytest.mark.parametrize("rate", [0, -1, 0.5, "10/s", None, 10**10])
+def test_bad_rate_is_refused(rest: Rest, rate: object) -> None:
+    assert rest.call("PUT", LIMIT, {"messagesPerSecond": rate}).status_code == 400
+
+
+def test_another_application_cannot_change_the_limit(rest: Rest) -> None:
+    rest.call("POST", f"{ORDERS}/permissions/shipping", ["consume"])
+
+    assert Rest("shipping").call("PUT", LIMIT, {"messagesPerSecond": 1}).status_code == 403
+    assert Rest("shipping").call("DELETE", LIMIT).status_code == 403
+
+
+def test_limit_waits_for_the_upgrade(rest: Rest) -> None:
+    register_node(node_id=uuid.uuid4(), url="http://old")
+    Node.objects.update(version="0.8.0")
+
+    assert rest.error("PUT", LIMIT, {"messagesPerSecond": 1}) == (409, "upgrade_incomplete")
+
+
+def test_preview_warns_if_messages_would_expire(rest: Rest) -> None:
+    def preview(rate: int) -> list[str]:
+        body = rest.call("PUT", f"{LIMIT}?preview=true", {"messagesPerSecond": rate}).json()
+        return [warning["code"] for warning in body["warnings"]]
+
+    rest.call("POST", f"{ORDERS}/messages", [{"value": "order"}] * 600)
+    rest.call("POST", f"{ORDERS}/quota", {"messageTtlSeconds": 900})
+
+    assert (preview(1), preview(100)) == (["messages_expire"], [])
+    assert rest.json(BILLING)["rateLimit"] is None
+
+
+def test_lag_names_the_limit_only_while_nodes_wait_for_it(rest: Rest, settings: Settings) -> None:
+    def measure() -> Any:
+        TopicStats.objects.update(due_at_ms=0)
+        collect_stats()
+        runs.diagnose()
+        return rest.json("/admin/v2/scalable-subscriptions")["subscriptions"][0]
+
+    settings.SCALABLE_NODE_TIMEOUT_SECONDS = 600
+    node_id = uuid.uuid4()
+    register_node(node_id=node_id, url="http://node")
+    subscription = Subscription.objects.get(name="billing")
+    ClientConnection.objects.create(
+        id=uuid.uuid4(),
+        node_id=node_id,
+        incarnation=subscription.topic_id,
+        subscription_id=subscription.pk,
+        name="worker",
+        connected_at_ms=0,
+    )
+    limit(rest, 2)
+    book(10)
+    book(1)
+    RateBooking.objects.update(waited_at=F("waited_at") + timedelta(minutes=5))  # The diagnosis may be slow.
+
+    summary = measure()
+    assert "rate limit of 2 messages per second" in summary["problem"]["summary"]
+    assert (summary["clearsInSeconds"], summary["suggestedConsumers"]) == (300, 1)
+    assert summary["suggestionReason"] == "rate_limit"
+
+    RateBooking.objects.update(waited_at=F("waited_at") - timedelta(minutes=6))
+    assert measure()["problem"]["details"]["cause"] != "rate_limit"
