@@ -16,8 +16,8 @@ import {
 import { messageSummary } from "../messages/summary.js";
 import { textPreview } from "../messages/values.js";
 import { peerWarning } from "../replication/shared_progress.js";
-import { rateLimitButton } from "../subscriptions/rate_limit.js";
 import { disconnectButton } from "../subscriptions/disconnect.js";
+import { rateLimitButton } from "../subscriptions/rate_limit.js";
 
 const keysByProblem = new Map();
 /** @param {Api.Problem["details"]} problem */

@@ -51,7 +51,14 @@ async function openRateLimit({ topic, name }) {
     ],
     request: (values) => request(values),
     preview: async (values) => showPreview(await api.send(request(values, true))),
-    cli: (values) => ["subscriptions", "set-rate-limit", topic, "--subscription", name, values.messagesPerSecond],
+    cli: (values) => [
+      "subscriptions",
+      "set-rate-limit",
+      topic,
+      "--subscription",
+      name,
+      values.messagesPerSecond,
+    ],
     successMessage: `Limited ${name}.`,
   });
 }

@@ -241,7 +241,12 @@ export function showSubscription(summary) {
   shownSummary = summary;
   if (key !== shownKey) shownReplication = undefined;
 
-  render(byId("subscription-problem"), summary && pauseBanner(summary), summary && rateLimitBanner(summary), problem && problemBanner(problem));
+  render(
+    byId("subscription-problem"),
+    summary && pauseBanner(summary),
+    summary && rateLimitBanner(summary),
+    problem && problemBanner(problem),
+  );
   if (summary) {
     showHeader();
     foldKeyRanges(summary, key !== shownKey);
