@@ -134,7 +134,8 @@ def spend_on_records(throttle: Throttle, records: Sequence[Record], *, max_value
     for record in records:
         size_bytes += len(record.key or "")
         size_bytes += min(len(record.value or b""), max_value_bytes)
-        size_bytes += sum(len(name) + len(value) for name, value in dict(record.properties).items())
+        if record.properties:
+            size_bytes += sum(len(name) + len(value) for name, value in record.properties.items())
 
     throttle.spend(len(records), size_bytes)
 

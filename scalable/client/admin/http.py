@@ -13,6 +13,7 @@ from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
 import httpx
+import msgspec
 
 from scalable.client.admin.liveness import NodeMonitor
 from scalable.client.connection import (
@@ -36,7 +37,7 @@ from scalable.domain.errors import (
     error_from_json,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.domain.strict_json import load_json, load_shallow_json
+from scalable.domain.strict_json import load_shallow_json
 from scalable.wire.transport import MIN_BYTES_PER_SECOND
 
 ROOT = "/admin/v2/scalable"
@@ -296,8 +297,8 @@ def _require_node_response(response: httpx.Response, expected_type: str) -> None
 def decode_body(response: httpx.Response) -> Any:
     """Decode a response body, or raise ConnectionLost if it is not JSON."""
     try:
-        return load_json(response.content)
-    except ValueError as error:
+        return msgspec.json.decode(response.content)
+    except (ValueError, RecursionError) as error:
         raise ConnectionLost(
             1006, f"{response.url}: HTTP {response.status_code} response is not valid JSON"
         ) from error
