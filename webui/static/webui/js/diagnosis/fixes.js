@@ -16,7 +16,7 @@ import {
   topicUrl,
 } from "../kit/index.js";
 import { openSkipLost } from "../messages/lost.js";
-import { resumeWritesButton } from "../topic/write_pauses.js";
+import { resumeWritesButton } from "../topic/resume_writes.js";
 import { lagFixes } from "./lag.js";
 
 const MAX_SEGMENTS = 65_536;

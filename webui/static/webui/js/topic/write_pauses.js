@@ -1,15 +1,12 @@
-/** Pause and resume the writes to a topic: the dialogs, and the banners below the topic's header. */
+/** Pause the writes to a topic: the dialog, and the banners below the topic's header. */
 
 import { actionDialog, api, banner, button, h, parseList, poll, render, verbatim } from "../kit/index.js";
 import { describePause } from "../stats/subscriptions.js";
 import { pauseEnd, pauseFields, pauseOptions } from "../subscriptions/pause.js";
+import { describeWrites, resumeWritesButton } from "./resume_writes.js";
 
-const EVERYBODY = "*";
 const MAX_REASON_LENGTH = 200;
 const MAX_SHOWN_WRITERS = 10;
-
-/** @param {string} role */
-const describeWrites = (role) => (role === EVERYBODY ? "Writes" : `Writes of role ${role}`);
 
 /** @param {Api.WritePausePreview} preview */
 function showPreview({ warnings, writers }) {
@@ -79,32 +76,6 @@ export function openPauseWrites(topic, pause) {
       ...(values.reason ? ["--reason", values.reason] : []),
     ],
     successMessage: pause ? "Saved the pause." : "Paused the writes.",
-  });
-}
-
-/** @param {string} topic @param {string} role */
-export function resumeWritesButton(topic, role) {
-  const open = () =>
-    actionDialog({
-      title: "Resume writes",
-      submitLabel: "Resume",
-      permission: "admin",
-      scope: topic,
-      description: `${describeWrites(role)} will be stored again, unless another pause applies to them.`,
-      request: () => ({
-        method: "POST",
-        path: api.path("scalable", topic, "resumeWrites"),
-        body: { roles: [role] },
-      }),
-      cli: () => ["writes", "resume", topic, "--role", role],
-      successMessage: "Resumed the writes.",
-    });
-  return button("Resume writes…", {
-    permission: "admin",
-    scope: topic,
-    icon: "play",
-    variant: "primary",
-    onclick: open,
   });
 }
 

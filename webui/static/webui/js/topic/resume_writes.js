@@ -1,0 +1,34 @@
+/** The button that ends a pause of writes, on the topic's page and on the problem of a forgotten pause. */
+
+import { actionDialog, api, button } from "../kit/index.js";
+
+const EVERYBODY = "*";
+
+/** @param {string} role */
+export const describeWrites = (role) => (role === EVERYBODY ? "Writes" : `Writes of role ${role}`);
+
+/** @param {string} topic @param {string} role */
+export function resumeWritesButton(topic, role) {
+  const open = () =>
+    actionDialog({
+      title: "Resume writes",
+      submitLabel: "Resume",
+      permission: "admin",
+      scope: topic,
+      description: `${describeWrites(role)} will be stored again, unless another pause applies to them.`,
+      request: () => ({
+        method: "POST",
+        path: api.path("scalable", topic, "resumeWrites"),
+        body: { roles: [role] },
+      }),
+      cli: () => ["writes", "resume", topic, "--role", role],
+      successMessage: "Resumed the writes.",
+    });
+  return button("Resume writes…", {
+    permission: "admin",
+    scope: topic,
+    icon: "play",
+    variant: "primary",
+    onclick: open,
+  });
+}
