@@ -30,6 +30,7 @@ FOREIGN_NAMES = {
     "PostgreSQL's tools": "pg_dump pg_upgrade synchronous_mode TimeZone topics_restored",
     "PgBouncer": "client_tls_cert_file client_tls_key_file client_tls_sslmode",
     "Pulsar's clients": "deliverAfter deliverAt ExclusiveWithFencing receiveMulti WaitForExclusive",
+    "Pulsar's errors": "ProducerBlockedQuotaExceededError",
     "Pulsar's settings": "advertisedListeners maxTopicsPerNamespace topicLevelPoliciesEnabled",
     "Pulsar's stats settings": "statsUpdateFrequencyInSecs",
     "Pulsar's classes": "MetadataPendingAckStore MetadataTransactionBuffer ScalableTopicController",
