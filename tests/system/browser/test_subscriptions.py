@@ -109,6 +109,13 @@ async def test_backlog_and_blocked_segments_update(console: Console) -> None:
     await page.keyboard.press("Enter")
     await expect(page.get_by_role("button", name="Alert after 1")).to_be_visible()
 
+    await page.get_by_role("button", name="At least 1 consumer").click()
+    await dialog.get_by_label("Value").fill("0")
+    await expect(dialog).to_contain_text("--subscription shop/billing minConsumers 0")
+    await page.keyboard.press("Enter")
+    await expect(dialog).to_be_hidden()
+    await console.screenshot("consumer-limits")
+
     await console.choose_subscription_action("Roles…")
     await dialog.get_by_label("Roles", exact=True).fill("billing-app, user:admin")
     console.call("PUT", f"{ORDERS}/subscriptions/shop%2Fbilling/roles", ["audit"])

@@ -252,9 +252,9 @@ def test_past_range_uses_the_finest_retained_steps(rest: Rest, advance: Advance)
 def test_clear_time_is_estimated_only_while_a_lagging_backlog_shrinks(rest: Rest, advance: Advance) -> None:
     fill(rest, "orders", 40)
     estimates = []
-    for count in (0, 10, 30):
-        if count:
-            rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count={count}")
+    for position in (0, 10, 40):
+        if position:
+            acknowledge(topics.read(TopicName.resolve("orders")), position, cursor="billing")
         advance(20)
         collect_stats()
         (summary,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]

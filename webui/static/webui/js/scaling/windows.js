@@ -147,11 +147,28 @@ function openEditor(existing, onSuccess) {
   const entry = existing ?? { durationSeconds: 7200, minSegments: 4, timeZone: format.timeZone() };
 
   /** @returns {Api.Request} */
-  const request = ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers }) => ({
+  const request = ({
+    scope = fixedScope,
+    name,
+    cron,
+    startsAt,
+    timeZone,
+    durationSeconds,
+    minSegments,
+    minConsumers,
+  }) => ({
     method: "POST",
     path: path(scope),
     query: existing ? { replaces: existing.id } : { createOnly: true },
-    body: { name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers: minConsumers || undefined },
+    body: {
+      name,
+      cron,
+      startsAt,
+      timeZone,
+      durationSeconds,
+      minSegments,
+      minConsumers: minConsumers || undefined,
+    },
   });
 
   const dialog = actionDialog({
@@ -168,7 +185,16 @@ function openEditor(existing, onSuccess) {
       return describeCaps(capped);
     },
     send: (values) => api.send(request(values)).catch(explainViolations),
-    cli: ({ scope = fixedScope, name, cron, startsAt, timeZone, durationSeconds, minSegments, minConsumers }) => [
+    cli: ({
+      scope = fixedScope,
+      name,
+      cron,
+      startsAt,
+      timeZone,
+      durationSeconds,
+      minSegments,
+      minConsumers,
+    }) => [
       ...["autoscale", "set-schedule", scope, name],
       ...(startsAt ? ["--at", startsAt] : ["--cron", cron]),
       ...["--time-zone", timeZone, "--duration", `${durationSeconds}s`, "--min-segments", minSegments],

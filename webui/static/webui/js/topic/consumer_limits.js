@@ -10,7 +10,10 @@ async function openLimit(subscription, name) {
   const { settings, incarnation } = await api.get(topic.subscriptionPath(subscription, "settings"));
   const setting = settings.find((each) => each.name === name);
   if (setting)
-    openEditor(topic.name, setting, incarnation, { subscription, title: `${setting.label} of ${subscription}` });
+    openEditor(topic.name, setting, incarnation, {
+      subscription,
+      title: `${setting.label} of ${subscription}`,
+    });
 }
 
 /** @param {Api.SubscriptionSummary} summary */
