@@ -17,12 +17,9 @@ def main() -> None:
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
 
-    gc.disable()  # The modules live as long as the process, so the collector need not scan them.
+    gc.set_threshold(100_000)  # Modules and batches of messages are many objects, but little garbage.
     from scalable.cli.root import run  # Slow, so imported after the handler is set.
     from scalable.cli.streams import drop_unwritten, wrap_streams
-
-    gc.freeze()
-    gc.enable()
 
     wrap_streams()
     try:
@@ -35,6 +32,7 @@ def main() -> None:
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
     drop_unwritten()
+    gc.freeze()  # Otherwise the interpreter's exit would scan all modules.
     sys.exit(status)
 
 

@@ -14,8 +14,8 @@ import click
 
 from scalable.cli.output import Output
 from scalable.client import Admin
-from scalable.client.connection import ServiceAddress
 from scalable.client.credentials import Token, TokenFile, mask, validate_token
+from scalable.client.nodes import ServiceAddress
 from scalable.wire.secret_files import describe_exposure
 
 # Session

@@ -22,7 +22,7 @@ from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, S
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.strict_json import load_shallow_json, unique_keys
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_text
-from scalable.wire.rest import MessageId
+from scalable.wire.rest.common import MessageId
 
 MAX_DURATION_SECONDS = 100 * 366 * 86_400
 MAX_TIMEOUT_SECONDS = 7 * 86_400.0

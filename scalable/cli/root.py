@@ -6,45 +6,18 @@ import logging
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
+from typing import Any, cast
 
 import click
 
-from scalable.cli.commands import (
-    access,
-    attached,
-    audit,
-    autoscale,
-    cluster,
-    configuration,
-    consume,
-    documents,
-    jobs,
-    limits,
-    messages,
-    migration,
-    namespaces,
-    operations,
-    produce,
-    replication,
-    reports,
-    schemas,
-    segments,
-    settings,
-    stats,
-    subscriptions,
-    topics,
-    transactions,
-    webhooks,
-    worker,
-)
-from scalable.cli.commands.diagnosis import history, problems, silences
+from scalable.cli.command_index import COMMANDS, LazyCommands
 from scalable.cli.exit_codes import INTERRUPTED
 from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
 from scalable.cli.output import Output, report_click_error, report_error
 from scalable.cli.params import TIMEOUT, is_utf8
 from scalable.cli.streams import OutputFailed
 from scalable.client import ConnectionLost
-from scalable.client.connection import DEFAULT_URL
+from scalable.client.nodes import DEFAULT_URL
 from scalable.domain.errors import ScalableError
 
 PROGRAM = "scalable-topics"
@@ -53,19 +26,28 @@ PROGRAM = "scalable-topics"
 class RootGroup(click.Group):
     """Accepts -o after any command, and points to the group of a command that was typed without it."""
 
-    def add_command(self, cmd: click.Command, name: str | None = None) -> None:
-        super().add_command(cmd, name)
-        for _, leaf in _leaves(cmd):
-            if _TRAILING_OUTPUT not in leaf.params:  # Aliases share their parameters.
-                leaf.params.append(_TRAILING_OUTPUT)
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.commands = cast("dict[str, click.Command]", LazyCommands(_add_trailing_output))
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Commands"):
+            formatter.write_dl([(name, summary) for name, (_, summary) in COMMANDS.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        matches = [repr(" ".join(path)) for path, _ in _leaves(self) if path[-1] == args[0]]
-        if matches and args[0] not in self.commands and not ctx.resilient_parsing:
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {' or '.join(matches)}?")
+        if args[0] not in COMMANDS and not ctx.resilient_parsing:
+            matches = [repr(" ".join(path)) for path, _ in _leaves(self) if path[-1] == args[0]]
+            if matches:
+                ctx.fail(f"No such command {args[0]!r}. Did you mean {' or '.join(matches)}?")
         return super().resolve_command(ctx, args)
+
+
+def _add_trailing_output(parent: click.Command) -> None:
+    for _, leaf in _leaves(parent):
+        if _TRAILING_OUTPUT not in leaf.params:  # Aliases share their parameters.
+            leaf.params.append(_TRAILING_OUTPUT)
 
 
 def _leaves(parent: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
@@ -145,49 +127,6 @@ def command(
         output=printer,
         timeout_seconds=timeout_seconds,
     )
-
-
-command.add_command(audit.audit)
-command.add_command(autoscale.autoscale)
-command.add_command(documents.config)
-command.add_command(consume.consume)
-command.add_command(cluster.cluster)
-command.add_command(cluster.schedules)
-command.add_command(jobs.jobs)
-command.add_command(reports.reports)
-command.add_command(migration.migrations)
-command.add_command(transactions.transactions)
-command.add_command(messages.messages)
-command.add_command(namespaces.namespaces)
-command.add_command(cluster.nodes)
-command.add_command(stats.stats)
-command.add_command(problems.problems)
-command.add_command(problems.thresholds)
-command.add_command(history.history)
-command.add_command(silences.silences)
-command.add_command(messages.producers)
-command.add_command(schemas.schemas)
-command.add_command(operations.operations)
-command.add_command(access.mappings)
-command.add_command(access.permissions)
-command.add_command(produce.produce)
-command.add_command(configuration.settings)
-command.add_command(settings.retention)
-command.add_command(settings.session_grace)
-command.add_command(settings.quotas)
-command.add_command(limits.limits)
-command.add_command(settings.storage)
-command.add_command(replication.peers)
-command.add_command(replication.replication)
-command.add_command(segments.segments)
-command.add_command(subscriptions.subscriptions)
-command.add_command(access.tenants)
-command.add_command(access.tokens)
-command.add_command(access.users)
-command.add_command(attached.pulsar)
-command.add_command(webhooks.webhooks)
-command.add_command(topics.topics)
-command.add_command(worker.worker)
 
 
 def run(arguments: Sequence[str]) -> int:

@@ -8,9 +8,9 @@ from functools import lru_cache
 from typing import Any
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import ServiceAddress
 from scalable.client.interrupts import raise_if_interrupted
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound, ValueUndecodable
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import MAX_VERSIONS, Schema

@@ -13,19 +13,12 @@ from typing import Generic, Literal, Self, TypeVar
 
 import msgspec
 
-from scalable.client.connection import (
-    Backoff,
-    Connection,
-    ConnectionLost,
-    ServiceAddress,
-    logger,
-    open_connection,
-    run_with_retries,
-)
+from scalable.client.connection import Backoff, Connection, logger, open_connection, run_with_retries
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.home_loop import HomeLoop
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.domain.errors import TopicDeleted, TopicNotFound
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import NamespaceName, TopicName

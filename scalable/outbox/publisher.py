@@ -17,8 +17,8 @@ from django.db.models import Q, QuerySet
 from django.db.models.functions import Now
 
 from scalable.client import Admin, MessageId, Producer, SendTimeout, Transaction, TransactionClient
-from scalable.client.connection import Urls
 from scalable.client.interrupts import raise_if_interrupted, suppress_errors
+from scalable.client.nodes import Urls
 from scalable.domain.errors import (
     BatchInvalid,
     MessageTooLarge,

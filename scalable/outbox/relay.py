@@ -16,7 +16,7 @@ from django import db
 from django.db.models.functions import Now
 
 from scalable.client import TransactionClient
-from scalable.client.connection import Urls
+from scalable.client.nodes import Urls
 from scalable.outbox import OutboxBlocked
 from scalable.outbox.connections import Connections
 from scalable.outbox.models import (

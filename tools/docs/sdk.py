@@ -52,7 +52,7 @@ def render_names(
 
 def render_admin_results() -> Iterator[str]:
     names_by_link: dict[str, list[str]] = {}
-    for name, value in sorted(vars(rest).items()):
+    for name, value in inspect.getmembers(rest):
         if is_typeddict(value):
             names_by_link.setdefault(_link_source(value), []).append(name)
 

@@ -22,13 +22,11 @@ from scalable.api.ws.core.send_queue import CloseRequest
 from scalable.api.ws.sessions import ControllerSocket
 from scalable.client.connection import (
     CLOSE_TIMEOUT_SECONDS,
-    CLOSE_TOO_BIG,
     MAX_RECEIVED_BYTES,
-    SOCKET_ROOT,
     WatchedSocket,
-    describe_failure,
     handshake_error,
 )
+from scalable.client.nodes import CLOSE_TOO_BIG, SOCKET_ROOT, describe_failure
 from scalable.domain.errors import LeaderUnreachable, ScalableError, TooManyRequests
 from scalable.node import memory
 from scalable.node.certificates import forwarding_files

@@ -17,10 +17,10 @@ from scalable.client.credentials import mask
 from scalable.domain.names import TopicName
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
+from scalable.wire.rest.access import Action
 
 # Permissions, tokens and the audit log
 
-Action = rest.Action
 Permissions = dict[str, list[Action]]
 
 TOKEN_ROOT = "/admin/v2/tokens"

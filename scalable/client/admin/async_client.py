@@ -9,9 +9,9 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Urls
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import PerProcess
+from scalable.client.nodes import Urls
 from scalable.client.threads import DaemonExecutor
 
 MAX_CONCURRENT_REQUESTS = 16

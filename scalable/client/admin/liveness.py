@@ -10,8 +10,8 @@ from typing import Any
 
 import httpx
 
-from scalable.client.connection import PING_SECONDS, SILENCE_SECONDS, silent_nodes
 from scalable.client.interrupts import suppress_errors
+from scalable.client.nodes import PING_SECONDS, SILENCE_SECONDS, silent_nodes
 from scalable.client.uwsgi import is_uwsgi_parent
 from scalable.wire.transport import SendMonitor
 

@@ -25,13 +25,14 @@ from time import monotonic
 from typing import Any, ParamSpec, TypeVar
 
 from scalable.client.blocking.portal import MAX_WAIT_SECONDS, Portal, require_application_thread
-from scalable.client.connection import ConnectionLost, logger
+from scalable.client.connection import logger
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl
 from scalable.client.consumer.key_callbacks import NESTED_RECEIVE, KeyCallbacks, watch_exceptions
 from scalable.client.errors import DeserializationError
 from scalable.client.fork import current_process, require_process
 from scalable.client.greenlets import new_queue
 from scalable.client.interrupts import is_interrupt
+from scalable.client.nodes import ConnectionLost
 from scalable.client.serializers import Serializer, deserialize_batch
 from scalable.client.transactions.work import aborts, acting_for, current_caller
 

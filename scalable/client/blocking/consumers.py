@@ -10,7 +10,6 @@ from types import TracebackType
 from typing import Any, Generic, Self, Unpack
 
 from scalable.client.blocking.consumer_portal import ConsumerPortal, start_consumer
-from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.consumer.base import (
     DEFAULT_BATCH_MESSAGES,
     DEFAULT_TIMEOUT_SECONDS,
@@ -33,6 +32,7 @@ from scalable.client.consumer.stream.checkpoint import AsyncCheckpointConsumer
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positions
 from scalable.client.consumer.stream.group_member import GroupMember
 from scalable.client.credentials import Token, mask
+from scalable.client.nodes import ConnectionLost, Urls
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction
 from scalable.domain.names import NamespaceName, TopicName

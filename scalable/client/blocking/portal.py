@@ -24,10 +24,10 @@ from scalable.client.blocking.loop import (
     task_observer,
 )
 from scalable.client.callbacks import CallbackThread
-from scalable.client.connection import ConnectionLost
 from scalable.client.fork import current_process, require_process
 from scalable.client.greenlets import new_queue
 from scalable.client.interrupts import suppress_errors
+from scalable.client.nodes import ConnectionLost
 
 
 class Client(Protocol):

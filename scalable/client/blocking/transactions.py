@@ -8,10 +8,10 @@ from types import TracebackType
 from typing import Self
 
 from scalable.client.blocking.portal import Portal
-from scalable.client.connection import ConnectionLost, Urls
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import PerProcess
 from scalable.client.interrupts import is_interrupt, suppress_errors
+from scalable.client.nodes import ConnectionLost, Urls
 from scalable.client.transactions.client import (
     DEFAULT_RETRY_TIMEOUT_SECONDS,
     AsyncTransaction,

@@ -27,7 +27,7 @@ from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, c
 from weakref import WeakSet
 
 from scalable.client._utils import Yielder, require_new
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress
+from scalable.client.connection import Backoff
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.key_callbacks import KeyCallbacks
 from scalable.client.consumer.message import BaseMessage
@@ -45,6 +45,7 @@ from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
 from scalable.client.home_loop import HomeLoop
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.client.serializers import Serializer, TypedSerializer, deserialize_batch, validate_serializer
 from scalable.client.tracing import trace_processing
 from scalable.domain.errors import (

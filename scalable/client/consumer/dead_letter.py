@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Backoff, ServiceAddress, Urls, logger, requested_delay_seconds
+from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.credentials import Token
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import ServiceAddress, Urls
 from scalable.client.producer.producer import AsyncProducer
 from scalable.client.schemas import fetch_schema, register_schema
 from scalable.domain.errors import (

@@ -26,13 +26,13 @@ from scalable.client.connection import (
     RETRIABLE_ERRORS,
     Backoff,
     Connection,
-    ServiceAddress,
     error_from_frame,
     open_connection,
     race,
     run_with_retries,
 )
 from scalable.client.consumer.base import FRAME_RANGES, Membership, group_ranges
+from scalable.client.nodes import ServiceAddress
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import ScalableError, TopicDeleted, TopicNotFound, TransactionCommitted
 from scalable.domain.subscriptions.key_ranges import Hashes

@@ -12,8 +12,9 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Backoff, ServiceAddress, logger, requested_delay_seconds
+from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.interrupts import raise_if_interrupted
+from scalable.client.nodes import ServiceAddress
 from scalable.client.schemas import fetch_schema
 from scalable.client.serializers import TypedSerializer
 from scalable.domain.errors import ScalableError, SchemaInvalid, SchemaNotFound

@@ -27,8 +27,6 @@ from scalable.client.connection import (
     FAILOVER_ERRORS,
     JOIN_TIMEOUT_SECONDS,
     Connection,
-    ConnectionLost,
-    ServiceAddress,
     authorization_headers,
     error_from_frame,
     is_final,
@@ -38,6 +36,7 @@ from scalable.client.connection import (
 )
 from scalable.client.credentials import bearer_token
 from scalable.client.fork import current_process
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.domain.errors import FrameTooLarge, Unauthenticated, UnrecognisedError, error_from_json
 from scalable.wire.frames import (
     MAX_PRODUCERS,

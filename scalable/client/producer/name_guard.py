@@ -8,7 +8,7 @@ namesake from that time is still connected. See docs/design/storage.md#deduplica
 from collections.abc import Iterable
 from time import monotonic
 
-from scalable.client.connection import ConnectionLost
+from scalable.client.nodes import ConnectionLost
 from scalable.client.producer.batches import Entry
 from scalable.domain.errors import StreamBroken
 from scalable.wire.records.batch import NO_SEQUENCE

@@ -20,15 +20,7 @@ from types import TracebackType
 from typing import Any, Generic, Literal, Self, get_args
 
 from scalable.client._utils import Yielder, require_new
-from scalable.client.connection import (
-    Backoff,
-    ConnectionLost,
-    ServiceAddress,
-    Urls,
-    logger,
-    race,
-    run_with_retries,
-)
+from scalable.client.connection import Backoff, logger, race, run_with_retries
 from scalable.client.credentials import Token, mask
 from scalable.client.errors import SendTimeout
 from scalable.client.fork import current_process
@@ -36,6 +28,7 @@ from scalable.client.history import ObservedHistory
 from scalable.client.home_loop import HomeLoop
 from scalable.client.interrupts import is_interrupt, suppress_errors
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import ConnectionLost, ServiceAddress, Urls
 from scalable.client.producer.accumulator import BLOCKED_ERRORS, MessageAccumulator
 from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run, Submitted
 from scalable.client.producer.buffer import BatchResults, SendBuffer

@@ -22,8 +22,9 @@ from time import monotonic
 
 import msgspec
 
-from scalable.client.connection import Backoff, ConnectionLost, ServiceAddress, logger, race
+from scalable.client.connection import Backoff, logger, race
 from scalable.client.history import ObservedHistory
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.client.producer.accumulator import BLOCKED_CODES, HOME, MessageAccumulator, Pacer
 from scalable.client.producer.batches import TRANSIENT_ERROR_CODES, make_publish
 from scalable.client.producer.buffer import SendBuffer

@@ -16,9 +16,6 @@ from scalable.client.connection import (
     RETRIABLE_ERRORS,
     Backoff,
     Connection,
-    ConnectionLost,
-    ServiceAddress,
-    Urls,
     error_from_frame,
     logger,
     open_connection,
@@ -28,6 +25,7 @@ from scalable.client.credentials import Token, mask
 from scalable.client.errors import TransactionOutcomeUnknown
 from scalable.client.fork import PerProcess, current_process, require_process
 from scalable.client.home_loop import HomeLoop
+from scalable.client.nodes import ConnectionLost, ServiceAddress, Urls
 from scalable.client.transactions.work import BaseTransaction, TransactionWork
 from scalable.domain.errors import (
     InvalidParameter,

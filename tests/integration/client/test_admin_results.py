@@ -1,5 +1,6 @@
 """Each `Admin` method names the response type of the endpoint that it calls."""
 
+import inspect
 from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 from scalable.api.rest.urls import ENDPOINTS
@@ -38,4 +39,6 @@ def test_methods_return_the_response_or_its_items() -> None:
 
 
 def test_response_types_are_documented() -> None:
-    assert [name for name, value in vars(rest).items() if is_typeddict(value) and not value.__doc__] == []
+    assert [
+        name for name, value in inspect.getmembers(rest) if is_typeddict(value) and not value.__doc__
+    ] == []

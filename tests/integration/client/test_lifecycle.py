@@ -17,7 +17,7 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncStreamConsumer,
 )
-from scalable.client.connection import ConnectionLost
+from scalable.client.nodes import ConnectionLost
 from scalable.wire.frames import Frame, Leave
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually

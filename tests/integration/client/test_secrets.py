@@ -96,7 +96,7 @@ def test_refusals_hide_token(
 
 @pytest.mark.parametrize("is_listening", [False, True])
 async def test_network_failures_hide_token(is_listening: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("scalable.client.connection.OPEN_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("scalable.client.nodes.OPEN_TIMEOUT_SECONDS", 0.1)
     monkeypatch.setattr("scalable.client.connection.START_RETRY_SECONDS", 0.1)
 
     with socket.create_server(("127.0.0.1", 0)) as silent_server:

@@ -17,7 +17,7 @@ from scalable.client import (
     AsyncStreamConsumer,
     AsyncTransactionClient,
 )
-from scalable.client.connection import SILENCE_SECONDS
+from scalable.client.nodes import SILENCE_SECONDS
 from tests.support.client.proxy import TcpProxy
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.waiting import TIMEOUT_SECONDS

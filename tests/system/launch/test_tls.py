@@ -30,7 +30,7 @@ from launch.tls import Tls
 from scalable.api.core.authentication import CERTIFICATE_KEY, CertificateAuthentication
 from scalable.api.core.request import NodeRequest
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer
-from scalable.client.connection import ConnectionLost
+from scalable.client.nodes import ConnectionLost
 from scalable.domain.errors import PeerInvalid, Unauthenticated
 from scalable.domain.identity import MappingKind
 from scalable.domain.names import NamespaceName

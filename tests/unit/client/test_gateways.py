@@ -7,7 +7,8 @@ import pytest
 from scalable.cli.exit_codes import UNREACHABLE
 from scalable.cli.root import run
 from scalable.client import Admin, ConnectionLost
-from scalable.client.connection import ServiceAddress, open_connection
+from scalable.client.connection import open_connection
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.names import TopicName
 from scalable.wire.frames import PROTOCOL_VERSION, Hello
 from tests.support.fixed_answers import answering

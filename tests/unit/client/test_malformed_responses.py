@@ -7,7 +7,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from scalable.client import Admin, ConnectionLost, Forbidden
-from scalable.client.connection import ServiceAddress, open_connection
+from scalable.client.connection import open_connection
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.names import TopicName
 from scalable.wire.frames import PROTOCOL_VERSION, Hello
 

@@ -13,7 +13,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
-from scalable.client.connection import Backoff, ServiceAddress, Urls, logger, requested_delay_seconds
+from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.consumer.base import (
     DEFAULT_TIMEOUT_SECONDS,
     BaseConsumer,
@@ -30,6 +30,7 @@ from scalable.client.consumer.options import SubscriptionOptions
 from scalable.client.consumer.worker_loop import WorkerLoop
 from scalable.client.credentials import Token
 from scalable.client.fork import current_process
+from scalable.client.nodes import ServiceAddress, Urls
 from scalable.client.serializers import Serializer
 from scalable.client.watch import AsyncNamespaceWatch, TopicsChange
 from scalable.domain.errors import (

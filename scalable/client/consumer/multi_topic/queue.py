@@ -8,7 +8,6 @@ from typing import Unpack
 
 from msgspec.structs import astuple
 
-from scalable.client.connection import Urls
 from scalable.client.consumer.base import ConsumerControl
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
@@ -19,6 +18,7 @@ from scalable.client.consumer.queue.segment import Claimed, QueueMessage
 from scalable.client.consumer.reservation_sender import report_conflict
 from scalable.client.credentials import Token, mask
 from scalable.client.names import resolve_topic
+from scalable.client.nodes import Urls
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.domain.names import NamespaceName, TopicName

@@ -11,7 +11,6 @@ from weakref import WeakSet
 
 import msgspec
 
-from scalable.client.connection import Urls
 from scalable.client.consumer.key_callbacks import KeyCallbacks
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.multi_topic.base import BaseMultiTopicConsumer, TopicMember
@@ -21,6 +20,7 @@ from scalable.client.consumer.stream.consumer import AsyncStreamConsumer, Positi
 from scalable.client.consumer.stream.receive_queue import RangePosition
 from scalable.client.consumer.stream.reservations import StreamReservations
 from scalable.client.credentials import Token, mask
+from scalable.client.nodes import Urls
 from scalable.client.serializers import ReceivedT, Serializer, ValueT_co
 from scalable.client.transactions.work import BaseTransaction, aborts, work_of
 from scalable.domain.names import NamespaceName, TopicName

@@ -9,9 +9,10 @@ from datetime import datetime
 from msgspec.structs import replace
 
 from scalable.client.admin.client import Admin
-from scalable.client.connection import Connection, ServiceAddress, SpareSocket, open_connection
+from scalable.client.connection import Connection, SpareSocket, open_connection
 from scalable.client.consumer.base import FRAME_RANGES, Membership, registration, to_unix_ms
 from scalable.client.consumer.options import InitialPosition
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.errors import FrameInvalid
 from scalable.wire.frames import Hello, NegativeAck, QueueAck, QueueBatch, QueueRequest, Renew, Subscribe
 from scalable.wire.frames.queue import group_by_ranges

@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import NamedTuple, Unpack
 
-from scalable.client.connection import ConnectionLost, ServiceAddress, Urls, logger
+from scalable.client.connection import logger
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.demand import Demand
@@ -34,6 +34,7 @@ from scalable.client.consumer.queue.segment import Claimed, QueueMessage, QueueS
 from scalable.client.consumer.reservation_sender import ReservationRequest, ReservationSender
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import current_process
+from scalable.client.nodes import ConnectionLost, ServiceAddress, Urls
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, work_of
 from scalable.client.watch import AsyncTopologyWatch, Topology

@@ -29,14 +29,7 @@ from itertools import count
 from types import TracebackType
 from typing import Unpack
 
-from scalable.client.connection import (
-    Connection,
-    ConnectionLost,
-    ServiceAddress,
-    Urls,
-    error_from_frame,
-    race,
-)
+from scalable.client.connection import Connection, error_from_frame, race
 from scalable.client.consumer.base import (
     DEFAULT_TIMEOUT_SECONDS,
     State,
@@ -51,6 +44,7 @@ from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import current_process
+from scalable.client.nodes import ConnectionLost, ServiceAddress, Urls
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import current_caller
 from scalable.domain.errors import (

@@ -27,7 +27,7 @@ from typing import Unpack
 
 import msgspec
 
-from scalable.client.connection import Connection, ServiceAddress, Urls, logger
+from scalable.client.connection import Connection, logger
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, State, registration
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.options import StreamOptions
@@ -35,6 +35,7 @@ from scalable.client.consumer.stream.group_member import GroupMember
 from scalable.client.consumer.stream.receive_queue import AnyRange, RangePosition, StreamReceiveQueue
 from scalable.client.credentials import Token, mask
 from scalable.client.errors import AcknowledgementOverdue
+from scalable.client.nodes import ServiceAddress, Urls
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction, TransactionWork, work_of
 from scalable.domain.names import TopicName

@@ -24,8 +24,6 @@ from time import monotonic
 from scalable.client.connection import (
     Backoff,
     Connection,
-    ConnectionLost,
-    ServiceAddress,
     SpareSocket,
     error_from_frame,
     logger,
@@ -35,6 +33,7 @@ from scalable.client.connection import (
 from scalable.client.consumer.base import Membership, Prefetch, ReceiveWindow
 from scalable.client.consumer.stream.owned_range import OwnedRange, RangeState
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.domain.errors import (
     GenerationSuperseded,
     SegmentNotOwned,

@@ -47,8 +47,6 @@ from time import monotonic
 
 from scalable.client.connection import (
     Connection,
-    ConnectionLost,
-    ServiceAddress,
     SpareSocket,
     error_from_frame,
     logger,
@@ -66,6 +64,7 @@ from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.client.consumer.stream.reservations import StreamReservations
 from scalable.client.consumer.stream.waits import CHECK_SECONDS
 from scalable.client.fork import current_process, require_process
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import aborts
 from scalable.domain.errors import (

@@ -8,17 +8,10 @@ from __future__ import annotations
 
 import asyncio
 
-from scalable.client.connection import (
-    OPEN_TIMEOUT_SECONDS,
-    Connection,
-    ConnectionLost,
-    ServiceAddress,
-    describe_failure,
-    logger,
-    open_connection,
-)
+from scalable.client.connection import Connection, logger, open_connection
 from scalable.client.consumer.base import Membership
 from scalable.client.consumer.stream.fetcher import CONNECT_SECONDS
+from scalable.client.nodes import OPEN_TIMEOUT_SECONDS, ConnectionLost, ServiceAddress, describe_failure
 from scalable.domain.errors import LeaderUnreachable, NotLeader, TooManyRequests
 
 

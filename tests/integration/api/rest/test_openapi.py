@@ -1,5 +1,6 @@
 """The OpenAPI schema matches the server's behaviour."""
 
+import inspect
 import re
 import subprocess
 import sys
@@ -110,7 +111,7 @@ def _shapes(shape: type[Body]) -> Iterator[type[Body]]:
 def test_body_type_names_are_unique() -> None:
     """Schema components are keyed by class name."""
     names = [shape.__name__ for shape in _shapes(Body) if shape.__module__.startswith("scalable.api")]
-    names += [name for name, value in vars(rest).items() if is_typeddict(value)]
+    names += [name for name, value in inspect.getmembers(rest) if is_typeddict(value)]
     assert len(names) == len(set(names))
 
 

@@ -15,7 +15,7 @@ from pytest_django import Settings
 
 from launch.processes.process import ManagedProcess
 from scalable.client import Admin, AsyncProducer, BatchLimits, MessageId
-from scalable.client.connection import ConnectionLost
+from scalable.client.nodes import ConnectionLost
 from scalable.domain.errors import (
     BatchInvalid,
     MessageTooLarge,

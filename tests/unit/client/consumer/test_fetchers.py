@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from scalable.api.sessions.base import error_frame
-from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.fetcher import QueueFetcher
@@ -20,6 +19,7 @@ from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
 from scalable.client.consumer.stream.consumer import AsyncStreamConsumer
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.errors import (
     GenerationSuperseded,
     Internal,

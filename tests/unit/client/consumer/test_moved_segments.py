@@ -11,12 +11,12 @@ import msgspec
 import pytest
 
 from scalable.api.sessions.base import error_frame
-from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
+from scalable.client.nodes import ServiceAddress
 from scalable.domain.errors import Internal
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.wire.frames import (

@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from time import monotonic
 
-from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership, Prefetch
 from scalable.client.consumer.queue.connector import QueueConnector
 from scalable.client.consumer.queue.fetcher import QueueFetcher
 from scalable.client.consumer.queue.moves import NO_SEGMENT_ID
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue
+from scalable.client.nodes import ServiceAddress
 from scalable.wire.frames import (
     Close,
     Detached,

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from scalable.client.connection import ServiceAddress
 from scalable.client.consumer.base import Membership
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.queue.receive_queue import SEGMENTS_PER_SOCKET
 from scalable.client.consumer.queue.reservations import QueueReservations
 from scalable.client.consumer.reservation_sender import ReservationSender
+from scalable.client.nodes import ServiceAddress
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.names import TopicName
 from scalable.wire.frames import MAX_ATTACHED, NegativeAck, QueueAck, Renew

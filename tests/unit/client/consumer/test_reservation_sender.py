@@ -9,7 +9,6 @@ from uuid import uuid4
 import pytest
 
 from scalable.api.sessions.base import error_frame
-from scalable.client.connection import ConnectionLost, ServiceAddress
 from scalable.client.consumer import reservation_sender
 from scalable.client.consumer.base import Membership
 from scalable.client.consumer.reservation_sender import (
@@ -20,6 +19,7 @@ from scalable.client.consumer.reservation_sender import (
     ReservedOffsets,
     Source,
 )
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.client.transactions.work import TransactionWork
 from scalable.domain.errors import ScalableError, TransactionCommitted, TransactionExpired, Unavailable
 from scalable.domain.names import TopicName

@@ -6,8 +6,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from scalable.client.connection import Connection, ConnectionLost, ServiceAddress
+from scalable.client.connection import Connection
 from scalable.client.consumer.stream import fetcher
+from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.domain.errors import ReadOnly
 
 KNOWN, ADVERTISED = "https://balancer", "https://node-2"

@@ -112,7 +112,7 @@ const leftoverBanner = ({ remoteName }) =>
     title: "Only this name is left. None of its partitions exists.",
     text: [
       "Pulsar keeps such a name when a migrated topic is deleted. If no application uses it, remove it with ",
-      h("code", {}, `pulsar-admin topics delete-partitioned-topic ${remoteName}`),
+      h("code", {}, `pulsar-admin topics delete-partitioned-topic ${api.shellQuote(remoteName)}`),
     ],
   });
 

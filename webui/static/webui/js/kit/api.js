@@ -181,7 +181,7 @@ export function csrfToken() {
   );
 }
 
-function shellQuote(value) {
+export function shellQuote(value) {
   return /^[\w@%+=:,./-]+$/.test(value) ? value : `'${String(value).replaceAll("'", "'\\''")}'`;
 }
 
