@@ -32,7 +32,7 @@ if sys.platform != "win32":  # Pytest loads this plugin wherever the SDK is inst
 
 if TYPE_CHECKING:  # A run without these fixtures does not pay for importing the SDK.
     from scalable.client import Admin
-    from scalable.client.admin.access import Action
+    from scalable.wire.rest.access import Action
 
 START_TIMEOUT_SECONDS = 1_800
 """The first start downloads PostgreSQL and Valkey."""

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from math import ceil
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rich.text import Text
 from rich.tree import Tree
 
-from scalable.client import Topology
 from scalable.domain.keyspace import KEYSPACE_SIZE
-from scalable.wire.frames import SegmentFrame
+
+if TYPE_CHECKING:
+    from scalable.client import Topology
+    from scalable.wire.frames import SegmentFrame
 
 BAR_CELLS = 32
 MAX_LINES = 200

@@ -22,12 +22,13 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.client.admin.access import Action, Permissions
+from scalable.client.admin.access import Permissions
 from scalable.client.credentials import TokenFile, read_claims
 from scalable.domain.errors import ScalableError, TokenNotFound
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
+from scalable.wire.rest.access import Action
 
 # The `tenants` commands
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import suppress
 from typing import Any
 
 import click
+import msgspec
 from rich.console import Console
 from rich.live import Live
 
+from scalable import client  # Its watches load on first use, so the other commands do not pay for them.
 from scalable.cli.invocation import Invocation
 from scalable.cli.params import (
     DURATION,
@@ -20,9 +21,7 @@ from scalable.cli.params import (
     topic_argument,
 )
 from scalable.cli.tree import draw
-from scalable.client import AsyncNamespaceWatch, AsyncTopologyWatch, ServiceAddress, TopicsChange, Topology
 from scalable.domain.names import TopicName
-from scalable.wire.frames.base import encode
 
 
 @click.command()
@@ -46,8 +45,11 @@ class TopologyDisplay:
         self._invocation = invocation
         self._topic = topic
         self._active_only = active_only
-        self._watch = AsyncTopologyWatch(
-            ServiceAddress(invocation.url, invocation.token), topic, client="scalable-topics", detail="full"
+        self._watch = client.AsyncTopologyWatch(
+            client.ServiceAddress(invocation.url, invocation.token),
+            topic,
+            client="scalable-topics",
+            detail="full",
         )
 
     async def show_once(self) -> None:
@@ -72,8 +74,8 @@ class TopologyDisplay:
     def _appends(self) -> bool:
         return self._invocation.output.as_json or not self._invocation.output.console.is_terminal
 
-    async def _print_each(self, watch: AsyncTopologyWatch) -> None:
-        current: Topology | None = None
+    async def _print_each(self, watch: client.AsyncTopologyWatch) -> None:
+        current: client.Topology | None = None
         while True:
             current = await _next(watch, current)
             if self._invocation.output.as_json:
@@ -81,30 +83,30 @@ class TopologyDisplay:
             else:
                 self._invocation.output.render(self._render(current))
 
-    async def _draw_each(self, watch: AsyncTopologyWatch) -> None:
-        current: Topology | None = None
+    async def _draw_each(self, watch: client.AsyncTopologyWatch) -> None:
+        current: client.Topology | None = None
         console: Console = self._invocation.output.console
         with Live(console=console, refresh_per_second=4, vertical_overflow="ellipsis") as live:
             while True:
                 current = await _next(watch, current)
                 live.update(self._render(current))
 
-    def _render(self, topology: Topology) -> Any:
+    def _render(self, topology: client.Topology) -> Any:
         loads = topology.detail.loads if topology.detail else {}
         return draw(topology, loads=loads, active_only=self._active_only)
 
 
-async def _next(watch: AsyncTopologyWatch, current: Topology | None) -> Topology:
+async def _next(watch: client.AsyncTopologyWatch, current: client.Topology | None) -> client.Topology:
     return await watch.wait_for(lambda topology: topology is not current, None)
 
 
-def as_json(topology: Topology) -> dict[str, Any]:
+def as_json(topology: client.Topology) -> dict[str, Any]:
     return {
         "epoch": topology.epoch,
         "revision": topology.revision,
         "term": topology.term,
         "controllerUrl": topology.controller_url,
-        "segments": [json.loads(encode(segment)) for segment in topology.segments.values()],
+        "segments": [msgspec.to_builtins(segment) for segment in topology.segments.values()],
         "loads": dict(topology.detail.loads) if topology.detail else {},
     }
 
@@ -127,8 +129,8 @@ def watch_namespace(
 async def _follow(
     invocation: Invocation, namespace: str, properties: dict[str, str], seconds: float | None
 ) -> None:
-    watch = AsyncNamespaceWatch(
-        ServiceAddress(invocation.url, invocation.token),
+    watch = client.AsyncNamespaceWatch(
+        client.ServiceAddress(invocation.url, invocation.token),
         namespace,
         properties=properties,
         client="scalable-topics",
@@ -139,7 +141,7 @@ async def _follow(
             await watch.wait_for(lambda _: False, seconds)
 
 
-def _print(invocation: Invocation, change: TopicsChange) -> None:
+def _print(invocation: Invocation, change: client.TopicsChange) -> None:
     removed = sorted(str(name) for name in change.removed)
     added = sorted(str(name) for name in change.added)
 

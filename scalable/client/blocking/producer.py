@@ -16,11 +16,12 @@ from typing import Any, Generic, Literal, Self, TypeVar, cast
 from scalable.client.blocking.loop import in_loop_thread
 from scalable.client.blocking.portal import Portal, require_application_thread
 from scalable.client.callbacks import MAX_BACKLOG, CallbackThread
-from scalable.client.connection import ConnectionLost, Urls, logger
+from scalable.client.connection import logger
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import PerProcess, current_process
 from scalable.client.greenlets import new_queue
 from scalable.client.interrupts import is_interrupt, raise_if_interrupted
+from scalable.client.nodes import ConnectionLost, Urls
 from scalable.client.producer.accumulator import BLOCKED_ERRORS
 from scalable.client.producer.batches import BatchLimits, MessageId
 from scalable.client.producer.buffer import BatchResults

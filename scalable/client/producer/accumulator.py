@@ -34,7 +34,7 @@ from typing import Any
 
 import msgspec
 
-from scalable.client.connection import ConnectionLost
+from scalable.client.nodes import ConnectionLost
 from scalable.client.producer.batches import (
     MIN_RUN_MESSAGES,
     TRANSIENT_ERROR_CODES,

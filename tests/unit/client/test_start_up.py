@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from scalable import client
+from scalable.cli import root
+from scalable.cli.command_index import COMMANDS
 from scalable.client import ServiceAddress
 from scalable.wire.transport import environment_context
 from tests.support.certificates import Authority
@@ -15,10 +17,28 @@ from tests.support.certificates import Authority
 URL = "https://127.0.0.1"
 
 
-def test_producer_is_imported_without_the_other_clients() -> None:
-    code = "import sys; from scalable.client import Producer; print(*sys.modules)"
-    loaded = set(subprocess.check_output([sys.executable, "-c", code], text=True).split())
-    assert not loaded & {"httpx", "scalable.client.admin", "scalable.client.consumer", "scalable.wire.rest"}
+def list_imports(code):
+    program = f"import sys; {code}; print(*sys.modules)"
+    return set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+
+
+def test_producer_is_imported_without_the_other_clients_and_the_servers_rules() -> None:
+    clients = {"httpx", "scalable.client.admin", "scalable.client.consumer", "scalable.wire.rest"}
+    rules = {f"scalable.domain.{name}" for name in ("attached", "autoscale", "configuration", "diagnosis")}
+    assert not list_imports("from scalable.client import Producer") & (clients | rules)
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["topics", "list", "--help"]])
+def test_command_imports_no_other_command_and_no_unused_client(arguments):
+    loaded = list_imports(f"from scalable.cli.root import run; run({arguments})")
+
+    assert not loaded & {"websockets", "yaml", "scalable.wire.rest.stats", "scalable.cli.commands.access"}
+
+
+def test_index_lists_each_command_with_its_name_and_summary():
+    found = {each.name: each.get_short_help_str(200) for each in root.command.commands.values()}
+
+    assert found == {name: summary for name, (_, summary) in COMMANDS.items()}
 
 
 def test_only_public_names_load_on_demand() -> None:
