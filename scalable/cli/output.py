@@ -9,11 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 from rich.console import Console, RenderableType
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 from rich.table import Table
 from rich.text import Text
 
@@ -22,6 +21,9 @@ from scalable.cli.terminal import escape_for, escaping
 from scalable.client import ConnectionLost
 from scalable.domain.errors import Forbidden, ScalableError, Unauthenticated
 from scalable.wire import rest
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
 
 # Output
 
@@ -126,6 +128,8 @@ def _text(text: str) -> Text:
 
 def progress_bar(*, quiet: bool) -> Progress:
     """Return a bar that appears on stderr if that is a terminal."""
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     console = Console(stderr=True)
     return Progress(*columns, console=console, transient=True, disable=quiet or not console.is_terminal)

@@ -12,7 +12,6 @@ import click
 
 from scalable.cli.command_index import COMMANDS, LazyCommands
 from scalable.cli.exit_codes import INTERRUPTED
-from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
 from scalable.cli.output import Output, report_click_error, report_error
 from scalable.cli.params import TIMEOUT, is_utf8
 from scalable.cli.streams import OutputFailed
@@ -117,6 +116,9 @@ def command(
     Topics are named tenant/namespace/topic, or just topic in SCALABLE_NAMESPACE (public/default).
     Global options other than -o go before the command.
     """
+    # This loads the REST client, which `--help` does not need.
+    from scalable.cli.invocation import Invocation, default_config_file, find_token, read_config
+
     printer = Output(as_json=output == "json")
     config_path = Path(config_file or default_config_file())
     config = read_config(config_path, printer, required=config_file is not None)

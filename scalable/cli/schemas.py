@@ -15,7 +15,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.schemas import Schema
 from scalable.wire.files.messages import BadInput, InputMessage, SchemaSource
 from scalable.wire.records.batch import Record
-from scalable.wire.rest import SchemaHistory, SchemaInfo
+from scalable.wire.rest.schemas import SchemaHistory, SchemaInfo
 from scalable.wire.schemas.values import build_encoder, format_definition, parse_schema, read_schema
 
 

@@ -15,7 +15,7 @@ from scalable.domain.errors import SchemaHistoryExists, SchemaNotFound, ValueUnd
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import MAX_VERSIONS, Schema
 from scalable.wire.records.batch import Record
-from scalable.wire.rest import SchemaHistory
+from scalable.wire.rest.schemas import SchemaHistory
 from scalable.wire.schemas.values import build_decoder, format_definition, read_schema
 
 MAX_CACHED_SCHEMAS = 1_000

@@ -13,7 +13,7 @@ from scalable.cli.params import TEXT_FILE, topic_argument, yes_option
 from scalable.client import Admin, OAuth2Client
 from scalable.domain.attached.topics import Allowance, Mode, tenant_prefix
 from scalable.domain.names import TopicName
-from scalable.wire.rest import AttachedCluster
+from scalable.wire.rest.pulsar import AttachedCluster
 
 F = TypeVar("F", bound=Callable[..., Any])
 

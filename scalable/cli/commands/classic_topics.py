@@ -12,7 +12,7 @@ from scalable.cli.params import NAMESPACE, limit_option, topic_argument
 from scalable.client import Admin
 from scalable.domain.attached.classic_topics import Sort
 from scalable.domain.names import TopicName
-from scalable.wire.rest import ClassicTopicSummary
+from scalable.wire.rest.classic_topics import ClassicTopicSummary
 
 COLUMNS = ("topic", "partitionCount", "msgRateIn", "msgBacklog", "storageSize", "wouldGain", "blockedBy")
 PARTITION_COLUMNS = ("index", "msgRateIn", "byteRateIn", "msgRateOut", "msgBacklog", "storageSize")

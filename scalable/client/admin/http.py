@@ -16,7 +16,11 @@ import httpx
 import msgspec
 
 from scalable.client.admin.liveness import NodeMonitor
-from scalable.client.connection import (
+from scalable.client.credentials import Token, has_expired, mask
+from scalable.client.fork import PerProcess
+from scalable.client.interrupts import raise_if_interrupted
+from scalable.client.names import resolve_topic
+from scalable.client.nodes import (
     CLOSE_TOO_BIG,
     ConnectionLost,
     ServiceAddress,
@@ -25,10 +29,6 @@ from scalable.client.connection import (
     foreign_answer_error,
     silent_nodes,
 )
-from scalable.client.credentials import Token, has_expired, mask
-from scalable.client.fork import PerProcess
-from scalable.client.interrupts import raise_if_interrupted
-from scalable.client.names import resolve_topic
 from scalable.client.proxies import find_proxy
 from scalable.domain.errors import (
     IdempotencyKeyBusy,

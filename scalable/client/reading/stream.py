@@ -10,7 +10,7 @@ from scalable.client.reading.planner import plan_step
 from scalable.client.reading.slices import SegmentSlice, slices_between
 from scalable.client.reading.topics import DataLoss, ExtentsPoller, Position, SourceTopic, get_admin
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
-from scalable.wire.rest import OldestUnread
+from scalable.wire.rest.messages import OldestUnread
 
 SLICE_MESSAGES = 50_000
 MAX_PENDING_MESSAGES = 20 * SLICE_MESSAGES

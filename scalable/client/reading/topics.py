@@ -17,7 +17,8 @@ from scalable.client.credentials import Token
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
-from scalable.wire.rest import SegmentNode, TopicPositions
+from scalable.wire.rest.messages import TopicPositions
+from scalable.wire.rest.topics import SegmentNode
 
 REQUEST_TIMEOUT_SECONDS = 10.0
 HISTORY_PAGE_SIZE = 100

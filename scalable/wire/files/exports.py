@@ -12,7 +12,7 @@ from scalable.domain.strict_json import reject_duplicate_keys
 from scalable.wire.files.lines import BLANKS, Lines, Text
 from scalable.wire.files.messages import BadInput, ExportedSchema, InputMessage, SchemaSource, Unit
 from scalable.wire.json_messages import JsonMessage
-from scalable.wire.rest import SchemaHistory
+from scalable.wire.rest.schemas import SchemaHistory
 
 CSV_COLUMNS = ("segmentId", "offset", "storedAt", "key", "value", "encoding", "properties")
 # A spreadsheet may have saved the export again, with other quotes and delimiters.

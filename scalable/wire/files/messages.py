@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 
 from scalable.wire.records.batch import Record
-from scalable.wire.rest import SchemaHistory
+from scalable.wire.rest.schemas import SchemaHistory
 
 type Unit = Literal["line", "item"]
 

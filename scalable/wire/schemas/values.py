@@ -33,7 +33,7 @@ from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record
 
 if TYPE_CHECKING:  # A producer needs none of the REST responses, which are slow to import.
-    from scalable.wire.rest import SchemaInfo
+    from scalable.wire.rest.schemas import SchemaInfo
 
 Decode = Callable[[bytes], Any]
 

@@ -608,7 +608,7 @@ def test_silent_server_pauses_the_topic_and_is_no_interrupt(monkeypatch: pytest.
     write("0", "1")
     with socket.create_server(("127.0.0.1", 0)) as silent_server, monkeypatch.context() as patch:
         patch.setenv("SCALABLE_URL", f"http://127.0.0.1:{silent_server.getsockname()[1]}")
-        patch.setattr("scalable.client.connection.OPEN_TIMEOUT_SECONDS", 0.1)
+        patch.setattr("scalable.client.nodes.OPEN_TIMEOUT_SECONDS", 0.1)
         patch.setattr("scalable.client.connection.START_RETRY_SECONDS", 0.1)
         with pytest.raises(outbox.OutboxBlocked, match="timed out"):
             outbox.drain()

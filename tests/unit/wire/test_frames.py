@@ -204,6 +204,7 @@ TEXTS = ("0", "00000000", "x")
 
 def sample(kind: inspect.Type, extra_in: Collection[type] = ()) -> Any:
     """Build a JSON value with every field set, adding an unknown field to the structs in `extra_in`."""
+    kind = kind.type if isinstance(kind, inspect.Metadata) else kind
     match kind:
         case inspect.StructType():
             body = {field.encode_name: sample(field.type, extra_in) for field in kind.fields}
