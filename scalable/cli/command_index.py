@@ -59,6 +59,7 @@ COMMANDS = {
     "users": ("access:users", "Manage console users."),
     "webhooks": ("webhooks:webhooks", "Notify other systems when problems start and end."),
     "worker": ("worker:worker", "Call a Python function for each message."),
+    "writes": ("write_pauses:writes", "Pause and resume the writes to a topic."),
 }
 """Where each command is in `scalable.cli.commands`, and the first line of its help, for `--help`."""
 
