@@ -171,9 +171,8 @@ export async function openRedrive(origin, onSent) {
       const summary = `Redrove ${format.count(redriven, "message")}, ${format.number(page.remaining)} remaining.`;
       showProgress(summary, redriven / Math.min(limit, redriven + page.remaining) || 0);
 
-      const isComplete = page.remaining === 0 || redriven >= limit;
-      const isStuck = page.redriven + page.skipped === 0;
-      if (isComplete || isStuck || !dialog.open) return summary;
+      // A page may redrive nothing, because all its dead letters were redriven or discarded singly.
+      if (page.remaining === 0 || redriven >= limit || !dialog.open) return summary;
     }
   }
 }
