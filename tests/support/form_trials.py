@@ -119,7 +119,8 @@ class Tab:
         scope: Any = self.page.locator("tr, li, .problem-group", has_text=row) if row else self.page
         if name.startswith("Select "):
             return await scope.get_by_label(name, exact=True).check()
-        return await scope.get_by_role("button", name=name, exact=True).first.click()
+        button, link = (scope.get_by_role(role, name=name, exact=True) for role in ("button", "link"))
+        return await button.or_(link).first.click()
 
     async def fill(self, values: Values) -> Values:
         """Return the values that take the edits back."""
@@ -225,11 +226,10 @@ class Trials:
 
     async def _finish(self, form: Form, tab: Tab, attempt: str, told: str) -> None:
         outcome = await tab.submit(told)
-        print(f"{form.opens[-1]}, {attempt}: {outcome}")  # noqa: T201
         if not re.search(told, outcome) or API_WORDS.search(outcome):
             self._report(form, attempt, outcome)
 
-        is_leaving = form.navigates and outcome.startswith("done")
+        is_leaving = form.navigates and tab is self._tab and outcome.startswith("done")
         if not is_leaving or await tab.page.locator("dialog").count():
             await tab.close_dialogs()
         if is_leaving:
@@ -247,4 +247,3 @@ class Trials:
 
     def _report(self, form: Form, stage: str, text: str) -> None:
         self.faults.append(f"{form.page} {form.opens[-1]}, {stage}: {text}")
-        print("FAULT", self.faults[-1], flush=True)  # noqa: T201

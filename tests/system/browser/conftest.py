@@ -83,7 +83,7 @@ async def repeat(console: Console) -> AsyncIterator[Repeat]:
 async def trials(console: Console, browser: Browser) -> AsyncIterator[Trials]:
     """Two tabs of one superuser. The faults of the forms that they have tried fail the test."""
     context = await browser.new_context(viewport=DESKTOP, reduced_motion="reduce")
-    context.set_default_timeout(15_000)
+    context.set_default_timeout(TIMEOUT_MS)
     context.on("weberror", lambda failure: console.errors.append(str(failure.error.stack)))
     tabs = [Console(await context.new_page(), console.node, console.errors) for _ in range(2)]
     await tabs[0].log_in("root", superuser=True, password=PASSWORD)

@@ -17,6 +17,7 @@ import { changeList } from "./change_list.js";
 export { changeList };
 
 const PATH = "configuration/changes";
+const CONFLICT = "Someone else has changed this meanwhile.";
 /** @type {Api.ChangeReport} */
 const NO_CHANGES = { changes: [], harmful: false, complete: true, error: null };
 
@@ -139,10 +140,9 @@ async function applyAll(previewed, progress, isCancelled) {
     if (result.error) {
       const failed = result.changes.find(({ status }) => status === "failed");
       const place = failed ? `${state} Stopped at ${failed.change.target}: ` : `${state} `;
-      throw new api.ApiError(409, {
-        ...result.error,
-        reason: (total > 1 ? place : "") + result.error.reason,
-      });
+      // The server names the setting as the API does. The next preview shows the present value.
+      const error = countOf(result, "conflict") > 0 ? { reason: CONFLICT } : result.error;
+      throw new api.ApiError(409, { ...error, reason: (total > 1 ? place : "") + error.reason });
     }
     if (isCancelled()) throw new api.ApiError(409, { reason: `Stopped. ${state}` });
 
@@ -153,7 +153,7 @@ async function applyAll(previewed, progress, isCancelled) {
 const conflictBanner = (onAccept) =>
   banner({
     tone: "warning",
-    title: "Someone else has changed this meanwhile.",
+    title: CONFLICT,
     text: "The list shows the present value. Cancel to keep it.",
     actions: button("Replace it…", { onclick: onAccept }),
   });
