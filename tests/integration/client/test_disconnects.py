@@ -245,14 +245,15 @@ def test_v5_stream_consumer_is_dropped_and_can_join_again(live_node: LiveNode, a
 
     with V5Client(live_node.binary_url, topic) as client:
         session_ms = receive_first(client)
-    wait_until(lambda: not admin.get_subscription(topic.name, subscription)["consumers"][0]["connected"])
+
+    def is_in_grace_period() -> bool:
+        preview = admin.disconnect_consumer(
+            topic.name, subscription, "a", registered_at_ms=session_ms, preview=True
+        )
+        return preview is not None and "cannot be told" in preview["warnings"][-1]
 
     # A consumer in its grace period is removed too. The next one with its name is not affected.
-    preview = admin.disconnect_consumer(
-        topic.name, subscription, "a", registered_at_ms=session_ms, preview=True
-    )
-    assert preview is not None
-    assert "cannot be told" in preview["warnings"][-1]
+    wait_until(is_in_grace_period)
     admin.disconnect_consumer(topic.name, subscription, "a", registered_at_ms=session_ms)
     with V5Client(live_node.binary_url, topic) as client:
         assert receive_first(client) != session_ms
