@@ -65,6 +65,6 @@ async def test_subscription_starts_and_resets_at_another_position(
     await expect(page.get_by_role("dialog")).to_be_hidden()
     assert console.call("GET", green)["msgBacklog"] == 9
 
-    await console.open("/topics/public/default/orders/subscriptions?withoutConsumers=true")
+    await console.open("/applications?view=subscriptions&withoutConsumers=true")
     await expect(page.get_by_role("table", name="Subscriptions")).to_contain_text("green")
     await console.screenshot("without-consumers")

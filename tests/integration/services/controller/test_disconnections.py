@@ -19,7 +19,9 @@ def test_next_leader_tells_the_consumer_once() -> None:
     topic = make_topic(segments=1)
     group = Group(topic)
     subscription_id = group.subscription_id
-    sessions.register_consumer(leader=group.leader, subscription_id=subscription_id, consumer="a", session_id="1")
+    sessions.register_consumer(
+        leader=group.leader, subscription_id=subscription_id, consumer="a", session_id="1"
+    )
     (record,) = subscriptions.consumer_records(subscription_id)
 
     disconnect(
@@ -37,5 +39,7 @@ def test_next_leader_tells_the_consumer_once() -> None:
     assert isinstance(error, ConsumerDisconnected)
     assert subscriptions.consumers(subscription_id) == []
 
-    assert sessions.register_consumers(leader=leader, subscription_id=subscription_id, sessions=returning) == [None]
+    assert sessions.register_consumers(
+        leader=leader, subscription_id=subscription_id, sessions=returning
+    ) == [None]
     assert AuditEvent.objects.filter(action="subscription.disconnect", before__consumer="a").count() == 1
