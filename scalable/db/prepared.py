@@ -110,6 +110,16 @@ def to_array_literal(numbers: Iterable[int]) -> str:
     return "{" + ",".join(map(str, numbers)) + "}"
 
 
+def to_columns(rows: Iterable[Sequence[object]]) -> list[object]:
+    """Return an array parameter for each column of one or more rows. The statement must cast them.
+
+    Numbers and booleans, which must not be None, go as text. The driver would examine each item of a list,
+    which takes longer than the statement if there are thousands.
+    """
+    columns: list[Sequence[Any]] = list(zip(*rows, strict=True))
+    return [to_array_literal(column) if isinstance(column[0], int) else list(column) for column in columns]
+
+
 # Several queries in one statement
 
 

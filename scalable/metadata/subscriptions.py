@@ -647,8 +647,7 @@ def write_ownerships(changes: Mapping[int, Ownerships]) -> None:
             )
             rows.append(row)
 
-    columns = [list(column) for column in zip(*rows, strict=True)]
-    prepared.defer(_WRITE_OWNERSHIPS, [list(changes), *columns])
+    prepared.defer(_WRITE_OWNERSHIPS, [list(changes), *prepared.to_columns(rows)])
 
 
 def delete_ownerships(subscription_id: int, within: KeyRange) -> None:

@@ -45,17 +45,7 @@ from scalable.storage.types import (
 MAX_GROUPED_RANGES = 8_192
 """The most unacknowledged ranges that a group of acknowledgements may have to add or remove."""
 
-# FOR KEY SHARE blocks deletion of the log but not appends.
-_CREATE_CURSORS = """
-WITH log AS MATERIALIZED (
-    SELECT l, l.segment_id FROM segment_log l
-    WHERE l.incarnation = %(incarnation)s AND l.segment_id = ANY (%(segment_ids)s::bigint[])
-    ORDER BY l.segment_id FOR KEY SHARE
-)
-SELECT segment_id, segment_add_cursors(
-    log.l, ARRAY[%(subscription)s::text], (%(positions)s::jsonb ->> segment_id::text)::bigint)
-FROM log
-"""
+_CREATE_CURSORS = "SELECT segment_create_cursors(%s::bigint, %s::text, %s::jsonb)"
 _DELETE_CURSORS = """
 SELECT segment_delete_cursors(log_id, %(subscription)s::text) FROM segment_log
 WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[])
@@ -147,7 +137,10 @@ unnest(%s::bigint[], %s::bigint[], %s::text[], %s::integer[], %s::integer[], %s:
 WITH ORDINALITY AS target (incarnation, segment_id, name, first_hash, last_hash, at, number)
 """
 _TARGET = "incarnation, segment_id, name, ARRAY[first_hash, last_hash]"
-_SEEK_MANY = f"SELECT number FROM {_TARGETS}, segment_seek({_TARGET}, at) WHERE rejected"
+_SEEK_MANY = """
+SELECT * FROM segment_seek_many(
+    %s::bigint[], %s::bigint[], %s::text[], %s::integer[], %s::integer[], %s::bigint[])
+"""
 _SKIP_MANY = f"SELECT number FROM {_TARGETS}, segment_skip_to({_TARGET}, at) WHERE rejected"
 _ACKNOWLEDGE_MANY = f"""
 SELECT number FROM {_TARGETS}, segment_acknowledge_ranges({_TARGET}, NULL, NULL, '{{0}}', ARRAY[at], NULL)
@@ -163,16 +156,8 @@ class CursorStore(PostgresBase):
         self, *, incarnation: int, subscription: str, positions: Mapping[int, int | None]
     ) -> None:
         """Create the missing cursors, by segment id. A position of None is the earliest retained offset."""
-        parameters = {
-            "incarnation": incarnation,
-            "subscription": subscription,
-            "segment_ids": list(positions),
-            "positions": to_json(positions),
-        }
-        rows = prepared.run(_CREATE_CURSORS, parameters, prepare=False)
-
-        stored_ids = {segment_id for segment_id, _ in rows}
-        if missing_ids := positions.keys() - stored_ids:
+        ((stored_ids,),) = prepared.execute(_CREATE_CURSORS, [incarnation, subscription, to_json(positions)])
+        if missing_ids := positions.keys() - set(stored_ids):
             raise SegmentStoreMissing(segment_id=min(missing_ids))
 
     def create_cursor(self, key: SegmentKey, *, subscription: str, position: int | None) -> None:
@@ -296,7 +281,7 @@ class CursorStore(PostgresBase):
         """Lock cursors in lock order, before a transaction changes several. Missing ones are ignored."""
         parameters = {
             "incarnation": incarnation,
-            "segment_ids": list(segment_ids),
+            "segment_ids": prepared.to_array_literal(segment_ids),
             "subscription": subscription,
         }
         prepared.run(_LOCK_CURSORS, parameters, prepare=False)
@@ -310,10 +295,10 @@ class CursorStore(PostgresBase):
         with the next one or with the commit.
         """
         parameters = {
-            "segment_ids": [key_range.segment_id for key_range, _, _ in generations],
-            "hash_starts": [key_range.hashes[0] for key_range, _, _ in generations],
+            "segment_ids": prepared.to_array_literal(key.segment_id for key, _, _ in generations),
+            "hash_starts": prepared.to_array_literal(key.hashes[0] for key, _, _ in generations),
             "names": [name for _, name, _ in generations],
-            "generations": [generation for _, _, generation in generations],
+            "generations": prepared.to_array_literal(generation for _, _, generation in generations),
         }
         prepared.defer(ADVANCE_GENERATIONS, {"incarnation": incarnation, **parameters})
 
@@ -441,7 +426,7 @@ class CursorStore(PostgresBase):
 
     # Many cursors in one statement
     #
-    # Cursors are locked in the given order. After an error, the caller must roll back.
+    # A seek locks the cursors by id, and the others in the given order. After an error, roll back.
 
     def seek_many(self, positions: Mapping[Cursor, int]) -> None:
         """Like `seek`."""
@@ -483,8 +468,7 @@ def _run_for_each(statement: str, offsets: Mapping[Cursor, int]) -> list[int]:
         (cursor.key.incarnation, cursor.key.segment_id, cursor.name, *cursor.hashes, offset)
         for cursor, offset in offsets.items()
     ]
-    columns = [list(column) for column in zip(*rows, strict=True)]
-    return [value for (value,) in prepared.execute(statement, columns)]
+    return [value for (value,) in prepared.execute(statement, prepared.to_columns(rows))]
 
 
 def _find_fencing_error(

@@ -11,32 +11,58 @@
 --   queue's claim. In this directory, "pending" always has this meaning.
 -- * A *set-aside message* is a pending range with a key_id. The Python code calls only these "pending messages".
 
--- Store the first state of a cursor's incarnation. Kept batches from p_position on become pending ranges.
-CREATE FUNCTION segment_start_cursor(log segment_log, p_cursor_id bigint, p_incarnation bigint, p_position bigint)
-RETURNS void LANGUAGE plpgsql AS $$
+-- Store the first state of each cursor's incarnation. A position of NULL is the log's start offset.
+-- Kept batches from the position on become pending ranges.
+CREATE FUNCTION segment_start_cursors(cursor_ids bigint[], positions bigint[]) RETURNS void LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
+    kept  record;
     state segment_position;
 BEGIN
-    INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
-    VALUES (p_cursor_id, p_incarnation, p_position, p_position) RETURNING * INTO state;
-    IF p_position < log.start_offset THEN
-        PERFORM segment_save_position(state, segment_advance_frontier(state, log.log_id, log.start_offset));
-    END IF;
+    FOR kept IN
+        WITH started AS MATERIALIZED (
+            SELECT c.cursor_id, c.incarnation, c.log_id, l.start_offset, coalesce(target.at, l.start_offset) AS at
+            FROM unnest(cursor_ids, positions) AS target (cursor_id, at),
+            LATERAL (SELECT * FROM segment_cursor WHERE cursor_id = target.cursor_id OFFSET 0) AS c,
+            LATERAL (SELECT start_offset FROM segment_log WHERE log_id = c.log_id OFFSET 0) AS l
+        ), inserted AS (
+            INSERT INTO segment_position (cursor_id, incarnation, position, frontier)
+            SELECT cursor_id, incarnation, at, at FROM started
+        )
+        SELECT * FROM started WHERE at < start_offset
+    LOOP
+        state := segment_current_position(kept.cursor_id);
+        PERFORM segment_save_position(state, segment_advance_frontier(state, kept.log_id, kept.start_offset));
+    END LOOP;
 END
 $$;
 
--- Create any missing cursors at p_position, or at the start offset if it is NULL.
-CREATE FUNCTION segment_add_cursors(log segment_log, subscriptions text[], p_position bigint) RETURNS void
-LANGUAGE plpgsql AS $$
+-- Create a subscription's missing cursors. `positions` maps each segment id to a position, or to null for the start offset.
+-- Return the ids of the segments that exist. FOR KEY SHARE blocks the deletion of a log, but not appends.
+CREATE FUNCTION segment_create_cursors(p_incarnation bigint, p_subscription text, positions jsonb) RETURNS bigint[]
+LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    cursor segment_cursor;
+    log_ids     bigint[];
+    segment_ids bigint[];
+    cursor_ids  bigint[];
+    offsets     bigint[];
 BEGIN
-    FOR cursor IN
-        INSERT INTO segment_cursor (log_id, subscription) SELECT log.log_id, name FROM unnest(subscriptions) AS name
-        ON CONFLICT ON CONSTRAINT segment_cursor_key DO NOTHING RETURNING *
-    LOOP
-        PERFORM segment_start_cursor(log, cursor.cursor_id, cursor.incarnation, coalesce(p_position, log.start_offset));
-    END LOOP;
+    SELECT array_agg(log_id), array_agg(segment_id) INTO log_ids, segment_ids FROM (
+        SELECT l.log_id, l.segment_id FROM segment_log l
+        WHERE l.incarnation = p_incarnation AND l.segment_id = ANY (ARRAY(SELECT jsonb_object_keys(positions)::bigint))
+        ORDER BY l.segment_id FOR KEY SHARE) AS locked;
+
+    WITH added AS (
+        INSERT INTO segment_cursor (log_id, subscription) SELECT unnest(log_ids), p_subscription
+        ON CONFLICT ON CONSTRAINT segment_cursor_key DO NOTHING RETURNING cursor_id, log_id
+    )
+    SELECT array_agg(cursor_id),
+           array_agg((positions ->> (SELECT l.segment_id::text FROM segment_log l WHERE l.log_id = added.log_id))::bigint)
+    INTO cursor_ids, offsets FROM added;
+
+    PERFORM segment_start_cursors(cursor_ids, offsets);
+    RETURN coalesce(segment_ids, '{}');
 END
 $$;
 
@@ -617,40 +643,60 @@ BEGIN
 END
 $$;
 
--- Move a cursor to any retained offset, discard the cursor's pending ranges and increment the cursor's incarnation.
+-- Move distinct cursors to any retained offsets, discard their pending ranges and increment their incarnations.
+-- If a cursor is missing or its position is not retained, change nothing and return its number, which counts from 1.
+CREATE FUNCTION segment_seek_many(
+    incarnations bigint[], segment_ids bigint[], names text[], hash_starts integer[], hash_ends integer[], positions bigint[]
+) RETURNS SETOF bigint LANGUAGE plpgsql
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    cursor_ids bigint[];
+    rejected   bigint;
+    reopened   jsonb;
+BEGIN
+    SELECT array_agg(c.cursor_id ORDER BY target.number),
+           min(target.number) FILTER (WHERE (c.cursor_id IS NOT NULL AND target.at <= segment_stable_offset(l.log) AND (
+               target.at >= l.start_offset OR target.at >= segment_first_offset(l.log))) IS NOT TRUE),
+           jsonb_agg(DISTINCT jsonb_build_array(target.incarnation, target.name)) FILTER (WHERE target.at < l.end_offset)
+    INTO cursor_ids, rejected, reopened
+    FROM unnest(incarnations, segment_ids, names, hash_starts, hash_ends, positions)
+         WITH ORDINALITY AS target (incarnation, segment_id, name, hash_start, hash_end, at, number)
+    LEFT JOIN LATERAL (
+        SELECT s AS log, s.log_id, s.start_offset, s.end_offset FROM segment_log s
+        WHERE s.incarnation = target.incarnation AND s.segment_id = target.segment_id OFFSET 0) AS l ON true
+    LEFT JOIN LATERAL (
+        SELECT s.cursor_id FROM segment_cursor s
+        WHERE s.log_id = l.log_id AND s.subscription = target.name
+          AND (s.hash_start, s.hash_end) = (target.hash_start, target.hash_end) OFFSET 0) AS c ON true;
+    IF rejected IS NOT NULL THEN
+        RETURN NEXT rejected;
+        RETURN;
+    END IF;
+
+    -- This waits for concurrent writers, so the later statements see the rows that those writers have added.
+    UPDATE segment_cursor c SET incarnation = c.incarnation + 1 WHERE c.cursor_id = ANY (cursor_ids);
+    DELETE FROM segment_pending p WHERE p.cursor_id = ANY (cursor_ids);
+    DELETE FROM segment_position p WHERE p.cursor_id = ANY (cursor_ids);
+    DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = ANY (cursor_ids);
+    PERFORM segment_start_cursors(cursor_ids, positions);
+
+    PERFORM segment_record_seek((pair ->> 0)::bigint, pair ->> 1) FROM jsonb_array_elements(reopened) AS pair;
+END
+$$;
+
+-- Like segment_seek_many, for one cursor.
 CREATE FUNCTION segment_seek(
     p_incarnation bigint, p_segment_id bigint, p_subscription text, p_hashes integer[],
     new_position bigint,
     OUT rejected boolean, OUT cursor_incarnation bigint, OUT cursor_generation bigint
 ) LANGUAGE plpgsql
 SET enable_seqscan = off SET enable_bitmapscan = off AS $$
-DECLARE
-    log       segment_log;
-    target_id bigint;
 BEGIN
-    SELECT * INTO log FROM segment_log WHERE incarnation = p_incarnation AND segment_id = p_segment_id;
-    rejected := NOT coalesce(new_position BETWEEN segment_first_offset(log) AND segment_stable_offset(log), false);
-    IF rejected THEN
-        RETURN;
-    END IF;
-
-    UPDATE segment_cursor c SET incarnation = c.incarnation + 1
-    WHERE c.log_id = log.log_id AND c.subscription = p_subscription
-      AND (c.hash_start, c.hash_end) = (p_hashes[1], p_hashes[2])
-    RETURNING c.cursor_id, c.incarnation, c.generation INTO target_id, cursor_incarnation, cursor_generation;
-    rejected := NOT FOUND;
-    IF rejected THEN
-        RETURN;
-    END IF;
-
-    DELETE FROM segment_pending p WHERE p.cursor_id = target_id;
-    DELETE FROM segment_position p WHERE p.cursor_id = target_id;
-    DELETE FROM segment_set_aside_cursor c WHERE c.cursor_id = target_id;
-    PERFORM segment_start_cursor(log, target_id, cursor_incarnation, new_position);
-
-    IF new_position < log.end_offset THEN  -- This can reopen a finished log.
-        PERFORM segment_record_seek(p_incarnation, p_subscription);
-    END IF;
+    rejected := EXISTS (SELECT FROM segment_seek_many(
+        ARRAY[p_incarnation], ARRAY[p_segment_id], ARRAY[p_subscription], p_hashes[1:1], p_hashes[2:2], ARRAY[new_position]));
+    SELECT c.incarnation, c.generation INTO cursor_incarnation, cursor_generation FROM segment_cursor c
+    WHERE c.subscription = p_subscription AND c.hash_start = p_hashes[1] AND c.log_id = (
+        SELECT l.log_id FROM segment_log l WHERE l.incarnation = p_incarnation AND l.segment_id = p_segment_id);
 END
 $$;
 
