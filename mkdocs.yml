@@ -53,6 +53,7 @@ nav:
           - how-to/settings.md
           - how-to/configuration-files.md
           - how-to/autoscaling.md
+          - how-to/scale-consumers.md
       - Run in production:
           - how-to/deployment.md
           - how-to/compose.md
