@@ -1,5 +1,5 @@
 # Scales the Deployment `billing` to the suggested consumer count of its subscription.
-# See docs/how-to/autoscaling.md#scale-consumers-with-lag.
+# See docs/how-to/scale-consumers.md.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:

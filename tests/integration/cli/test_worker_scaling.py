@@ -22,7 +22,7 @@ HANDLER_SECONDS = 0.5
 """So a process handles two messages per second."""
 MAX_PROCESSES = 6
 FIRST_RATE, RISEN_RATE, RISE_SECONDS = 1.2, 3.2, 100
-SPIKE_RATE, SPIKE_SECONDS = 10 * RISEN_RATE, 12
+SPIKE_RATE, SPIKE_SECONDS = 10 * RISEN_RATE, 20
 
 
 class Traffic:

@@ -6,18 +6,22 @@ from functools import partial
 import pytest
 
 from scalable.domain.moves import MoveReason
+from scalable.domain.reports.capacity import ConsumerUsage, Usage
 from scalable.metadata import moves
 from scalable.models import Namespace, ReplicationSource, Topic
 from scalable.services import dependents
+from tests.support.capacity import list_days, store_capacity
 from tests.support.growth import assert_flat, assert_not_grown, count_work, make_young_and_old
 from tests.support.problems import PROBLEMS, Runs, finding
 from tests.support.rest.client import NAMESPACE, ROOT, Rest
+from tools.usage_history import build_topic_usage
 
 pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 
 FEW_TOPICS, MANY_TOPICS = 2, 20
 LISTS = {
     "/admin/v2/scalable-applications": "applications",
+    "/admin/v2/scalable-capacity/consumers": "applications",
     "/admin/v2/scalable-failover": "topics",
     "/admin/v2/scalable-writers": "writers",
     "/admin/v2/scalable-grant-uses?scope=public&role=app": "uses",
@@ -31,6 +35,15 @@ LISTS = {
 
 def count_statements(action: Callable[[], object]) -> int:
     return min(count_work(action)["statements"] for _ in range(2))
+
+
+def store_consumer_hours(topics: list[str]) -> None:
+    days = list_days(1)
+    usages = []
+    for topic in topics:
+        consumers = ConsumerUsage(name=topic, consumer_hours=1, observed_hours=1, peak_consumers=1)
+        usages.append(build_topic_usage(topic, None, days, lambda _: Usage(), subscriptions=(consumers,)))
+    store_capacity(days, usages)
 
 
 def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,6 +66,7 @@ def test_lists_take_no_statement_per_topic(monkeypatch: pytest.MonkeyPatch) -> N
             moves.insert(row.pk, term=2, source_url="a", target_url="b", reason=MoveReason.SHED, detail="")
         silence = {"resources": topics, "kind": "lag", "seconds": 3_600, "note": "Known"}
         rest.call("POST", f"{PROBLEMS}/silences", silence)
+        store_consumer_hours(topics)
 
         # A change of the cause ends a period of each problem.
         runs.find(*map(finding, topics), at_seconds=600 * round_number)
