@@ -210,10 +210,16 @@ function showHistory(history) {
   backlogChart.update([{ label, points: withTimes(history, subscription.msgBacklog) }], timeAxis(history));
 }
 
+/** @param {Api.SubscriptionSummary} summary */
+function describeSuggestion(summary) {
+  if (!summary.suggestionText || !hasOwnConsumers(summary)) return null;
+  return `Suggested now: ${format.count(summary.suggestedConsumers, "consumer")}. ${summary.suggestionText}`;
+}
+
 function showHeader() {
   render(byId("lag-threshold"), lagThresholdButton(shownSummary));
   render(byId("consumer-limits"), hasOwnConsumers(shownSummary) && consumerLimitButtons(shownSummary));
-  render(byId("suggestion"), hasOwnConsumers(shownSummary) && shownSummary.suggestionText);
+  render(byId("suggestion"), describeSuggestion(shownSummary));
   render(
     byId("subscription-header"),
     h("h2", { class: "truncate", translate: "no" }, shownSummary.name),
