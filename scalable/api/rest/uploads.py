@@ -50,6 +50,7 @@ api = Router("Messages", needs=Capability.PRODUCE_BATCHES)
 
 UPLOAD = f"{TOPIC}/uploads/<str:upload_id>"
 MAX_ID_CHARACTERS = 200
+STEP_SECONDS = 0.01
 REPORT_SECONDS = 0.5
 
 _running = ConcurrencyLimit(per_tenant=3, total=12)
@@ -188,21 +189,25 @@ class _Pacer:
     def __init__(self, request: Request, *, reports: bool) -> None:
         self._request = request
         self._reports = reports
-        self._reported_at = monotonic()
+        self._reported_at = self._resumed_at = monotonic()
         self.transfer = get_transfer(request._request)
 
     def pause(self, phase: Literal["checking", "storing"], messages: int, ratio: float) -> None:
         """Raises UploadStopped, Unauthenticated or Forbidden."""
-        if monotonic() - self._reported_at < REPORT_SECONDS:
-            self.transfer.pause()
+        now = monotonic()
+        if now - self._resumed_at < STEP_SECONDS:
             return
 
-        self._reported_at = monotonic()
-        authorize_again(self._request)
-        if self._reports:
+        is_report_due = now - self._reported_at >= REPORT_SECONDS
+        if is_report_due:
+            self._reported_at = now
+            authorize_again(self._request)
+
+        if is_report_due and self._reports:
             self.transfer.report(rest.UploadProgress(phase=phase, messages=messages, ratio=ratio))
         else:
             self.transfer.pause()
+        self._resumed_at = monotonic()
 
 
 def _store_rest(

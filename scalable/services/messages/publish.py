@@ -41,8 +41,10 @@ class NewMessage(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The size of the value and the properties, which is what the message size limit covers."""
-        texts = (text for pair in self.record.properties.items() for text in pair)
-        return len(self.record.value or b"") + sum(len(text.encode()) for text in texts)
+        size_bytes = len(self.record.value or b"")
+        for name, value in self.record.properties.items():
+            size_bytes += len(name.encode()) + len(value.encode())
+        return size_bytes
 
 
 class Published(NamedTuple):

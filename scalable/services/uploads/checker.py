@@ -18,11 +18,12 @@ from scalable.wire import rest
 from scalable.wire.files.content import read_content
 from scalable.wire.files.messages import BadInput, ExpandsTooFar, InputMessage, Remedy
 from scalable.wire.files.reader import FileFormat, FileReader, ReadOptions
-from scalable.wire.records.batch import Record, find_oversized_text
+from scalable.wire.records.batch import MAX_TEXT_BYTES, Record, find_oversized_text
 from scalable.wire.schemas.values import build_encoder
 
 CHUNK_MESSAGES = 2_000
 CHUNK_BYTES = 512 * 1024
+MAX_CHARACTER_BYTES = 4
 FIRST_MESSAGES = 5
 MAX_SHOWN_CHARACTERS = 1_000
 
@@ -162,10 +163,13 @@ class FileChecker:
             size_bytes += sum(len(text.encode()) for pair in record.properties.items() for text in pair)
         if size_bytes > (limit_bytes := self._request.max_message_bytes):
             raise _refuse(message, f"has {size_bytes:,} bytes, but a message can have {limit_bytes:,}")
-        if problem := find_oversized_text([(record.key, record.properties)]):
+
+        key_length = len(record.key or "")
+        may_be_oversized = record.properties or key_length > MAX_TEXT_BYTES // MAX_CHARACTER_BYTES
+        if may_be_oversized and (problem := find_oversized_text([(record.key, record.properties)])):
             raise _refuse(message, f"cannot be stored: {problem}")
 
-        size_bytes += len(record.key or "")
+        size_bytes += key_length
         return CheckedMessage(message.line, record, message.deliver_at_ms, schema_id, size_bytes)
 
     def _encode(self, message: InputMessage) -> tuple[Record, int | None]:

@@ -236,6 +236,7 @@ def test_message_goes_to_the_segment_of_its_key_before_the_next_poll(rest: Rest,
         assert message == message | message_id | {"value": "é", "properties": {"a": "b"}}
 
     assert rest.error("POST", path, [{"value": 1}, {"value": 2}]) == (412, "owned_by_pulsar")
+    assert rest.error("PUT", f"{orders.mirror}/uploads/u?format=lines", b"1") == (412, "owned_by_pulsar")
     assert orders.backlogs() == {"billing": 6}
 
 

@@ -183,6 +183,19 @@ def test_upload_continues_when_the_quota_has_room(rest):
     assert sorted(read_numbers(rest)) == list(range(COUNT))
 
 
+def test_upload_of_a_paused_role_continues_after_the_pause(rest, fail_second_batch):
+    rest.call("POST", f"{TOPIC}/permissions/loader", ["produce"])
+    upload(Rest("loader"), NUMBERS)
+
+    assert rest.call("POST", f"{TOPIC}/pauseWrites", {"roles": ["loader"]}).status_code < 300
+    error = upload(Rest("loader"), NUMBERS).json()
+    assert (error["code"], error["fields"]["stored"]) == ("writes_paused", CHUNK_MESSAGES)
+
+    assert rest.call("POST", f"{TOPIC}/resumeWrites", {}).status_code < 300
+    assert upload(Rest("loader"), NUMBERS).json()["stored"] == COUNT
+    assert sorted(read_numbers(rest)) == list(range(COUNT))
+
+
 def test_id_belongs_to_one_role_and_one_topic(rest):
     assert rest.call("POST", f"{TOPIC}/permissions/loader", ["produce"]).status_code == 204
     assert upload(rest, b"n\n1\n").json()["alreadyStored"] == 0
