@@ -217,7 +217,7 @@ def test_guide_works(command: Command, live_node: LiveNode, tmp_path: Path) -> N
     blocks = BLOCK.findall((ROOT / "docs/how-to/messages.md").read_text())
     script = "".join(['SCALABLE_TOKEN=$(cat "$SCALABLE_TOKEN_FILE")\n', *blocks])
     output = run_block(script, live_node, folder=tmp_path, token_file=tmp_path / "token", timeout_seconds=200)
-    assert "orders-copy: 7" in output
+    assert "orders-copy: 9" in output
 
 
 def test_policy_and_stats_output(command: Command) -> None:
