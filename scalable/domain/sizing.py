@@ -112,7 +112,7 @@ class Sizing(Struct, frozen=True, omit_defaults=True):
         consumer_capacity: The rate that one consumer can handle, or 0 if that is unknown.
         steady_ms: For how long there have been about `consumers`, and nothing has disturbed them.
         idle_ms: For how long no message has been due or acknowledged.
-        silent_ms: For how long messages have waited without any acknowledgement.
+        silent_ms: For how long messages have waited without an acknowledgement of the present consumers.
         calm_ms: For how long the lag has been below the trigger.
         saturated_rate: The recent mean rate of the present consumers, or 0 unless they are saturated.
     """
@@ -234,7 +234,9 @@ def _advance_times(previous: Sizing, measured: Consumption, elapsed_ms: int) -> 
         backlog=measured.backlog,
         steady_ms=advance(previous.steady_ms, SETTLE_MS, is_running=is_steady),
         idle_ms=advance(previous.idle_ms, SETTLE_MS, is_running=is_silent and not measured.has_work),
-        silent_ms=advance(previous.silent_ms, min(measured.lag_ms, RETRY_MS), is_running=is_silent),
+        silent_ms=advance(
+            previous.silent_ms, min(measured.lag_ms, RETRY_MS), is_running=is_silent and is_steady
+        ),
         calm_ms=calm_ms,
         episode=episode,
     )

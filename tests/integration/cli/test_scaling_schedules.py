@@ -29,7 +29,7 @@ def test_set_replace_and_remove_a_schedule(transactional_db: None, command: Comm
 def test_window_keeps_the_minimums_that_a_command_leaves_out(transactional_db, command):
     command("topics", "create", TOPIC)
     for subscription in ("billing", "audit"):
-        command("subscriptions", "create", TOPIC, subscription)
+        command("subscriptions", "create", TOPIC, "-s", subscription)
 
     def set_window(*options):
         arguments = ("autoscale", "set-schedule", TOPIC, "sale", "--cron", "0 7 * * *", "--duration", "2h")

@@ -90,10 +90,11 @@ def test_lag_and_suggested_consumers_are_exported(
     key = fill(rest, "orders", 100, query)
     for name in "ab":
         Subscription.objects.get().consumers.create(name=name, created_at=database_now())
+    rest.call("POST", f"{ORDERS}/subscriptions/billing/skip?count=1")  # This also assigns the key ranges.
     record_traffic(traffic={key: Traffic(75)}, at_ms=advance(0))
     collect_stats()
     advance(20)
-    acknowledge(topics.read(TopicName.resolve("orders")), 40, cursor="billing")
+    acknowledge(topics.read(TopicName.resolve("orders")), 41, cursor="billing")
     collect_stats()  # Each consumer handles one message per second, and 2.5 arrive.
     (billing,) = rest.json("/admin/v2/scalable-subscriptions")["subscriptions"]
     assert (billing["suggestedConsumers"], billing["lagSeconds"]) == (suggested, billing["lagMs"] / 1000)

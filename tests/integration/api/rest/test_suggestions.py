@@ -8,10 +8,9 @@ from django.db.models import F
 
 from scalable.domain.stats import Rates, Traffic
 from scalable.domain.usage import BusyTopic, NodeUsage
-from scalable.metadata import cluster
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Heartbeat, Node, Subscription, SubscriptionStats, Topic, TopicStats
-from scalable.services import quotas
+from scalable.services import cluster, quotas
 from scalable.services.diagnosis import runs
 from scalable.services.stats import collector
 from scalable.storage.registry import get_storage
@@ -105,7 +104,7 @@ def set_limit(setting, value):
 # The rule's inputs
 
 
-@pytest.mark.parametrize(("threshold", "steps"), [(30, 2), ("off", 2), ("5 min", 6)])
+@pytest.mark.parametrize(("threshold", "steps"), [(30, 2), ("off", 2), ("5 min", 5)])
 def test_suggestion_rises_before_the_lag_threshold(busy, threshold, steps):
     set_limit("lagThreshold", threshold)
     assert busy.work(steps - 1, rate=2)[0] == 2
@@ -190,11 +189,14 @@ def test_problem_names_the_maximum_and_its_advice_works(busy):
 
 
 @pytest.mark.parametrize("topic", ["orders", ""])
-def test_minimum_applies_at_once_to_a_topic_that_is_rarely_measured(queue, topic):
+def test_minimum_applies_at_once_to_a_topic_that_is_rarely_measured(
+    queue, topic, django_capture_on_commit_callbacks
+):
     assert queue.measure() == (1, "idle")
     TopicStats.objects.update(due_at_ms=F("due_at_ms") + 1_800_000)
 
-    apply(change(topic, "minConsumers", 3))
+    with django_capture_on_commit_callbacks(execute=True):
+        apply(change(topic, "minConsumers", 3))
     assert queue.measure() == (3, "minimum")
     assert "Minimum consumers set to 3" in queue.rest.json(f"{ORDERS}/changes")["changes"][0]["text"]
 
