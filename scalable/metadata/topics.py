@@ -194,7 +194,8 @@ def has_allocated(incarnation: int, segment_id: int) -> bool:
 
 def lock(name: TopicName) -> TopicRecord:
     """Lock and return a topic, or raise TopicNotFound."""
-    return _lock(name, "NO KEY UPDATE")
+    with _locking_name(name):
+        return read(name)
 
 
 def lock_with(
@@ -258,13 +259,13 @@ def lock_to_delete(name: TopicName) -> TopicRecord:
     # A transaction that holds one of the later locks checks its foreign keys when it commits. The weaker
     # locks of the first round wait for that transaction without blocking the check.
     for strength in ("NO KEY UPDATE", "UPDATE"):
-        topic = _lock(name, strength)
+        incarnation = lock_name(name, strength)
         for statement in (
             f"SELECT 1 FROM scalable_controllerlease WHERE topic_id = %s FOR {strength}",
             f"SELECT 1 FROM scalable_subscription WHERE topic_id = %s ORDER BY id FOR {strength}",
         ):
-            prepared.execute(statement, [topic.incarnation])
-    return topic
+            prepared.defer(statement, [incarnation])
+    return read_incarnation(incarnation)
 
 
 def page(
@@ -479,14 +480,9 @@ def _lock_namespace(tenant: str, namespace: str) -> int:
     raise NamespaceNotFound(namespace=f"{tenant}/{namespace}")
 
 
-def _lock(name: TopicName, strength: str) -> TopicRecord:
-    with _locking_name(name, strength):
-        return read(name)
-
-
-def _locking_name(name: TopicName, strength: str = "NO KEY UPDATE") -> AbstractContextManager[None]:
+def _locking_name(name: TopicName) -> AbstractContextManager[None]:
     path = [name.tenant, name.namespace, name.name]
-    return _locking(f"{_FIND} FOR {strength} OF topic", path, topic=str(name))
+    return _locking(f"{_FIND} FOR NO KEY UPDATE OF topic", path, topic=str(name))
 
 
 @contextmanager
@@ -692,8 +688,11 @@ MAX_KNOWN_CONSUMERS = 1_000_000
 
 def insert_tombstone(name: TopicName) -> None:
     """Record a deletion, and drop the records that precede the last `MAX_TOMBSTONES` deletions."""
-    tombstone = TopicTombstone.objects.create(topic=str(name))
-    TopicTombstone.objects.filter(pk__lte=tombstone.pk - MAX_TOMBSTONES).delete()
+    insert = "INSERT INTO scalable_topictombstone (topic) VALUES (%s) RETURNING id"
+    ((key,),) = prepared.execute(insert, [str(name)])
+    prepared.defer(
+        "DELETE FROM scalable_topictombstone WHERE id <= %s", [key - MAX_TOMBSTONES], prepare=False
+    )
 
 
 def has_recent_tombstone(name: TopicName, *, seconds: float) -> bool:
@@ -714,8 +713,8 @@ def is_tombstone_requested(name: TopicName, *, seconds: float) -> bool:
 
 def delete_tombstone(name: TopicName) -> bool:
     """Remove the record of a deletion, and return whether there was one."""
-    deleted, _ = TopicTombstone.objects.filter(topic=str(name)).delete()
-    return deleted > 0
+    statement = "DELETE FROM scalable_topictombstone WHERE topic = %s RETURNING id"
+    return bool(prepared.execute(statement, [str(name)], prepare=False))
 
 
 def write_last_request(digest: str, request_id: int) -> None:

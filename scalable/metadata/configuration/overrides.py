@@ -3,6 +3,8 @@
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from psycopg.types.json import Jsonb
+
 from scalable.db import prepared
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
 from scalable.domain.names import SettingScope, TopicName
@@ -69,8 +71,8 @@ def lock(scope: SettingScope, column: str) -> Overrides:
 
 def write(stored: Overrides, value: Any) -> None:
     """Replace the value that `lock` returned as `own`."""
-    model = Topic if stored.level == "topic" else Namespace
-    model.objects.filter(pk=stored.key).update(**{stored.column: value})
+    statement = f"UPDATE scalable_{stored.level} SET {stored.column} = %s WHERE id = %s"
+    prepared.execute(statement, [Jsonb(value) if isinstance(value, dict) else value, stored.key])
 
 
 def is_backend_selected(backend: str) -> bool:
