@@ -22,10 +22,10 @@ from scalable.services.messages.load_samples import new_segments
 from scalable.services.retention import sweep_due_topics
 from scalable.services.stats.collector import collect_stats
 from tests.support.attached import poll
+from tests.support.cron import OPEN_CRON
 from tests.support.pulsar import PulsarCluster
 from tests.support.rest.client import ROOT, Rest, complete_operation, drive, snapshot_rows
 from tests.support.scaling import evaluate_topic
-from tests.support.windows import OPEN_CRON
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

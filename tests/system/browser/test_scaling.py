@@ -9,9 +9,9 @@ from playwright.async_api import Page, expect
 from scalable.domain.autoscale.policy import DEFAULTS
 from scalable.services.diagnosis.runs import diagnose
 from tests.support.console import Console
+from tests.support.cron import OPEN_CRON
 from tests.support.rest.client import drive
 from tests.support.scaling import evaluate_at_rate, record_history
-from tests.support.windows import OPEN_CRON
 from tests.support.ws.peers import run_sync
 
 pytestmark = pytest.mark.slow

@@ -6,9 +6,9 @@ from scalable.domain.autoscale.schedules import Schedule
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Operation, Topic
 from scalable.services import audit
+from tests.support.cron import OPEN_CRON
 from tests.support.rest.client import NAMESPACE, Rest, complete_operation
 from tests.support.scaling import evaluate_at_rate, evaluate_topic
-from tests.support.windows import OPEN_CRON
 
 ORDERS = f"{NAMESPACE}/orders"
 ALWAYS = {"name": "sale", "cron": OPEN_CRON, "durationSeconds": 3_600, "minSegments": 2}

@@ -4,8 +4,8 @@ import time
 from typing import Any
 
 from scalable.models import Topic
+from tests.support.cron import OPEN_CRON
 from tests.support.rest.client import NAMESPACE, Rest
-from tests.support.windows import OPEN_CRON
 
 ORDERS = f"{NAMESPACE}/orders"
 DEFAULT = "/admin/v2/namespaces/public/default"

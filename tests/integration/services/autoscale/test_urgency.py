@@ -14,6 +14,7 @@ from scalable.services.autoscale import evaluate as autoscaler
 from scalable.services.autoscale.evaluate import evaluate_due_topics
 from scalable.services.stats import collector
 from scalable.services.topics.lifecycle import TopicRecord
+from tests.support.cron import OPEN_CRON
 from tests.support.services.autoscale import (
     COLD,
     HOT,
@@ -27,7 +28,6 @@ from tests.support.services.autoscale import (
     topic_with_policy,
 )
 from tests.support.topology import make_topic
-from tests.support.windows import OPEN_CRON
 
 pytestmark = pytest.mark.django_db
 
