@@ -101,6 +101,7 @@ def test_lag_names_the_limit_only_while_nodes_wait_for_it(rest: Rest, settings: 
         runs.diagnose()
         return rest.json("/admin/v2/scalable-subscriptions")["subscriptions"][0]
 
+    limit(rest, 2)  # Before the node exists, because the request would wait for its confirmation.
     settings.SCALABLE_NODE_TIMEOUT_SECONDS = 600
     node_id = uuid.uuid4()
     register_node(node_id=node_id, url="http://node")
@@ -113,7 +114,6 @@ def test_lag_names_the_limit_only_while_nodes_wait_for_it(rest: Rest, settings: 
         name="worker",
         connected_at_ms=0,
     )
-    limit(rest, 2)
     book(10)
     book(1)
     RateBooking.objects.update(waited_at=F("waited_at") + timedelta(minutes=5))  # The diagnosis may be slow.
