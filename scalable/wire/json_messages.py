@@ -12,6 +12,8 @@ from scalable.wire.rest import MessageLabels, MessageValue
 
 MAX_PAGE_BYTES = 4 * 1024 * 1024
 """A response with messages ends with the one that reaches this `page_bytes`."""
+MAX_BROWSED_MESSAGES = 5_000
+"""With smaller pages, the requests themselves would take a third of an export's time."""
 MAX_CONTROL_CHARACTERS = 1_024
 """JSON needs six bytes for each. Text with more uses Base64 if they would double its size."""
 _NOT_CONTROL = bytes([*b"\b\t\n\f\r", *range(0x20, 0x100)])

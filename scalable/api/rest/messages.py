@@ -15,7 +15,6 @@ from scalable.api.rest.common import (
     TOPIC,
     Identifier,
     PageQuery,
-    PageSize,
     TimeMs,
     count_stored,
     serialize_pulsar_id,
@@ -83,7 +82,13 @@ from scalable.services.messages.search import Search
 from scalable.services.messages.values import Encoder
 from scalable.storage.types import ProducerRecord, TransactionRef
 from scalable.wire import rest
-from scalable.wire.json_messages import JsonMessage, MessageChanges, labels_to_json, value_to_json
+from scalable.wire.json_messages import (
+    MAX_BROWSED_MESSAGES,
+    JsonMessage,
+    MessageChanges,
+    labels_to_json,
+    value_to_json,
+)
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 
 api = Router("Messages")
@@ -123,7 +128,7 @@ class BrowseQuery(ScanQuery):
     field: list[str] = []
     property: list[str] = []
     reason: Annotated[str, Meta(max_length=MAX_GROUP_CHARACTERS)] = ""
-    count: PageSize = 100
+    count: Annotated[int, Meta(ge=1, le=MAX_BROWSED_MESSAGES)] = 100
 
 
 @api.get(

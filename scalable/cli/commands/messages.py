@@ -44,9 +44,10 @@ from scalable.cli.params import (
 from scalable.cli.streams import get_file_mode
 from scalable.cli.terminal import escaping
 from scalable.client import Admin
+from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.wire.files.exports import CSV_COLUMNS
-from scalable.wire.json_messages import JsonMessage, value_to_json
+from scalable.wire.json_messages import MAX_BROWSED_MESSAGES, JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest import (
     BrowsedMessage,
@@ -86,7 +87,14 @@ class MessageReader:
         """Yield messages until the end is reached and none has arrived for `idle_seconds`."""
         deadline = time.monotonic() + idle_seconds
         while True:
-            page = self._fetch(cursor=cursor, **options)
+            try:
+                page = self._fetch(cursor=cursor, **options)
+            except InvalidParameter as error:
+                if error.parameter != "count" or options["count"] <= MAX_PAGE_SIZE:
+                    raise
+                options["count"] = MAX_PAGE_SIZE  # The limit of a node of version 0.8.
+                continue
+
             cursor = page["cursor"]
             self.tail_cursor = self.tail_cursor or page["tailCursor"]
             for warning in _find_warnings(page):
@@ -527,7 +535,7 @@ def export(
             exported = _write_csv(file, _report_undecoded(decoded, invocation.output.warn, warnings))
         else:
             get_history = partial(admin.get_schema_history, topic)
-            exported = _write_json_lines(file, read(count=MAX_PAGE_SIZE), get_history)
+            exported = _write_json_lines(file, read(count=MAX_BROWSED_MESSAGES), get_history)
         file.flush()
 
     if warnings:

@@ -96,7 +96,7 @@ class MessageAdmin(RestClient):
             reason: Return only the dead letters of this `reason` from `count_failure_reasons`.
             order: Which messages come first. A cursor has its own direction.
             cursor: The `cursor` or `tailCursor` of an earlier page with the same filters.
-            count: The maximum number of messages, up to 1,000.
+            count: The maximum number of messages, up to 5,000.
             max_value_bytes: Longer values are truncated. At the maximum of 32 MiB, none are.
             decode: Also return each value as text, decoded with gzip and the topic's schemas.
 

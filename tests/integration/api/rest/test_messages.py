@@ -96,7 +96,7 @@ def test_bad_message_rejects_the_whole_request(rest: Rest, settings: Any) -> Non
     ):
         for body in (bad, b'[{"value": 1}, %s]' % bad):
             assert rest.error("POST", MESSAGES, body)[1] == code, body[:80]
-    for count in (0, 1_001):
+    for count in (0, 5_001):
         assert rest.error("POST", MESSAGES, [{"value": 1}] * count) == (400, "malformed_body")
     assert read(rest) == []
 
