@@ -84,6 +84,7 @@ nav:
       - reference/glossary.md
       - reference/stability.md
       - reference/limits.md
+      - reference/file-formats.md
       - Write applications:
           - reference/sdk.md
           - reference/outbox.md
