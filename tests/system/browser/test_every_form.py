@@ -258,7 +258,7 @@ async def test_access(trials):
 async def test_topics(trials):
     settings, schema = f"{ORDERS_PAGE}/settings", f"{CARTS_PAGE}/schema"
     windows, window = "/scaling?view=windows", {"scope": "public/default", "name": "am", "kind": "recurring"}
-    listed = "namespaces/public/default/autoScalePolicy"
+    listed = "namespaces/public/default/scalableTopicAutoScalePolicy"
     record = '{{"type": "record", "name": "Cart", "fields": [{}]}}'.format
 
     def field(name):
@@ -871,7 +871,7 @@ async def test_operator_actions(trials, processes, repeat):
         Form(
             "/cluster",
             ["Move a topic…"],
-            {"topic": "public/default/orders", "node": url},
+            {"topic": "public/default/orders", "node": trials.console.node.url},
             bad=[({"topic": "public/default/nope"}, "does not exist")],
         ),
         Form(

@@ -35,8 +35,8 @@ async def test_attached_cluster(trials, pulsar_cluster, pulsar_namespace, closed
             attachment,
             (CLUSTER, pulsar_namespace),
             bad=[({"adminUrl": "pulsar"}, "It must be an http"), ({"adminUrl": closed_url}, "failed")],
-            again=Attempt("already"),
-            late=Attempt("already"),
+            again=Attempt("in use"),
+            late=Attempt("in use"),
         ),
         Form(
             "/pulsar",
@@ -66,6 +66,7 @@ async def test_attached_cluster(trials, pulsar_cluster, pulsar_namespace, closed
             "/migrations",
             ["carts > Cancel…"],
             again=Attempt(opens=["views > Cancel…"]),
+            late=Attempt("it is cancelled"),
             result=("scalable-migrations", "^(?!.*PREPARING)"),
         ),
     )

@@ -17,7 +17,6 @@ import { changeList } from "./change_list.js";
 export { changeList };
 
 const PATH = "configuration/changes";
-const CONFLICT = "Someone else has changed this meanwhile.";
 /** @type {Api.ChangeReport} */
 const NO_CHANGES = { changes: [], harmful: false, complete: true, error: null };
 
@@ -90,6 +89,10 @@ export function changeDialog({ changes, notes, confirmText, alwaysConfirms, ...a
     try {
       return await applyAll(report, progress, () => !dialog.open);
     } catch (error) {
+      // The server names a setting as the API does.
+      for (const { change, label } of report.changes)
+        error.message = error.message.replace(`change ${change.setting} of`, () => `change “${label}” of`);
+
       live.refresh();
       if (dialog.open && edit === edits) previewAgain(reportedChanges(report), explainError(error));
       throw error;
@@ -140,9 +143,10 @@ async function applyAll(previewed, progress, isCancelled) {
     if (result.error) {
       const failed = result.changes.find(({ status }) => status === "failed");
       const place = failed ? `${state} Stopped at ${failed.change.target}: ` : `${state} `;
-      // The server names the setting as the API does. The next preview shows the present value.
-      const error = countOf(result, "conflict") > 0 ? { reason: CONFLICT } : result.error;
-      throw new api.ApiError(409, { ...error, reason: (total > 1 ? place : "") + error.reason });
+      throw new api.ApiError(409, {
+        ...result.error,
+        reason: (total > 1 ? place : "") + result.error.reason,
+      });
     }
     if (isCancelled()) throw new api.ApiError(409, { reason: `Stopped. ${state}` });
 
@@ -153,7 +157,7 @@ async function applyAll(previewed, progress, isCancelled) {
 const conflictBanner = (onAccept) =>
   banner({
     tone: "warning",
-    title: CONFLICT,
+    title: "Someone else has changed this meanwhile.",
     text: "The list shows the present value. Cancel to keep it.",
     actions: button("Replace it…", { onclick: onAccept }),
   });

@@ -49,7 +49,9 @@ export function explainError(error, formFields = [], beside) {
 
   const isValueError = VALUE_ERRORS.includes(error.code ?? "") && problem;
   const text = isValueError ? describeProblem(error, beside) : error.message;
-  return withFormWords(text, formFields).replace(/\[Errno -?\d+\] /g, "");
+  return withFormWords(text, formFields)
+    .replace(/\[Errno -?\d+\] /g, "")
+    .replace(/`(scalable-topics [^`]*)`/g, "“$1”");
 }
 
 /** @param {ServerError} error @param {NamedField} [beside] */
