@@ -164,7 +164,7 @@ def sum_traffic(topics: Topics, steps: range, *, by: str) -> dict[int, Traffic]:
     rows = TopicDelta.objects.filter(
         topic__in=topics, step_ms=steps.step, start_ms__gte=steps.start, start_ms__lt=steps.stop
     )
-    sums = rows.values_list(by).annotate(*map(Sum, TRAFFIC_COLUMNS))
+    sums = rows.values_list(by).annotate(*(Sum(column) for column in TRAFFIC_COLUMNS))
     return {key: Traffic(*values) for key, *values in sums}
 
 
@@ -210,7 +210,7 @@ def _rewind(
     `columns` maps each column of `deltas` to the sum over `current` that gives the column's current level.
     """
     deltas = deltas.filter(step_ms=steps.step, start_ms__gte=steps.start)
-    delta_sums = deltas.values_list("start_ms").annotate(*map(Sum, columns))
+    delta_sums = deltas.values_list("start_ms").annotate(*(Sum(column) for column in columns))
 
     current = current.annotate(start_ms=Value(_CURRENT, BigIntegerField()))
     aggregates = {f"sum_{column}": aggregate for column, aggregate in columns.items()}
@@ -503,11 +503,11 @@ def find_lagging_topics(incarnations: Collection[int]) -> set[int]:
     return set(lagging.values_list("topic_id", flat=True).distinct())
 
 
-def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]) -> dict[int | None, int]:
+def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]) -> dict[int, int]:
     """Count the consumers of subscriptions of these topics, including those in their grace period."""
     registered = ConsumerRegistration.objects.filter(subscription__in=subscription_ids)
     connected = presence.live_connections().filter(incarnation__in=incarnations)
-    counts: dict[int | None, int] = {}
+    counts: dict[Any, int] = {}
     for rows in (registered, connected):
         counts.update(rows.values_list("subscription_id").annotate(count=Count("name", distinct=True)))
     return counts
@@ -682,7 +682,7 @@ def _store_subscriptions(
     for measured, sized in zip(measured_rows, sizing.size_all(measured_rows, at_ms=at_ms), strict=True):
         previous = measured.previous
         stats = _build_stats(measured, sized, at_ms)
-        if previous.pk is None:
+        if not previous.pk:
             created_rows.append(stats)
         elif any(getattr(stats, column) != getattr(previous, column) for column in _STORED_COLUMNS):
             changed_rows.append(stats)
@@ -697,7 +697,7 @@ def _build_stats(measured: sizing.Measured, sized: sizing.Sized, at_ms: int) -> 
     """Return the row that replaces the previous one, which has no primary key at the first measurement."""
     levels, previous, elapsed_ms = measured.levels, measured.previous, measured.elapsed_ms
 
-    have_consumers_left = previous.pk is not None and previous.consumers and not measured.consumers
+    have_consumers_left = previous.pk and previous.consumers and not measured.consumers
     consumers_seen_at_ms = at_ms - elapsed_ms if have_consumers_left else previous.consumers_seen_at_ms
 
     # If the lag has grown by exactly the elapsed time, the oldest message is still the same.

@@ -5,7 +5,7 @@ This runs in a `LimitedProcess`, so it must not import Django. The file and the 
 
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import msgspec
 import zstandard
@@ -139,7 +139,7 @@ class FileChecker:
 
         if chunk:
             yield _pack(chunk, chunk_bytes)
-        file_format = cast("rest.UploadFormat", reader.format.value)
+        file_format = reader.format.value
         yield Summary(file_format, reader.delimiter, reader.key_fields, first_messages)
 
     def _note_read(self, read_bytes: int) -> None:

@@ -59,6 +59,8 @@ TIMEOUT_SECONDS = 600
 
 
 def run(bench: Bench) -> Iterator[Comparison]:
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # An installed program does not compile at each start.
+
     yield from _compare_avro(bench)
     yield bench.compare(
         "Importing `Producer`",
