@@ -189,8 +189,9 @@ export function toInput(name, value) {
   return text && readQuantity(name, text).value === value ? text : toText(value);
 }
 
-function describeSchedule({ name, cron, startsAt, timeZone = "UTC", durationSeconds, ...minimums }) {
-  return `${name ? `${name}: ` : ""}${describeMinimums(minimums)} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
+function describeSchedule(schedule) {
+  const { name, cron, startsAt, timeZone = "UTC", durationSeconds } = schedule;
+  return `${name ? `${name}: ` : ""}${describeMinimums(schedule)} for ${format.duration(durationSeconds * 1000)} from ${cron ?? startsAt.replace("T", " ")} in ${timeZone}`;
 }
 
 /**

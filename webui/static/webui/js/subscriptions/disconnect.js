@@ -4,7 +4,7 @@ import { actionDialog, api, banner, button, format, h, toast } from "../kit/inde
 
 /** @typedef {{topic: string, subscription: string, consumer: string, registeredAtMs?: number}} Target */
 
-/** @param {Target} target @param {import("../kit/components.js").ButtonOptions} [options] */
+/** @param {Target} target @param {Parameters<typeof button>[1]} [options] */
 export function disconnectButton(target, options) {
   return button("Disconnect…", {
     permission: "consume",

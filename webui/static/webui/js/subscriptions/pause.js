@@ -24,7 +24,11 @@ const WARNINGS = {
   prefetched: ["prefetched messages continue", "Some consumers would process their prefetched messages"],
 };
 
-/** Return the fields of one dialog. `pauseEnd` reads their values. @param {?number} [untilMs] */
+/**
+ * Return the fields of one dialog. `pauseEnd` reads their values.
+ * @param {?number} [untilMs]
+ * @returns {import("../kit/fields.js").Field[]}
+ */
 export function pauseFields(untilMs) {
   return [
     {
@@ -89,6 +93,17 @@ function describeEnd(pause) {
   return `a pause until ${pause.untilMs ? format.dateTime(pause.untilMs) : "it is resumed"}`;
 }
 
+/**
+ * A request replaces any pause, so it could shorten a colleague's, or bring back one that has ended.
+ * Throws ApiError unless the `latest` pause is the one that was shown, or the one that `values` ask for.
+ * @param {?{untilMs: ?number}|undefined} shown @param {?{untilMs: ?number}|undefined} latest @param {any} values
+ */
+export function requireSamePause(shown, latest, values) {
+  const present = describeEnd(latest);
+  if (![describeEnd(shown), describeEnd({ untilMs: pauseEnd(values) })].includes(present))
+    throw conflictError(present);
+}
+
 /** @param {Api.SubscriptionSummary} subscription */
 function openPause(subscription) {
   const { topic, name, pause } = subscription;
@@ -101,12 +116,9 @@ function openPause(subscription) {
     );
   }
 
-  /** The request replaces any pause, so it could shorten a colleague's, or bring back one that has ended. */
   async function send(values) {
     const { pause: latest } = await api.get(api.subscriptionPath(topic, name));
-    const present = describeEnd(latest);
-    if (![describeEnd(pause), describeEnd({ untilMs: pauseEnd(values) })].includes(present))
-      throw conflictError(present);
+    requireSamePause(pause, latest, values);
     return api.send(pauseRequest(subscription, values));
   }
 

@@ -1,5 +1,6 @@
 /** Limit a subscription's delivery rate: the dialogs, and the banner of a limited subscription. */
 
+import { conflictError } from "../admin/change_list.js";
 import { actionDialog, api, banner, button, format, h, toast } from "../kit/index.js";
 
 const MAX_MESSAGES_PER_SECOND = 10_000_000;
@@ -32,6 +33,14 @@ async function openRateLimit({ topic, name }) {
     body: { messagesPerSecond },
   });
 
+  /** The request replaces any limit, also one that a colleague has just set. @param {any} values */
+  async function send(values) {
+    const { rateLimit: latest } = await api.get(api.subscriptionPath(topic, name));
+    if (latest !== rateLimit && latest !== values.messagesPerSecond)
+      throw conflictError(latest ? `${format.count(latest, "message")} per second` : "no limit");
+    return api.send(request(values));
+  }
+
   actionDialog({
     title: "Limit the delivery rate",
     submitLabel: "Save",
@@ -50,8 +59,9 @@ async function openRateLimit({ topic, name }) {
       },
     ],
     request: (values) => request(values),
+    send,
     preview: async (values) => showPreview(await api.send(request(values, true))),
-    cli: (values) => [
+    cli: (/** @type {any} */ values) => [
       "subscriptions",
       "set-rate-limit",
       topic,

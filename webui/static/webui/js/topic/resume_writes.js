@@ -2,7 +2,7 @@
 
 import { actionDialog, api, button } from "../kit/index.js";
 
-const EVERYBODY = "*";
+export const EVERYBODY = "*";
 
 /** @param {string} role */
 export const describeWrites = (role) => (role === EVERYBODY ? "Writes" : `Writes of role ${role}`);

@@ -11,7 +11,7 @@ let blockedReason;
 export const topic = {
   /** "tenant/namespace/topic" */
   get name() {
-    return config.topic;
+    return /** @type {string} */ (config.topic);
   },
   get shortName() {
     return config.topic.split("/")[2];

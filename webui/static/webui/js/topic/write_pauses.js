@@ -2,8 +2,8 @@
 
 import { actionDialog, api, banner, button, h, parseList, poll, render, verbatim } from "../kit/index.js";
 import { describePause } from "../stats/subscriptions.js";
-import { pauseEnd, pauseFields, pauseOptions } from "../subscriptions/pause.js";
-import { describeWrites, resumeWritesButton } from "./resume_writes.js";
+import { pauseEnd, pauseFields, pauseOptions, requireSamePause } from "../subscriptions/pause.js";
+import { describeWrites, EVERYBODY, resumeWritesButton } from "./resume_writes.js";
 
 const MAX_REASON_LENGTH = 200;
 const MAX_SHOWN_WRITERS = 10;
@@ -19,6 +19,18 @@ function showPreview({ warnings, writers }) {
       banner({ tone: code === "local" ? "accent" : "warning", text: message }),
     ),
   ];
+}
+
+/** A new pause would replace the end of an existing one. @param {Api.WritePause[]} pauses @param {string[]} roles */
+function requireUnpaused(pauses, roles) {
+  const wanted = roles.length > 0 ? roles : [EVERYBODY];
+  const existing = pauses.find(({ role }) => wanted.includes(role));
+  if (!existing) return;
+
+  throw new api.ApiError(409, {
+    reason: `${describeWrites(existing.role)} are already paused.`,
+    hint: "Nothing was saved. The banner of that pause lets you change its end.",
+  });
 }
 
 /** Begin a pause, or change the one that is given. @param {string} topic @param {Api.WritePause} [pause] */
@@ -39,6 +51,16 @@ export function openPauseWrites(topic, pause) {
         reason: values.reason || null,
       },
     };
+  }
+
+  /** @param {any} values */
+  async function send(values) {
+    const { pauses } = await api.get(api.path("scalable", topic, "writePauses"));
+    const latest = pauses.find(({ role }) => role === pause?.role);
+    if (pause) requireSamePause(pause, latest, values);
+    else requireUnpaused(pauses, listRoles(values));
+
+    return api.send(request(values));
   }
 
   const roles = {
@@ -66,8 +88,9 @@ export function openPauseWrites(topic, pause) {
       "Producers get an error, and must send those messages again later. Consumers continue, and open transactions can commit what they have stored.",
     fields: pause ? pauseFields(pause.untilMs) : [roles, ...pauseFields(), reason],
     request: (values) => request(values),
+    send,
     preview: async (values) => showPreview(await api.send(request(values, true))),
-    cli: (values) => [
+    cli: (/** @type {any} */ values) => [
       "writes",
       "pause",
       topic,
