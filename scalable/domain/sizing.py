@@ -9,6 +9,10 @@ What the measurements cannot show in advance, the rule finds out by trying. An `
 before consumers were added. If they do not raise it, they are taken back. If the rate then falls,
 they did help.
 
+Consumers that keep up do not show how much more they could handle, and a handler that was slow for a while
+leaves a low estimate behind. But the backlog includes the messages that are being handled. If it stays below
+the number of consumers, some of them are always idle, and the others handle the whole rate.
+
 Rates are in messages per second. `scalable.domain.suggestions` applies the minimum and the maximum.
 """
 
@@ -40,6 +44,10 @@ DROP_RATIO = 0.8
 """A rate below this fraction of the known capacity counts only if the next measurement confirms it."""
 BACKLOG_MARGIN = 1.1
 """The backlog of saturated consumers is at least this multiple of what they have just acknowledged."""
+MIN_BUSY_SHARE = 0.6
+"""Measurements can miss short bursts, so at least this fraction of the consumers counts as busy."""
+BUSY_DECAY_MS = 600_000
+"""How long it would take until the consumers that were once busy are all forgotten."""
 
 TRIAL_MS = 40_000
 """How long added consumers have to take over their keys and raise the rate."""
@@ -49,6 +57,8 @@ SURE_GAIN_RATIO = 1.5
 """A rate that has risen this much is a gain, however many consumers were added."""
 RECOVERY_RATIO = 1.15
 """A rate that rises this much by itself shows that what held it has changed."""
+SPARE_RATIO = 1.3
+"""This multiple of the useful consumers stays after a trial without a gain, so that a recovery can show."""
 RETRY_MS = 3_600_000
 """How long after a trial without a gain the next one starts."""
 WORSE_LAG_RATIO = 1.5
@@ -115,6 +125,7 @@ class Sizing(Struct, frozen=True, omit_defaults=True):
         silent_ms: For how long messages have waited without an acknowledgement of the present consumers.
         calm_ms: For how long the lag has been below the trigger.
         saturated_rate: The recent mean rate of the present consumers, or 0 unless they are saturated.
+        busy_share: The largest fraction of the present consumers that has recently had a message to work on.
     """
 
     needed: int = 1
@@ -127,6 +138,7 @@ class Sizing(Struct, frozen=True, omit_defaults=True):
     silent_ms: int = 0
     calm_ms: int = 0
     saturated_rate: float = 0
+    busy_share: float = 1
     episode: Episode | None = None
 
     def conclude(self, needed: int, reason: Need) -> Sizing:
@@ -238,8 +250,17 @@ def _advance_times(previous: Sizing, measured: Consumption, elapsed_ms: int) -> 
             previous.silent_ms, min(measured.lag_ms, RETRY_MS), is_running=is_silent and is_steady
         ),
         calm_ms=calm_ms,
+        busy_share=_find_busy_share(previous, measured, elapsed_ms) if is_steady else 1,
         episode=episode,
     )
+
+
+def _find_busy_share(previous: Sizing, measured: Consumption, elapsed_ms: int) -> float:
+    if not measured.consumers or not measured.ack_rate:
+        return previous.busy_share
+
+    remembered = previous.busy_share - min(elapsed_ms, REST_MS) / BUSY_DECAY_MS
+    return min(1, max(measured.backlog / measured.consumers, remembered, MIN_BUSY_SHARE))
 
 
 def _wait(sizing: Sizing, measured: Consumption) -> Sizing:
@@ -275,7 +296,8 @@ def _is_saturated(sizing: Sizing, measured: Consumption, elapsed_ms: int) -> boo
 def _size_unsaturated(sizing: Sizing, measured: Consumption) -> Sizing:
     # Consumers that keep up show only a lower bound. Anything above the incoming rate may have been a batch.
     current = measured.consumers
-    capacity = max(sizing.consumer_capacity, min(measured.ack_rate, measured.msg_rate_in) / current)
+    rate = min(measured.ack_rate, measured.msg_rate_in)
+    capacity = max(sizing.consumer_capacity, rate / (current * sizing.busy_share))
     sizing = replace(sizing, consumer_capacity=capacity, saturated_rate=0)
 
     if measured.lag_ms >= measured.threshold_ms:
@@ -363,14 +385,16 @@ def _judge_trial(episode: Episode | None, present: Throughput, *, is_over: bool)
 
 
 def _take_back_useless(sizing: Sizing) -> Sizing:
-    """After a trial without a gain, keep only the consumers that its rate needs."""
+    """After a trial without a gain, keep the consumers that its rate needs, and a few to spare."""
     episode = sizing.episode
     if not episode or not episode.failed:
         return sizing
 
     baseline = episode.baseline
     useful = max(baseline.consumers, round(baseline.consumers * episode.failed.rate / baseline.rate))
-    return sizing.conclude(min(sizing.needed, useful), "no_gain")
+    # Enough must leave for the rate to fall if the trial was misjudged.
+    with_spare = min(ceil(useful * SPARE_RATIO), floor(episode.failed.consumers / TRIAL_RATIO))
+    return sizing.conclude(min(sizing.needed, max(useful, with_spare)), "no_gain")
 
 
 def _count_for(rate: float, capacity: float) -> int:

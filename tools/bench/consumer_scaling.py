@@ -58,11 +58,12 @@ def follow_suggestion() -> Decide:
     def decide(reading: Reading) -> int:
         nonlocal sizing
         lag_ms = reading.lag_seconds * 1000
+        in_progress = ceil(reading.ack_rate / CONSUMER_RATE)
         measured = Consumption(
             consumers=reading.consumers,
             behind=reading.consumers if lag_ms >= BEHIND_MS else 0,
             is_divisible=True,
-            backlog=int(reading.backlog),
+            backlog=int(reading.backlog) + in_progress,
             lag_ms=lag_ms,
             ack_rate=reading.ack_rate,
             msg_rate_in=sum(rates_in) / len(rates_in) if rates_in else 0,

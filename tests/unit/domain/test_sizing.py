@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, field, replace
 from itertools import groupby
-from math import inf
+from math import ceil, inf
 
 import pytest
 
@@ -62,11 +62,12 @@ class Deployment:
 
             lag_ms, key_lag_ms = 1000 * self.backlog / (rate or 1), 1000 * self.key_backlog / (key_rate or 1)
             self.highest_lag_ms = max(self.highest_lag_ms, lag_ms)
+            in_progress = ceil((of_key + of_others) / each) if each else 0
             measured = Consumption(
                 consumers=self.consumers,
                 behind=working if lag_ms >= BEHIND_MS else int(key_lag_ms >= BEHIND_MS),
                 is_divisible=lag_ms >= BEHIND_MS or (working == 1 and not is_stuck),
-                backlog=round(self.backlog + self.key_backlog),
+                backlog=round(self.backlog + self.key_backlog) + in_progress,
                 lag_ms=round(max(lag_ms, key_lag_ms)),
                 ack_rate=(of_key + of_others) / STEP_SECONDS,
                 msg_rate_in=arrived / STEP_SECONDS + key_rate,
@@ -109,6 +110,12 @@ def test_deployment_follows_a_handler_that_becomes_slower(deployment: Deployment
     deployment.run(200)
     assert 21 <= final_count(deployment.run(200, capacity=10)) <= 27
     assert deployment.backlog < 200
+
+
+def test_deployment_shrinks_when_a_slow_handler_recovers(deployment: Deployment) -> None:
+    assert deployment.run(400, capacity=10)[-1] >= 40
+    assert 9 <= final_count(deployment.run(400)) <= 12
+    assert deployment.backlog < 400
 
 
 @pytest.mark.parametrize("threshold_ms", [18_000, 30_000, 300_000])
@@ -216,9 +223,19 @@ def test_consumers_that_wait_for_one_database_are_taken_back(deployment: Deploym
     deployment.consumers, limit = consumers, consumers * 45
     counts = deployment.run(2 * limit, shared_limit=limit, steps=350)
     assert deployment.sizing.reason == "no_gain"
-    assert consumers <= final_count(counts) <= consumers + 1 < max(counts) <= 4 * consumers
+    assert consumers <= final_count(counts) <= 1.5 * consumers + 1 <= max(counts) <= 4 * consumers
 
     deployment.run(2 * limit, steps=2_000)  # The database has been enlarged.
+    assert deployment.backlog < 2 * limit
+
+
+@pytest.mark.parametrize("consumers", [1, 4, 12])
+def test_consumers_return_soon_after_their_database_recovers(deployment: Deployment, consumers: int) -> None:
+    deployment.consumers, limit = consumers, consumers * 50
+    deployment.run(2 * limit, shared_limit=limit, steps=60)
+    assert deployment.sizing.reason == "no_gain"
+
+    deployment.run(2 * limit, steps=120)
     assert deployment.backlog < 2 * limit
 
 
@@ -229,6 +246,14 @@ def test_consumers_return_if_the_handler_only_became_slower_while_they_started()
     deployment.consumers = deployment.sizing.needed
     deployment.run(350, capacity=200 / deployment.consumers, steps=120)
     assert deployment.backlog < 350
+
+
+def test_consumers_return_if_the_handler_keeps_getting_slower(deployment: Deployment) -> None:
+    deployment.run(150)
+    for step in range(30):
+        deployment.run(150, capacity=50 / (1 + step / 2), steps=1)
+    deployment.run(150, capacity=3.2, steps=120)
+    assert deployment.backlog < 150
 
 
 @pytest.mark.parametrize("hold", ["node_saturated", "rate_limit", "failing_keys"])
