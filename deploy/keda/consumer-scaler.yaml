@@ -38,7 +38,8 @@ spec:
     - type: metrics-api
       metricType: AverageValue
       metadata:
-        url: http://scalable-topics:8080/admin/v2/scalable/public/default/orders/stats/summary
+        # KEDA calls this from its own namespace, so the host must include the service's namespace.
+        url: http://scalable-topics.default.svc:8080/admin/v2/scalable/public/default/orders/stats/summary
         valueLocation: 'subscriptions.#(name=="billing").suggestedConsumers'
         targetValue: "1"  # Consumers per pod.
         authMode: bearer
