@@ -75,7 +75,8 @@ class Suggestion(Struct, frozen=True, omit_defaults=True):
 
     def wake(self) -> Suggestion:
         """Return the suggestion once a message is due, without waiting for the next measurement."""
-        return suggest(1, "waiting", self.limits) if self.reason == "idle" else self
+        is_asleep = self.reason == "idle" or (self.reason == "paused" and not self.consumers)
+        return suggest(1, "waiting", self.limits) if is_asleep else self
 
 
 def suggest(needed: int, need: Need, limits: ConsumerLimits, *, most_useful: int | None = None) -> Suggestion:

@@ -159,11 +159,13 @@ def test_problem_says_when_added_consumers_did_not_help(busy):
     assert busy.diagnose()["fix"] == f"Add {count - 2} consumers."
 
     busy.set_consumers(count)
-    assert busy.work(6, rate=2) == (2, "no_gain")
+    assert busy.work(6, rate=2) == (3, "no_gain")
     assert "did not raise the rate" in busy.diagnose()["summary"]
 
-    busy.set_consumers(2)
-    assert busy.work(8, rate=2) == (2, "no_gain")
+    busy.set_consumers(3)
+    assert busy.work(8, rate=2) == (3, "no_gain")
+
+    assert busy.work(3, rate=3)[1] == "falling_behind"  # The database has recovered.
 
 
 def test_measurement_of_the_last_release_has_no_reason(busy):
@@ -234,6 +236,17 @@ def test_subscription_scales_to_zero_and_wakes_for_a_message(queue):
     queue.set_consumers(1)
     queue.acknowledge(1)
     assert [queue.measure(20)[0] for _ in range(4)] == [1, 1, 1, 0]
+
+
+def test_subscription_wakes_as_soon_as_its_pause_ends(queue, rest):
+    set_limit("minConsumers", 0)
+    queue.measure()
+    rest.call("POST", f"{BILLING}/pause")
+    queue.publish(1)
+    assert (queue.measure(rate_in=1), queue.live) == ((0, "paused"), 0)
+
+    rest.call("POST", f"{BILLING}/resume")
+    assert queue.live == 1
 
 
 def test_delayed_message_wakes_a_subscription_when_it_is_due(queue):
