@@ -15,7 +15,7 @@ from scalable import replicator
 from scalable.domain.access import Scope
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.metadata.metrics import most_lagging
-from scalable.models import Problem, SubscriptionReplication, TopicStats
+from scalable.models import Problem, Subscription, SubscriptionReplication, TopicStats
 from scalable.services import message_ttl
 from scalable.services.access import grants
 from scalable.services.access.authorization import mint_token
@@ -105,6 +105,33 @@ def assert_standby(site: Site) -> None:
     assert (found["standby"], found["lagging"], found["suggestedConsumers"]) == (True, False, 0)
     with site:
         assert [lag.suggested_consumers for lag in most_lagging(limit=9) if lag.name == "s"] == [0]
+
+
+def read_recorded_suggestion(site: Site) -> int:
+    diagnose(site)
+    history = admin(site).get_stats_history(TOPIC)["subscriptions"]["s"]
+    return int(history["suggestedConsumers"][-1])
+
+
+def test_standby_suggests_its_minimum_only_after_a_failover(east: Site, west: Site, link: Link) -> None:
+    subscribe(east)
+    east.produce(5)
+    run(link, steps=2)
+    for site in (east, west):
+        with site:
+            Subscription.objects.filter(name="s").update(consumer_limits={"min_consumers": 3})
+
+    assert [read_recorded_suggestion(site) for site in (east, west)] == [3, 0]
+    assert summary(west)["suggestionReason"] == "standby"
+
+    stop = start_consumer(west)
+    with west:
+        subscriptions.sweep(seconds=60)
+    stop()
+    run(link, steps=2)
+
+    assert [read_recorded_suggestion(site) for site in (east, west)] == [0, 3]
+    assert [summary(site)["suggestedConsumers"] for site in (east, west)] == [0, 3]
 
 
 @pytest.mark.nightly

@@ -45,6 +45,14 @@ def read_samples() -> dict[str, float]:
     return {line.partition("{")[0]: float(line.split()[-1]) for line in samples}
 
 
+def test_history_has_the_consumers_but_no_suggestion(rest: Rest, pulsar: SimulatedPulsar) -> None:
+    (summary,) = rest.json(f"{ORDERS}/stats/summary")["subscriptions"]
+    history = rest.json(f"{ORDERS}/stats/history")["subscriptions"]["billing"]
+
+    assert history["consumerCount"][-1] == summary["consumerCount"]
+    assert set(history["suggestedConsumers"]) == {None}
+
+
 @pytest.mark.parametrize("fault", ["outage", "partial answer"])
 def test_missed_polls_are_a_gap(rest: Rest, pulsar: SimulatedPulsar, fault: str) -> None:
     pulsar.is_down = fault == "outage"
