@@ -72,6 +72,7 @@ MAX_INTERVAL_SECONDS = 7 * 24 * 3_600.0
 
 REJOIN_SECONDS = 2.0
 """Long enough for the other consumers to claim pending messages, for which they ask once a second."""
+HANDLER_CHECK_SECONDS = 0.2
 
 
 class PollTimer:
@@ -96,6 +97,8 @@ class PollTimer:
         """Whether long jobs occupy all handlers of a worker."""
         self.saturation_events: WeakSet[asyncio.Event] = WeakSet()
         """The events to set when `is_saturated` changes."""
+        self.watch_handlers: Callable[[], Callable[[], bool]] | None = None
+        """Set by a stream's worker. Returns a test of whether one of the current handlers still runs."""
 
     def __enter__(self) -> None:
         self._waiters += 1
@@ -144,7 +147,12 @@ class PollTimer:
     async def wait_to_rejoin(self) -> None:
         """After an operator's disconnect, let others take over. Then wait until the application is active."""
         disconnected_at = monotonic()
+        is_handler_running = self.watch_handlers() if self.watch_handlers else lambda: False
         await asyncio.sleep(REJOIN_SECONDS)
+
+        # A worker always counts as active. It would get its keys back, and queue them behind a hung handler.
+        while is_handler_running():  # noqa: ASYNC110 - a handler's thread sets no event
+            await asyncio.sleep(HANDLER_CHECK_SECONDS)
         while not self._waiters and self._reset_at < disconnected_at:
             await self.wait_for_activity()
 

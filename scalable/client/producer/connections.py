@@ -38,6 +38,7 @@ from scalable.client.credentials import bearer_token
 from scalable.client.fork import current_process
 from scalable.client.nodes import ConnectionLost, ServiceAddress
 from scalable.domain.errors import FrameTooLarge, Unauthenticated, UnrecognisedError, error_from_json
+from scalable.domain.versions import VERSION
 from scalable.wire.frames import (
     MAX_PRODUCERS,
     PROTOCOL_VERSION,
@@ -254,7 +255,7 @@ class SharedConnection:
         """Connect, then write and read until either fails. All channels end with that error."""
         connection = None
         try:
-            hello = Hello(protocol=PROTOCOL_VERSION, client="python")
+            hello = Hello(protocol=PROTOCOL_VERSION, client=f"python {VERSION}")
             connection = await open_connection(address, "producers", None, hello=hello)
             self.is_connected = True
             await race(self._write(connection), self._read(connection))

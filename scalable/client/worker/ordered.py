@@ -110,6 +110,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
     ) -> None:
         super().__init__(consumer, handler, concurrency)
         self._dead_letters = dead_letters
+        self._control.poll_timer.watch_handlers = handler.watch_calls
 
         self._budget = Budget()
         self._keys: dict[Hashable, _Key] = {}

@@ -30,7 +30,7 @@ BODY = (
     b'"getSchemaResponses": [], "version": {"version": 0}, "webhooks": [], "deliveries": [], '
     b'"done": true, "versions": [], "outlooks": [], "usage": [], "problems": [], "silences": [], '
     b'"redriven": 0, "discarded": 0, "skipped": 0, "scanned": 0, "remaining": 0, '
-    b'"windows": [], "schedules": [], "migrations": [], "origins": [], "applications": [], '
+    b'"windows": [], "schedules": [], "migrations": [], "origins": [], "applications": [], "pauses": [], '
     b'"events": [], "segments": [], "nodes": [], "producers": [], "topics": [], "jobs": [], "namespaces": []}'
 )
 

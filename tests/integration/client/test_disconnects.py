@@ -10,7 +10,17 @@ import pulsar
 import pytest
 from pytest_django.fixtures import Settings
 
-from scalable.client import Admin, CheckpointConsumer, QueueConsumer, StreamConsumer, TransactionClient
+from scalable.client import (
+    Admin,
+    AsyncQueueConsumer,
+    AsyncStreamConsumer,
+    CheckpointConsumer,
+    QueueConsumer,
+    StreamConsumer,
+    TransactionClient,
+    Worker,
+)
+from scalable.client.consumer import base
 from scalable.domain.errors import ConsumerNotFound, ConsumerStalled, TransactionConflict
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
@@ -203,6 +213,92 @@ def test_late_transaction_cannot_commit(live_node: LiveNode, admin: Admin, kind:
         with pytest.raises(TransactionConflict), transactions.transaction() as transaction:
             consumer.acknowledge(message, transaction=transaction)
         assert admin.get_subscription(topic.name, kind)["msgBacklog"] == 1
+
+
+@pytest.mark.parametrize("sub_type", ["EXCLUSIVE", "FAILOVER", "SHARED", "KEY_SHARED"])
+def test_late_transaction_of_a_pulsar_client_cannot_commit(
+    live_node: LiveNode, admin: Admin, settings: Settings, sub_type: str
+) -> None:
+    """The node is not notified, so the consumer is still open when it acknowledges."""
+    settings.SCALABLE_PUBSUB_ENABLED = False
+    topic, subscription = make_topic("orders", segments=1), v5_consumers.SUBSCRIPTION
+    store(topic, range(1))
+
+    with V5Client(live_node.binary_url, topic) as client:
+        client.call(
+            commands.Subscribe,
+            commands.Success,
+            topic=classic.name_of(topic),
+            subscription=subscription,
+            sub_type=commands.SubType[sub_type],
+            consumer_id=0,
+            consumer_name="hung",
+            initial_position=commands.InitialPosition.EARLIEST,
+        )
+        client.grant(1)
+        entry, transaction = client.take(commands.Deliver), client.begin()
+
+        query = f"consumer=hung&registeredAtMs={list_sessions(admin, topic, subscription)['hung']}"
+        path = f"{NAMESPACE}/orders/subscriptions/{subscription}/disconnect?{query}"
+        assert Rest().call("POST", path).status_code == 204
+
+        assert client.acknowledge(entry, transaction=transaction).HasField("error")
+        client.call(commands.EndTxn, commands.EndTxnResponse, txnid_least_bits=transaction)
+        assert admin.get_subscription(topic.name, subscription)["msgBacklog"] == 1
+
+
+@pytest.mark.parametrize(
+    ("consumer_class", "concurrency"),
+    [(AsyncStreamConsumer, 1), (AsyncStreamConsumer, 4), (AsyncQueueConsumer, 1)],
+)
+def test_worker_with_a_hung_handler_holds_up_no_more_messages(
+    live_node: LiveNode, admin: Admin, monkeypatch: pytest.MonkeyPatch, consumer_class: Any, concurrency: int
+) -> None:
+    monkeypatch.setattr(base, "REJOIN_SECONDS", 0.1)
+    topic = make_topic(segments=2)
+    hangs, ends = threading.Event(), threading.Event()
+    processed: list[int] = []
+
+    def process(message: Any) -> None:
+        processed.append(int(message.value))
+
+    def hang_once(message: Any) -> None:
+        if hangs.is_set():
+            process(message)
+        else:
+            hangs.set()
+            ends.wait()
+
+    def make_worker(name: str, handler: Callable[[Any], None]) -> Worker:
+        consumer = consumer_class(live_node.url, topic.name, "billing", live_node.admin_token, name=name)
+        return Worker(consumer, handler, concurrency=concurrency)
+
+    def send_and_finish(numbers: range) -> None:
+        store(topic, numbers)
+        wait_until(lambda: len(set(processed)) == numbers.stop)
+        wait_until(lambda: not admin.get_subscription(topic.name, "billing")["msgBacklog"])
+
+    store(topic, range(1))
+    with ExitStack() as stack:
+        stack.enter_context(make_worker("hung", hang_once))
+        stack.callback(ends.set)
+        assert hangs.wait(TIMEOUT_SECONDS)
+        stack.enter_context(make_worker("healthy", process))
+
+        session_ms = list_sessions(admin, topic, "billing")["hung"]
+        admin.disconnect_consumer(topic.name, "billing", "hung", registered_at_ms=session_ms)
+        for first in (1, 51, 101):
+            send_and_finish(range(first, first + 50))
+        if consumer_class is AsyncStreamConsumer:
+            assert list(list_sessions(admin, topic, "billing")) == ["healthy"]
+
+        ends.set()
+        wait_until(lambda: "hung" in list_sessions(admin, topic, "billing"))
+        send_and_finish(range(151, 200))
+
+    assert sorted(processed) == list(range(200))
+    if consumer_class is AsyncStreamConsumer:
+        assert classic.by_key(processed) == classic.by_key(range(200))
 
 
 def test_checkpoint_member_hands_over_and_cannot_commit(live_node: LiveNode, admin: Admin) -> None:

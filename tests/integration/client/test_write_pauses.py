@@ -99,6 +99,30 @@ def test_pause_holds_on_two_nodes_under_traffic_and_through_a_split(processes: P
         assert values == [f"{writer.key} {number}" for number in range(writer.confirmed)]
 
 
+@pytest.mark.nightly
+def test_pause_survives_a_move_and_a_restart(processes: ProcessFactory) -> None:
+    nodes, topic = [processes.node(), processes.node()], make_topic(segments=1)
+    urls, token = [node.url for node in nodes], nodes[0].admin_token
+
+    with Admin(urls, token) as admin, Producer(urls, topic.name, token) as producer:
+        producer.send("key", b"before")
+        admin.pause_writes(topic.name)
+        admin.move_topic(topic.name)
+        with pytest.raises(WritesPaused):
+            producer.send("key", b"after the move")
+
+    for node in nodes:
+        node.process.stop()
+    node = processes.node()
+    with Admin(node.url, token) as admin, Producer(node.url, topic.name, token) as producer:
+        with pytest.raises(WritesPaused):
+            producer.send("key", b"after the restart")
+        admin.resume_writes(topic.name)
+        producer.send("key", b"resumed")
+
+    assert read_all(topic) == ["before", "resumed"]
+
+
 @pytest.mark.core
 def test_pause_of_a_role_stops_the_optimistic_appends_of_only_that_role(
     live_node: LiveNode, admin: Admin

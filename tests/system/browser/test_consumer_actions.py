@@ -1,11 +1,19 @@
 """Disconnect a consumer, and start a subscription at another one's position, in the console."""
 
+import asyncio
+import re
+import threading
+
 import pytest
 from playwright.async_api import expect
 
-from scalable.client import AsyncStreamConsumer
+from scalable.client import AsyncStreamConsumer, Message, Worker
+from scalable.models import AttachedCluster
 from tests.support.console import Console
+from tests.support.rest.client import Rest
+from tests.support.simulated_pulsar import MIRRORS, SimulatedPulsar
 from tests.support.waiting import TIMEOUT_SECONDS
+from tests.support.ws.peers import run_sync
 from tests.system.browser.test_lag import BILLING, ORDERS, Application, application
 
 __all__ = ["application"]
@@ -36,6 +44,67 @@ async def test_hung_consumer_is_disconnected(console: Console, application: Appl
 
         await page.get_by_role("button", name="Disconnect pod-1").click()
         await expect(dialog).to_contain_text("No other consumer is connected")
+
+
+async def test_hung_worker_is_disconnected_from_its_problem(
+    console: Console, application: Application
+) -> None:
+    page, node = console.page, console.node
+    application.handler_seconds = 0
+    await application.send([f"customer-{number % 20}" for number in range(100)])
+    hangs, ends = threading.Event(), threading.Event()
+
+    def hang(_: Message) -> None:
+        hangs.set()
+        ends.wait()
+
+    worker = Worker(AsyncStreamConsumer(node.url, "orders", "billing", node.admin_token, name="hung"), hang)
+    running = asyncio.create_task(worker.run_async())
+    try:
+        assert await asyncio.to_thread(hangs.wait, TIMEOUT_SECONDS)
+        application.add_workers(1)
+        banner = await application.expect_problem("Disconnect it if it hangs")
+        await banner.get_by_role("button", name="Disconnect").click()
+        await expect(page.get_by_role("dialog")).to_contain_text("The application of hung")
+        await page.locator("dialog [type=submit]").click()
+        await application.expect_recovery()
+    finally:
+        worker.stop()
+        ends.set()
+        await running
+
+
+async def test_attached_topic_offers_no_action_that_pulsar_lacks(
+    console: Console, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def attach_and_try() -> list[str]:
+        pulsar = SimulatedPulsar(monkeypatch)
+        pulsar.add("orders", backlogs={"blue": 100, "green": 100})
+        pulsar.run(10)
+        # Only this process simulates the cluster, so keep the node from looking for its host.
+        AttachedCluster.objects.update(allows=["subscriptions"], admin_url=console.node.url)
+
+        blue = f"{MIRRORS}/orders/subscriptions/blue"
+        responses = [
+            Rest().call("POST", f"{MIRRORS}/orders/pauseWrites", {}),
+            Rest().call("PUT", f"{blue}/rateLimit", {"messagesPerSecond": 1}),
+            Rest().call("POST", f"{blue}/disconnect?consumer=pod&registeredAtMs=1700000000000"),
+            Rest().call("POST", f"{blue}/seek?positionOf=green"),
+            Rest().call("PUT", f"{MIRRORS}/orders/subscriptions/new?positionOf=green"),
+        ]
+        return [response.json()["code"] for response in responses]
+
+    assert set(await run_sync(attach_and_try)) == {"owned_by_pulsar"}
+
+    page = console.page
+    await console.open("/topics/pulsar.prod.acme/shop/orders/subscriptions?subscription=blue")
+    await expect(page.locator("#subscription-header")).to_contain_text("blue")
+    await page.get_by_role("button", name="Create subscription").first.click()
+    await expect(page.get_by_label("Name", exact=True)).to_be_visible()
+    await expect(page.get_by_role("dialog")).not_to_contain_text("Another subscription")
+    actions = page.locator("button").filter(has_text=re.compile("Pause writes|Limit rate|Disconnect"))
+    await expect(actions).to_have_count(0)
+    await console.screenshot("attached-actions")
 
 
 async def test_subscription_starts_and_resets_at_another_position(

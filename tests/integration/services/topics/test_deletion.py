@@ -28,7 +28,7 @@ from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.pending import PendingKey
 from scalable.domain.timelines import LostRange
-from scalable.metadata import losses, moves, rate_limits, retention, stats, stats_schedule
+from scalable.metadata import disconnections, losses, moves, rate_limits, retention, stats, stats_schedule
 from scalable.metadata.pending import raise_floor, write_keys
 from scalable.metadata.replication import progress, sources
 from scalable.metadata.replication.links import record_gap
@@ -131,6 +131,7 @@ def populate(topic: TopicRecord, node_id: Any) -> None:
             leader=leader, subscription_id=found.subscription_id, consumer="consumer"
         )
     rate_limits.write(found.subscription_id, 100)
+    disconnections.write(found.subscription_id, "consumer")
     append_everywhere(topic, "message")
     controller.register_consumer(  # The takeover leaves suspects.
         leader=leader, subscription_id=found.subscription_id, consumer="consumer", session_id="next"
