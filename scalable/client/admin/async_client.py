@@ -308,6 +308,8 @@ class AsyncAdmin:
     export_outlooks = _to_async(Admin.export_outlooks)
     list_usage = _to_async(Admin.list_usage)
     export_usage = _to_async(Admin.export_usage)
+    list_consumer_hours = _to_async(Admin.list_consumer_hours)
+    export_consumer_hours = _to_async(Admin.export_consumer_hours)
     list_daily_reports = _to_async(Admin.list_daily_reports)
     get_daily_report = _to_async(Admin.get_daily_report)
     list_topic_reports = _to_async(Admin.list_topic_reports)
