@@ -46,6 +46,10 @@ def refused(case_id, name, content, line, words, remedy=None, **options):
     return FileCase(case_id, name, data, options, refusal=Refusal(line, words, remedy))
 
 
+def as_objects(rows):
+    return [(None, compact({"a": a, "b": b})) for a, b in rows]
+
+
 def zipped(member):
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w") as file:
@@ -176,6 +180,18 @@ CASES = [
     ),
     refused("padded titles", "a.csv", "Orders,\nMarch,\n,\n" + CLEAN, 4, "title"),
     refused("title with a comma", "a.csv", "Orders, March\n" + SEMICOLONS, 2, "title"),
+    refused("total", "a.csv", "a,b,c\nx,lamp,1\ny,desk,2\nTotal,,3\n,,\n", 4, "looks like a total"),
+    refused("total in each column", "a.csv", "a;b\nx;1,5\ny;2\nSumme:;3,5\n", 4, "looks like a total"),
+    refused("units", "a.csv", "a,b,c\n,-,kg\nx,1,2.5\ny,2,3\n", 2, "looks like units"),
+    *(
+        read(case_id, "a.csv", "a,b\n" + "".join(f"{a},{b}\n" for a, b in rows), as_objects(rows))
+        for case_id, rows in {
+            "customer named Total": [("x", "1"), ("y", "2"), ("Total", "7")],
+            "total among the rows": [("x", "1"), ("Total", "1"), ("y", "2"), ("Total", "3")],
+            "word in the first row": [("x", "unknown"), ("y", "1"), ("z", "2")],
+            "missing values in the first row": [("NA", "NA"), ("1", "2"), ("3", "4")],
+        }.items()
+    ),
     refused("repeated name", "a.csv", "a,b,a\n1,2,3\n", 1, "repeats the column name 'a'"),
     refused("repeated header", "a.csv", CLEAN + CLEAN, 4, "repeats the header"),
     refused("stray comma", "a.csv", "a,b\n1,\n1,5,\n", 3, "has 3 fields"),

@@ -14,6 +14,7 @@ import msgspec
 
 from scalable.domain.errors import ValueUnencodable
 from scalable.domain.schemas import Schema, SchemaType
+from scalable.wire.schemas.numbers import is_unclear_integer
 from scalable.wire.schemas.values import build_encoder
 
 # A union takes the first of these that fits.
@@ -52,6 +53,8 @@ def _convert(types: list[type], symbols: frozenset[str], is_nullable: bool, cell
         return cell
 
     for python_type in types:
+        if python_type is int and is_unclear_integer(cell):
+            continue
         try:
             value: object = msgspec.convert(cell, python_type, strict=False)
         except msgspec.ValidationError:

@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from itertools import chain, compress
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -19,6 +19,7 @@ from scalable.domain.schemas import Schema
 from scalable.wire.files.cells import build_converters
 from scalable.wire.files.lines import Text
 from scalable.wire.files.messages import BadInput, InputMessage, Remedy
+from scalable.wire.files.remarks import Row, refuse_total, refuse_units
 from scalable.wire.records.batch import Record
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -33,17 +34,13 @@ _DELIMITER_LINE = re.compile(r'"?sep=([^"\r\n])"?\s*+')  # Excel's way to state 
 type Line = tuple[int, str]
 
 
-class Row(NamedTuple):
-    line: int
-    cells: list[str]
-
-
 class Table:
     """Reads and checks the header when it is created. Raises BadInput."""
 
     def __init__(self, text: Text, lines: Iterator[Line], *, delimiter: str | None, is_live: bool) -> None:
         csv.field_size_limit(2**31 - 1)  # That limit is the whole process's, so `_feed` has its own.
         self._text = text
+        self._is_live = is_live
 
         first = _skip_empty(lines)
         if first and (stated := _DELIMITER_LINE.fullmatch(first[1])):
@@ -85,9 +82,7 @@ class Table:
         self._min_cells = _count_used(names)
         self._max_cells = max(len(names), min((len(row.cells) for row in first_rows), default=0))
 
-        for row in first_rows:
-            if len(row.cells) == len(names):
-                self._select(row)
+        refuse_units([Row(row.line, self._select(row)) for row in first_rows if len(row.cells) == len(names)])
 
     def read_messages(self, *, key_field: str | None, schema: Schema | None) -> Iterator[InputMessage]:
         """An empty key cell means no key."""
@@ -99,20 +94,26 @@ class Table:
         converters = [
             (name, convert) for name, convert in build_converters(schema).items() if name in columns
         ]
-        plain_width = len(columns) if all(self._is_field) else None
-        repeated_header = self._header.cells if len(columns) > 1 else None
         encode = msgspec.json.Encoder().encode
 
-        for line, cells in self._rows:
-            if cells == repeated_header:
-                raise BadInput(line, "repeats the header")
-
-            values = cells if len(cells) == plain_width else self._select(Row(line, cells))
+        # To find the last row, a row would have to wait for the next.
+        rows = self._read_values() if self._is_live else refuse_total(self._read_values())
+        for line, values in rows:
             row: dict[str, Any] = dict(zip(columns, values, strict=True))
             key = None if key_field is None else row[key_field] or None
             for name, convert in converters:
                 row[name] = convert(row[name])
             yield InputMessage(line, Record(key, encode(row)))
+
+    def _read_values(self) -> Iterator[tuple[int, list[str]]]:
+        """Yield each row's line, and a cell for each column."""
+        plain_width = len(self.columns) if all(self._is_field) else None
+        repeated_header = self._header.cells if len(self.columns) > 1 else None
+
+        for line, cells in self._rows:
+            if cells == repeated_header:
+                raise BadInput(line, "repeats the header")
+            yield line, cells if len(cells) == plain_width else self._select(Row(line, cells))
 
     def _select(self, row: Row) -> list[str]:
         """Return the cells of the named columns. The others must be empty."""

@@ -166,3 +166,9 @@ def test_cells_follow_a_json_schema_as_they_follow_avro(kind):
 
     for cell in ("3", "-3", "007", "9.5", "9,5", "1e3", "TRUE", "0", "", "null", "x", str(2**40)):
         assert store("JSON", cell) == store("AVRO", cell), cell
+
+    if kind == "long":
+        for schema_type in ("JSON", "AVRO"):
+            assert store(schema_type, "3.0") == store(schema_type, "3") != "refused"
+            for cell in ("1.000", "-25.000", "1.23457E+15", "9007199254740993.0"):
+                assert store(schema_type, cell) == "refused", cell

@@ -24,6 +24,7 @@ from fastavro.read import LOGICAL_READERS
 
 from scalable.wire.schemas.avro.classes import NamedRecord, short_name
 from scalable.wire.schemas.avro.definitions import RECORDS, Definition
+from scalable.wire.schemas.numbers import is_unclear_integer
 
 _TYPES: dict[str, Any] = {
     "null": None,
@@ -218,6 +219,9 @@ class AvroEncoder:
 
         is_shown = self._form is Form.SHOWN
         is_text = is_shown and isinstance(value, str) and kind != "null"
+        if is_text and kind in _INTEGER_BOUNDS and is_unclear_integer(value):
+            raise ValueError
+
         value = msgspec.convert(
             value, _TYPES[kind], strict=not is_text, builtin_types=() if is_shown else [bytes]
         )
