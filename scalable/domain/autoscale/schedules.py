@@ -190,14 +190,15 @@ def admit_one_time_schedules(
 def require_closing(schedules: Iterable[Schedule], *, stored: Collection[Schedule]) -> None:
     """Raise MalformedPolicy for a recurring window that never closes, unless a stored one has its timing."""
     stored_timings = {(schedule.cron, schedule.duration_seconds) for schedule in stored}
-    for schedule in schedules:
+    for index, schedule in enumerate(schedules):
         is_new = (schedule.cron, schedule.duration_seconds) not in stored_timings
         if is_new and schedule.duration_seconds >= cron.longest_gap_seconds(schedule.cron):
             problem = (
-                "the window would never close, because it lasts until it opens again."
+                f"the window {schedule.label!r} would never close, because it lasts until it opens again."
                 " Shorten it, or raise the usual minimum instead"
             )
-            raise MalformedPolicy(field="schedules", value=repr(schedule.label), problem=problem)
+            field = f"schedules[{index}].durationSeconds"
+            raise MalformedPolicy(field=field, value=str(schedule.duration_seconds), problem=problem)
 
 
 def size_violations(schedules: Iterable[Schedule], max_segments: int, *, field: str) -> Iterator[str]:

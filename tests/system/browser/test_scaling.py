@@ -90,6 +90,10 @@ async def test_schedule_a_window(console: Console) -> None:
     await page.get_by_label("Time zone", exact=True).fill("Europe/Berlin")
     await cron.fill("0 25 * * *")
     await expect(page.get_by_role("group", name="Recurring windows")).to_contain_text("bad hour")
+    await cron.fill("0 * * * *")
+    await expect(page.get_by_label("Duration (seconds)")).to_have_accessible_description(
+        re.compile("The window 'sale' would never close")
+    )
     await console.screenshot("schedule-editor")
     await console.check_accessibility()
     await cron.fill(OPEN_CRON)
@@ -149,6 +153,10 @@ async def test_namespace_admin_lists_and_edits_scaling_windows(console: Console)
     )
     await console.screenshot("window-editor")
     await dialog.get_by_label("Minimum segments").fill("8")
+    duration = dialog.get_by_label("Stays open for")
+    await duration.fill("3 d")
+    await expect(duration).to_have_accessible_description(re.compile("would never close"))
+    await duration.fill("2 h")
     await page.keyboard.press("Enter")
     await expect(rows.last).to_contain_text(
         "At 07:45 on Monday through Friday (Europe/Berlin), keep at least 8 segments for 2 h."

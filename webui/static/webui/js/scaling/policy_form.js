@@ -134,7 +134,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
   function showError(error) {
     const matching = [...fields.values()].filter((field) => error && field.matches(error));
     for (const field of fields.values())
-      field.setError(matching.includes(field) ? fieldMessage(field, error) : "");
+      field.setError(matching.includes(field) ? fieldMessage(field, error) : "", error);
     for (const field of matching) field.element.closest("details").open = true;
     render(problem, error && matching.length === 0 && banner({ tone: "danger", text: explainError(error) }));
   }

@@ -3,6 +3,7 @@
  * Like the other controls, it has a text value that is empty if inherited.
  */
 
+import { explainError } from "../kit/error_text.js";
 import { createField } from "../kit/fields.js";
 import { button, format, h, render } from "../kit/index.js";
 import { formatMinConsumers, parseMinConsumers } from "./min_consumers.js";
@@ -77,21 +78,34 @@ export function schedulesField(name) {
   const withInputLabels = (text) =>
     text.replace(/\b[a-z]+[A-Z]\w+/g, (key) => (key in inputs ? `“${inputs[key].label}”` : key));
 
+  /** @type {WeakMap<Element, Map<string, ReturnType<typeof createField>>>} */
+  const fieldsByRow = new WeakMap();
+
+  /** Return the input of a path such as `schedules[0].durationSeconds`. @param {string} [path] */
+  function findField(path = "") {
+    const [list, index, key] = path.split(/\W+/);
+    return list === name ? fieldsByRow.get(rows.children[Number(index)])?.get(key) : undefined;
+  }
+
   function createRow(schedule) {
     const texts = { ...schedule, minConsumers: formatMinConsumers(schedule.minConsumers) };
+    const fields = new Map(
+      Object.entries(inputs).map(([key, options]) => [
+        key,
+        createField({ ...options, name: undefined, value: texts[key], "data-property": key }),
+      ]),
+    );
     const row = h(
       "div",
       { class: "policy-fields schedule" },
-      Object.entries(inputs).map(
-        ([key, options]) =>
-          createField({ ...options, name: undefined, value: texts[key], "data-property": key }).element,
-      ),
+      [...fields.values()].map((field) => field.element),
       button(`Remove ${noun}`, {
         variant: "quiet",
         icon: "trash-2",
         onclick: () => edit(() => row.remove(), addButton),
       }),
     );
+    fieldsByRow.set(row, fields);
     return row;
   }
 
@@ -131,10 +145,18 @@ export function schedulesField(name) {
     matches: ({ code, fields = {} }) =>
       (errorCode && code === errorCode) ||
       fields.field === name ||
+      findField(fields.field) !== undefined ||
       fields.violations?.some((text) => text.startsWith(name)),
     showInherited: (text) => render(inherited, control.value === "" && `Inherited: ${text}`),
-    setError(text) {
-      render(message, text);
+    /** @param {string} text @param {import("../kit/api.js").ApiError} [error] */
+    setError(text, error) {
+      for (const row of rows.children) {
+        for (const field of fieldsByRow.get(row)?.values() ?? []) field.setError("");
+      }
+
+      const blamed = findField(error?.fields?.field);
+      if (blamed && error) blamed.setError(explainError(error));
+      render(message, blamed ? "" : text);
       control.ariaInvalid = Boolean(text);
     },
   };
