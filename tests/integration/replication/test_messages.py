@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import shlex
 from base64 import b64encode
 
 import httpx
@@ -427,3 +428,16 @@ def test_encrypted_batch_waits_until_the_peer_has_one_segment(east: Site, west: 
     link.take_over()
     link.drain()
     assert west.messages() == [Message("k", b"1"), Message("k", b"2")]
+
+
+def test_suggested_rebind_command_quotes_its_names(west: Site) -> None:
+    path, role = f"{NAMESPACE}/sales%20%26%20returns", "it's north"
+    with west:
+        opening = {"lineageId": "0123456789abcdef", "peerLineageId": get_installation().lineage_id}
+        Rest().call("PUT", path)
+        Rest().call("POST", f"{path}/permissions/it's%20north", ["replicate"])
+        Rest().call("POST", f"{path}/replication/open", opening)
+        error = Rest(role).call("POST", f"{path}/replication/open", opening).json()
+
+    command = f"{error['reason']} {error['hint']}".split("`")[1]
+    assert shlex.split(command)[3:] == ["public/default/sales & returns", "0123456789abcdef", role]

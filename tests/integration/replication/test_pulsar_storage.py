@@ -1,6 +1,9 @@
 """Replication between installations that store their payloads in Pulsar."""
 
+import json
 from uuid import uuid4
+
+import httpx
 
 from scalable.client import Admin, Producer, StreamConsumer
 from tests.support.pulsar import PulsarCluster
@@ -42,3 +45,18 @@ def test_payloads_in_pulsar_are_replicated(east: Site, west: Site, pulsar_cluste
             return all(admin.get_storage_policy(TOPIC)["pulsarBytes"] for admin in (local, remote))
 
         wait_until(replicate_one)
+
+        # An upload appends in its own transaction. Its repetition must store nothing.
+        bytes_before = local.get_storage_policy(TOPIC)["pulsarBytes"]
+        for _ in range(2):
+            httpx.put(
+                f"{source.url}/admin/v2/scalable/{TOPIC.path}/uploads/u?fileName=a.csv&keyField=id",
+                content="id;n\n" + "".join(f"key;{n}\n" for n in range(2_100)),
+                headers={"Authorization": f"Bearer {token}"},
+                timeout=60,
+            ).raise_for_status()
+
+        received = [json.loads(consumer.receive(timeout_seconds=60).value)["n"] for _ in range(2_100)]
+        assert received == [str(n) for n in range(2_100)]
+        assert local.get_storage_policy(TOPIC)["pulsarBytes"] > bytes_before
+        assert replicate_one()
