@@ -35,6 +35,7 @@ class Capability(StrEnum):
     PAUSE = "pause"
     PAUSE_WRITES = "pauseWrites"
     LIMIT_RATE = "limitRate"
+    SCALE_CONSUMERS = "scaleConsumers"
     UNDO = "undo"
     SKIP = "skip"
     COPY_POSITION = "copyPosition"
@@ -131,6 +132,9 @@ _RULES = {
     Capability.PAUSE: _Rule("pause subscriptions", "Pulsar has no such command. Stop the consumers instead."),
     Capability.PAUSE_WRITES: _Rule(
         "pause writes", "Pulsar has no such command. Stop the producers, or revoke their permission."
+    ),
+    Capability.SCALE_CONSUMERS: _Rule(
+        "start consumers in a scaling window", "Raise the minimum of their Deployment instead."
     ),
     Capability.LIMIT_RATE: _Rule(
         "limit a subscription's rate",

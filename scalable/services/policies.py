@@ -11,7 +11,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable import events
-from scalable.domain.attached.topics import is_attached
+from scalable.domain.access import Scope
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.autoscale.policy import (
     EffectivePolicy,
@@ -25,15 +25,15 @@ from scalable.domain.autoscale.schedules import (
     parse_schedules,
     require_closing,
 )
+from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.settings import RETENTION, Setting
-from scalable.domain.errors import MalformedPolicy
 from scalable.domain.names import SettingScope, TopicName
 from scalable.domain.retention import Resolved, SettingSource, resolve
 from scalable.metadata import autoscale, namespaces, retention, sizing, topics
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
 from scalable.metadata.configuration.overrides import Overrides
-from scalable.services import audit, limits
+from scalable.services import audit, capabilities, limits
 from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
@@ -161,9 +161,7 @@ def admit_policy(
 
 
 def _admit_consumer_windows(scope: SettingScope) -> None:
-    if is_attached(scope.tenant):
-        problem = "this server suggests no consumers for the topics of an attached cluster"
-        raise MalformedPolicy(field="minConsumers", value="of a window", problem=problem)
+    capabilities.require(Capability.SCALE_CONSUMERS, Scope(scope.tenant))
 
     # An older process could not read the policy at all.
     require_upgraded("0.9.0", feature="A scaling window with minConsumers")

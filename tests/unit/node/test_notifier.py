@@ -131,6 +131,7 @@ EVENTS: list[events.Event] = [
     events.TopicChanged(1, "topic://a/b/c", 2),
     events.TopicDeleted(1, "topic://a/b/c"),
     events.NamespaceChanged("a", "b"),
+    events.ConnectionsEvicted(),
     events.OperationChanged("o", 1, has_ended=True),
     events.SegmentAppended(1, 2),
     events.SegmentTerminated(1, 2),

@@ -19,7 +19,6 @@ def test_only_known_modules_ask_whether_a_topic_is_attached() -> None:
         "scalable/services/diagnosis/findings.py": 1,
         "scalable/services/diagnosis/lag.py": 1,
         "scalable/services/limits.py": 1,
-        "scalable/services/policies.py": 1,
         "scalable/services/topics/watch.py": 1,
     }
     call = re.compile(r"(?<!def )(?<!self\.)(?<!viewer\.)\bis_attached\(")

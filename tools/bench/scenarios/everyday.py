@@ -159,9 +159,9 @@ def _measure_program(*arguments: str) -> float:
 
 def measure_starts(bench: Bench, node: LiveNode) -> Costs:
     actions = Actions(bench, node)
-    for command in ("--help", "topics list"):
+    for command, arguments in (("--help", ()), ("topics list", ("public/default",))):
         started_ms = _read_client_ms()
-        actions.command(*command.split())
+        actions.command(*command.split(), *arguments)
         actions.costs[f"Start of `{command}`"] = _read_client_ms() - started_ms
     return actions.costs
 

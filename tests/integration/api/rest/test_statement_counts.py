@@ -51,5 +51,5 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "stats": 1,
         "split": 30,
         "merge": 30,
-        "delete": 20,
+        "delete": 19,
     }
