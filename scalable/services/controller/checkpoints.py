@@ -313,6 +313,9 @@ def hold(
     locked = subscriptions.lock(group.subscription_id)
     if engine and locked.pause:  # A job reads without its subscription, so only this can stop it.
         raise SubscriptionPaused(subscription=subscription)
+    if engine and locked.rate_limit:
+        problem = "its rate limit cannot slow a job, so remove that limit and limit the job instead"
+        raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)
     if subscriptions.consumers(locked.subscription_id):
         problem = "it has consumers, so close them or choose another name"
         raise InvalidParameter(parameter="subscription", value=subscription, problem=problem)

@@ -75,6 +75,18 @@ def test_another_application_cannot_change_the_limit(rest: Rest) -> None:
     assert Rest("shipping").call("DELETE", LIMIT).status_code == 403
 
 
+def test_job_does_not_take_over_a_limited_subscription(rest):
+    path = f"{ORDERS}/subscriptions/totals"
+    rest.call("PUT", f"{path}?type=CHECKPOINT")
+    rest.call("PUT", f"{path}/rateLimit", {"messagesPerSecond": 5})
+    incarnation = Subscription.objects.get(name="totals").topic_id
+    hold = {"incarnation": incarnation, "positions": {}, "engine": "flink"}
+
+    assert "remove that limit" in rest.call("PUT", f"{path}/checkpoint", hold).json()["reason"]
+    rest.call("DELETE", f"{path}/rateLimit")
+    assert rest.call("PUT", f"{path}/checkpoint", hold).status_code == 200
+
+
 def test_limit_waits_for_the_upgrade(rest: Rest) -> None:
     register_node(node_id=uuid.uuid4(), url="http://old")
     Node.objects.update(version="0.8.0")
