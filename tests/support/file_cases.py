@@ -163,6 +163,9 @@ CASES = [
     read("export as plain lines", "a.jsonl", EXPORT, [(None, EXPORT.strip())], format="lines"),
     refused("export as values", "a.jsonl", EXPORT, None, "exported messages", "format", format="jsonl"),
     refused("export with a key field", "a.jsonl", EXPORT, None, "own keys", "format", key_field="key"),
+    refused(
+        "delay in seconds", "a", '{"value":"a","deliverAtMs":1800000000}', 1, "seconds", format="messages"
+    ),
     refused("CSV export", "a.csv", CSV_EXPORT, None, "messages import"),
     refused("CSV export saved again", "a", CSV_EXPORT.replace('"', "").replace(",", ";"), None, "CSV export"),
     refused("CSV export imported", "a.csv", CSV_EXPORT, None, "as JSON Lines", format="messages"),

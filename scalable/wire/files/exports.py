@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from scalable.domain.strict_json import reject_duplicate_keys
+from scalable.domain.unix_times import looks_like_seconds
 from scalable.wire.files.lines import BLANKS, Lines, Text
 from scalable.wire.files.messages import BadInput, ExportedSchema, InputMessage, SchemaSource, Unit
 from scalable.wire.json_messages import JsonMessage
@@ -85,6 +86,8 @@ def _parse(number: int, unit: Unit, source: bytes) -> InputMessage:
         raise BadInput(number, f"is not a valid message: {str(error)[:500]}", unit) from error
     if message.truncated:
         raise BadInput(number, "has a truncated value. Use 'messages export' to get complete values", unit)
+    if looks_like_seconds(message.deliver_at_ms) and not is_printed_message(source):  # A copy stays exact.
+        raise BadInput(number, "has a deliverAtMs that looks like seconds. Use Unix milliseconds", unit)
 
     needs_encoding = message.encode
     if needs_encoding is None:
