@@ -7,7 +7,7 @@ A cost includes the client and, unless the row is about starting or Avro, the no
 * **Files** have 100,000 orders of five columns, on 5,000 keys. The upload is the console's: a preview, and
   then the request that stores it.
 * **Old topic.** It has 2,000 segments. A seek moves every cursor.
-* **Namespace.** Each of its 500 topics has a setting and a subscription.
+* **Namespace.** Each of its 500 topics has a setting and a subscription. These rows have three rounds.
 """
 
 import csv
@@ -74,13 +74,7 @@ def run(bench: Bench) -> Iterator[Comparison]:
     )
 
     with start_versions(bench) as versions:
-        for measure in (
-            measure_starts,
-            measure_requests,
-            measure_files,
-            measure_old_topic,
-            measure_namespace,
-        ):
+        for measure in (measure_starts, measure_requests, measure_files, measure_old_topic):
             yield from _compare_versions(versions, measure)
 
         yield bench.compare(
@@ -93,11 +87,15 @@ def run(bench: Bench) -> Iterator[Comparison]:
             sides=("`produce --file`", "Console"),
         )
 
+        bench.rounds = min(bench.rounds, 3)  # Each of these takes over a minute.
+        yield from _compare_versions(versions, measure_namespace, warm_up_rounds=0)
+
 
 def _compare_versions(
-    versions: Versions, measure: Callable[[Bench, LiveNode], Costs]
+    versions: Versions, measure: Callable[[Bench, LiveNode], Costs], *, warm_up_rounds: int = 1
 ) -> Iterator[Comparison]:
-    before, now = versions.interleave(measure.__name__.removeprefix("measure_"), measure)
+    part = measure.__name__.removeprefix("measure_")
+    before, now = versions.interleave(part, measure, warm_up_rounds=warm_up_rounds)
     for label in now[0]:
         required, goal = TARGETS[label]
         yield Comparison(
