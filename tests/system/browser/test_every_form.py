@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from playwright.async_api import expect
 
 from scalable.domain.names import TopicName
 from scalable.domain.replication import GapCause
@@ -19,6 +20,8 @@ from tests.support.form_trials import Attempt, Form
 from tests.support.leaders import register_node
 from tests.support.problems import Runs, finding
 from tests.support.reports import pretend_load_history
+from tests.support.services.consumer_group import Group
+from tests.support.services.pending import block_keys
 from tests.support.services.replication import add_link
 from tests.support.ws.peers import run_sync
 
@@ -910,3 +913,206 @@ async def test_operator_actions(trials, processes, repeat):
         ),
         Form(tasks, [f"Run now: {task}"]),
     )
+
+
+async def test_pauses_of_writes_and_rate_limits(trials):
+    call, pauses, page = trials.console.call, f"{CARTS}/writePauses", f"{CARTS_PAGE}/settings"
+    past = ({"end": "time", "untilMs": "2020-01-01T00:00"}, "future")
+
+    await trials.run(
+        Form(
+            page,
+            ["Actions", "Pause writes…"],
+            {"roles": "importer ", "end": "240", "reason": "Bad prices"},
+            (pauses, '(?=.*"importer")(?=.*"Bad prices")'),
+            bad=[({"roles": LONG}, "is not a valid name"), past],
+            again=EXISTS,
+            late=Attempt("already", {"end": "15", "reason": "Late"}),
+        ),
+        Form(
+            page,
+            ["Change end…"],
+            {"end": "1440"},
+            (pauses, '(?=.*"untilMs":null)(?=.*"Bad prices")'),
+            bad=[past],
+            again=Attempt(values={"end": "resume"}),
+            late=Attempt(CHANGED, {"end": "15"}),
+        ),
+        Form(
+            page,
+            ["Resume writes…"],
+            result=(pauses, r'"pauses":\[\]'),
+            prepare=partial(call, "POST", f"{CARTS}/pauseWrites", {"roles": ["shop"]}),
+        ),
+        Form(
+            BILLING_PAGE,
+            ["Limit rate…"],
+            {"messagesPerSecond": "10"},
+            (f"{BILLING}#rateLimit", "^20$"),
+            bad=[({"messagesPerSecond": "0"}, "1")],
+            again=Attempt(values={"messagesPerSecond": "20"}, opens=["Change limit…"]),
+            late=Attempt(CHANGED, {"messagesPerSecond": "30"}),
+        ),
+        Form(
+            BILLING_PAGE,
+            ["Remove limit…"],
+            result=(f"{BILLING}#rateLimit", "null"),
+            again=Attempt(page=MAIL_PAGE),
+            late=Attempt(CHANGED, {"messagesPerSecond": "5"}, ["Change limit…"]),
+            prepare=partial(call, "PUT", f"{ORDERS}/subscriptions/mail/rateLimit", {"messagesPerSecond": 1}),
+        ),
+    )
+
+
+async def test_positions_and_numbers_of_consumers(trials):
+    windows, listed = "/scaling?view=windows", f"{ORDERS}/autoScalePolicy"
+    window = {"scope": "public/default/orders", "name": "am", "kind": "recurring"}
+    at_billing = {"start": "subscription", "positionOf": "billing"}
+    trials.console.call("POST", f"{BILLING}/skip?count=5")
+
+    def limit(child, name, first, second):
+        return Form(
+            BILLING_PAGE,
+            [f"css=#consumer-limits button:{child}-child"],
+            {name: first},
+            (f"{BILLING}/settings", rf'"own":"?{second}\b'),
+            bad=[({name: "many"}, ""), ({name: "9999999"}, "")],
+            again=Attempt(values={name: second}),
+            late=Attempt(CHANGED, {name: "5"}),
+        )
+
+    await trials.run(
+        Form(
+            BILLING_PAGE,
+            ["Create subscription"],
+            {"name": "green", **at_billing},
+            (f"{ORDERS}/subscriptions/green#msgBacklog", "^15$"),
+            bad=[({"name": "mail"}, "already exists")],
+            again=EXISTS,
+            late=Attempt("already", {"positionOf": "mail"}),
+        ),
+        Form(MAIL_PAGE, ["Reset…"], at_billing, (f"{ORDERS}/subscriptions/mail#msgBacklog", "^15$")),
+        limit("first", "minConsumers", "2", "3"),
+        limit("last", "maxConsumers", "8", "9"),
+        Form(
+            windows,
+            ["Add window…"],
+            {**window, "minConsumers": "billing=8, mail=2"},
+            (listed, '"billing":8'),
+            bad=[
+                ({"minConsumers": "billing"}, "such as"),
+                ({"minConsumers": "biling=8"}, "does not exist"),
+                ({"minConsumers": "billing=9999999"}, ""),
+            ],
+            again=EXISTS,
+            late=Attempt("already", {"minConsumers": "billing=1"}),
+        ),
+        Form(
+            windows,
+            ["Edit am"],
+            {"minConsumers": "billing=5"},
+            (listed, '{"billing":6}'),
+            again=Attempt(values={"minConsumers": "billing=6"}),
+            late=Attempt(CHANGED),
+        ),
+    )
+
+
+async def test_held_keys_and_disconnections(trials, repeat, closed_url):
+    call, keys = trials.console.call, ["alpha", "beta"]
+    page, subscription = f"{CARTS_PAGE}/subscriptions?subscription=s", f"{CARTS}/subscriptions/s"
+    call("POST", f"{CARTS}/messages", [{"key": key, "value": "v"} for key in keys * 2])
+    node_id = await run_sync(register_node, closed_url)
+    await repeat(lambda: heartbeat_node(node_id=node_id, url=closed_url))
+
+    def hold_skipped_messages():
+        group = Group(topics.read(TopicName.resolve("carts")), exclusive=False, node_id=node_id)
+        group.join("a")
+        block_keys(group, keys, "held")
+        group.join("b")
+        call("POST", f"{subscription}/skip?count=2")
+        collect_stats()
+
+    await trials.run(
+        on_rows(
+            page,
+            keys,
+            "Release…",
+            late=Attempt(),
+            prepare=hold_skipped_messages,
+            result=(f"{subscription}/blockedKeys", '^(?!.*"held).*"ready"'),
+        ),
+        Form(
+            page,
+            ["Disconnect a"],
+            result=(f"{subscription}#consumers", r"^\[\]"),
+            again=Attempt(opens=["Disconnect b"]),
+            late=Attempt("may have left"),
+        ),
+    )
+
+
+async def test_upload_and_webhook_of_a_team(trials, closed_url):
+    call, hooks = trials.console.call, "/notifications"
+    call("POST", "namespaces/public/default/permissions/user:lead", ["admin", "produce", "read"])
+    call("POST", "webhook-origins", {"origin": closed_url})
+    call("PUT", "namespaces/public/default/webhooks/spare", {"url": closed_url})
+    await trials.console.log_in("lead")
+
+    await trials.run(
+        Form(
+            f"{CARTS_PAGE}/messages",
+            ["Upload file"],
+            {"format": "jsonl", "file": '{"item": "lamp"}\n'},
+            (f"{CARTS}/messages", '^(?!.*"offset":3).*"offset":2'),
+            bad=[({"encoding": "nope"}, ""), ({"firstLine": "0"}, "1"), ({"file": '{"a": 1}\n{\n'}, "2")],
+            again=Attempt("Sent 1 of 1"),
+            late=Attempt("Sent 1 of 1"),
+        ),
+        Form(
+            hooks,
+            ["Add webhook"],
+            {"name": "on-call", "url": closed_url},
+            ("webhooks", "public/default/on-call"),
+            bad=[
+                ({"url": closed_url.replace("http", "https")}, "Allowed origins"),
+                ({"owner": "public"}, ""),
+            ],
+            again=Attempt("in use"),
+            late=Attempt("in use"),
+        ),
+        Form(
+            hooks,
+            ["on-call > More", "Edit…"],
+            {"scope": "public/default/orders"},
+            ("webhooks", '(?=.*"public/default/carts")(?=.*"lag")'),
+            bad=[({"scope": "public"}, "")],
+            again=Attempt(values={"scope": "public/default/carts"}),
+            late=Attempt(values={"scope": "public/default", "[value=lag]": True}),
+        ),
+        on_rows(
+            hooks, ["on-call", "spare"], "More", "Delete…", late=GONE, result=("webhooks", r'"webhooks":\[\]')
+        ),
+    )
+
+
+async def test_request_form_of_the_api_page(console):
+    """It is no dialog, and shows the API's own words."""
+    tab, late_tab = console.page, await console.page.context.browser.new_page()
+    await late_tab.context.add_cookies(await tab.context.cookies())
+
+    async def send(page, body):
+        await page.fill("[name=bodyText]", body)
+        await page.get_by_role("button", name="Send request").click()
+
+    for page in (tab, late_tab):
+        await page.goto(f"{console.node.url}/docs?operation=createTopic")
+        await page.fill("[name=topic]", "views")
+
+    await send(tab, "{")
+    await expect(tab.locator("[name=bodyText] ~ .field-error")).to_contain_text("JSON")
+
+    for page, team, outcome in ((tab, "a", "Status 20"), (tab, "b", "exists"), (late_tab, "c", "exists")):
+        await send(page, f'{{"team": "{team}"}}')
+        await expect(page.locator("#response")).to_contain_text(outcome)
+    assert console.call("GET", f"{ROOT}/views/properties") == {"team": "a"}

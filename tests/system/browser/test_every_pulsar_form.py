@@ -1,5 +1,8 @@
 """The trials of `test_every_form.py`, for the forms that need Pulsar."""
 
+from dataclasses import replace
+
+import httpx
 import pytest
 from playwright.async_api import expect
 
@@ -7,7 +10,11 @@ from scalable.domain.names import TopicName
 from tests.support.attached import poll
 from tests.support.form_trials import Attempt, Form
 from tests.support.migration import advance, new_source
+from tests.support.native_topics import network
 from tests.support.ws.peers import run_sync
+from tests.system.browser.test_attached_obstacles import refresh, topic
+
+__all__ = ["topic"]
 
 pytestmark = [pytest.mark.nightly, pytest.mark.pulsar, pytest.mark.timeout(900)]
 
@@ -124,3 +131,55 @@ async def test_copying_migration(trials, pulsar_cluster):
                 late=Attempt("refused"),
             ),
         )
+
+
+async def test_blocked_migrations(trials, pulsar_cluster):
+    def block(source, name):
+        with source.producer() as producer:
+            producer.send(b"", partition_key="k" * 70_000)
+        trials.console.call("POST", f"scalable/public/default/{name}/migrate", {"source": source.name})
+        advance(TopicName.resolve(name))
+
+    with new_source(pulsar_cluster) as source:
+        for name in ("carts", "views"):
+            await run_sync(block, replace(source, name=f"{source.name}-{name}"), name)
+
+        await trials.run(
+            Form(
+                "/migrations",
+                ["default/carts > Resume…"],
+                result=("scalable-migrations", '^(?!.*"blocked":true).*"blocked":false'),
+                again=Attempt(opens=["default/views > Resume…"]),
+                late=Attempt("Cannot resume"),
+            )
+        )
+
+
+async def test_missing_cursors_and_upgrade_confirmation(trials, topic, monkeypatch):
+    monkeypatch.setattr("scalable.domain.attached.cursors.CONFIRMATION_MS", 0)
+    trials.console.call("POST", CLUSTER, {"allows": ["subscriptions"]})
+    topic.leave_backlog()
+    topic.call("POST", "/split/0")
+    topic.publish(1, 3)
+    topic.delete_cursor("billing", 1)
+    await refresh(topic)
+
+    await trials.run(
+        Form(
+            f"/topics/pulsar.prod.{topic.path}",
+            ["css=:text('has no cursor in segment 1')", "Create cursors…"],
+            again=Attempt(opens=["Create cursors…"]),
+        )
+    )
+    assert topic.backlogs()["billing"] == {0: 5, 1: 3, 2: 0}
+
+    with network(lambda method, path, call: httpx.Response(200, json=[]) if path == "brokers" else call()):
+        await refresh(topic)
+    await trials.run(
+        Form(
+            "/pulsar",
+            ["Confirm…"],
+            result=(f"{CLUSTER}#brokersUpgraded", "true"),
+            again=Attempt(opens=["Change", "Withdraw the upgrade confirmation"]),
+        )
+    )

@@ -9,6 +9,7 @@ from scalable.services.diagnosis.runs import diagnose
 from scalable.services.storage import sweep_storage
 from scalable.storage.pulsar import catalog
 from tests.support.console import Console
+from tests.support.form_trials import Attempt, Form, Trials
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.pulsar import PulsarCluster
 from tests.support.waiting import wait_until
@@ -28,24 +29,25 @@ def live_node(
     return processes.node(**pulsar_cluster.environment, SCALABLE_PULSAR_NAMESPACE=pulsar_namespace)
 
 
-async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: PulsarCluster) -> None:
+def lose_a_batch(console: Console, pulsar_cluster: PulsarCluster) -> None:
     def is_uploaded() -> bool:
         console.call("POST", f"{TOPIC}/messages", [{"value": "x" * 5_000}] * 3)
         return bool(console.call("GET", f"{TOPIC}/storagePolicy")["pulsarBytes"])
 
-    def lose_a_batch() -> None:
-        console.call("PUT", f"{TOPIC}?numInitialSegments=1")
-        console.change_setting("public/default/orders", "storageBackend", "pulsar")
-        wait_until(is_uploaded)
+    console.call("PUT", f"{TOPIC}?numInitialSegments=1")
+    console.change_setting("public/default/orders", "storageBackend", "pulsar")
+    wait_until(is_uploaded)
 
-        stored = catalog.list_segment_topics(console.call("GET", TOPIC)["incarnation"], 0, limit=1)[0]
-        with pulsar_cluster.admin() as admin:
-            admin.request("DELETE", f"persistent/{stored}", params={"force": True})
-        sweep_storage()
-        diagnose()
+    stored = catalog.list_segment_topics(console.call("GET", TOPIC)["incarnation"], 0, limit=1)[0]
+    with pulsar_cluster.admin() as admin:
+        admin.request("DELETE", f"persistent/{stored}", params={"force": True})
+    sweep_storage()
+    diagnose()
 
+
+async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: PulsarCluster) -> None:
     page, dialog = console.page, console.page.get_by_role("dialog")
-    await run_sync(lose_a_batch)
+    await run_sync(lose_a_batch, console, pulsar_cluster)
     await console.open_topic("orders")
     await page.locator("#diagnosis summary").click()
     await page.get_by_role("button", name="Skip lost batches…").click()
@@ -57,3 +59,18 @@ async def test_preview_and_skip_lost_batches(console: Console, pulsar_cluster: P
     await expect(page.get_by_text("Dropped 3 messages. Restart")).to_be_visible()
     await run_sync(diagnose)
     await expect(page.get_by_text("Pulsar has lost the payloads")).to_be_hidden()
+
+
+async def test_lost_batches_are_dropped_only_once(trials: Trials, pulsar_cluster: PulsarCluster) -> None:
+    await run_sync(lose_a_batch, trials.console, pulsar_cluster)
+    nothing = Attempt("done:.*Nothing was dropped")
+
+    await trials.run(
+        Form(
+            "/topics/public/default/orders/messages",
+            ["Repair", "Skip lost batches"],
+            result=(f"{TOPIC}/lostBatches#segments", r"^\[\]"),
+            again=nothing,
+            late=nothing,
+        )
+    )
