@@ -1116,3 +1116,24 @@ async def test_request_form_of_the_api_page(console):
         await send(page, f'{{"team": "{team}"}}')
         await expect(page.locator("#response")).to_contain_text(outcome)
     assert console.call("GET", f"{ROOT}/views/properties") == {"team": "a"}
+
+
+async def test_copy_of_differences(trials):
+    copy = [
+        "Compare",
+        "source := public/default",
+        "Copy selected…",
+        "css=dialog :text('From public/default')",
+    ]
+    for name in ("stage", "test"):
+        trials.console.call("PUT", f"namespaces/public/{name}")
+    trials.console.change_setting("public/default", "retention", "9 days")
+
+    await trials.run(
+        Form(
+            "/namespaces/public/stage",
+            copy,
+            result=("namespaces/public/stage/settings", "9 days"),
+            again=Attempt(page="/namespaces/public/test"),
+        )
+    )
