@@ -21,6 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from typing import Any
 
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.signals import handling_signals
@@ -193,7 +194,8 @@ class WorkerPool:
             arguments = [self._make_worker, child_pipe, self._shutdown_timeout_seconds]
             process = context.Process(target=_run_child, args=arguments)
             process.start()
-        self._children.append(_Child(process, pipe, started_at=time.monotonic()))
+        own_pipe: Any = pipe  # On Windows, it is of another class with the same methods.
+        self._children.append(_Child(process, own_pipe, started_at=time.monotonic()))
 
 
 def _to_refusal(error: Exception) -> ScalableError | None:

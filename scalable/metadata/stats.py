@@ -649,7 +649,7 @@ def _assign_measurement(row: TopicStats, measurement: Measurement) -> None:
 def _store_subscriptions(
     measurements: Mapping[int, tuple[Measurement, int]],
     settings_by_topic: Mapping[int, sizing.TopicSettings],
-    consumer_counts: Mapping[int | None, int],
+    consumer_counts: Mapping[int, int],
     at_ms: int,
 ) -> None:
     """Store the stats of subscriptions, and add the changes to their history.

@@ -139,7 +139,7 @@ class FileChecker:
 
         if chunk:
             yield _pack(chunk, chunk_bytes)
-        file_format = reader.format.value
+        file_format: rest.UploadFormat = reader.format.value
         yield Summary(file_format, reader.delimiter, reader.key_fields, first_messages)
 
     def _note_read(self, read_bytes: int) -> None:
