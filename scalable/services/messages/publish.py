@@ -4,6 +4,7 @@ import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
 from typing import NamedTuple, Self
 
 from django.conf import settings
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 from scalable.domain.access import Subject
 from scalable.domain.attached.topics import PulsarId
 from scalable.domain.errors import MessageTooLarge, SegmentNotFound, SegmentTerminated
-from scalable.domain.keyspace import KEYSPACE_SIZE, key_hash, segment_hash
+from scalable.domain.keyspace import KEYSPACE_SIZE, encoded_key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.metadata import topics
@@ -41,10 +42,7 @@ class NewMessage(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The size of the value and the properties, which is what the message size limit covers."""
-        size_bytes = len(self.record.value or b"")
-        for name, value in self.record.properties.items():
-            size_bytes += len(name.encode()) + len(value.encode())
-        return size_bytes
+        return _measure(self.record)
 
 
 class Published(NamedTuple):
@@ -105,9 +103,16 @@ def publish(
 
 def check_sizes(messages: Sequence[NewMessage]) -> None:
     """Raises MessageTooLarge."""
-    largest_bytes = max(message.size_bytes for message in messages)
+    largest_bytes = max([_measure(message.record) for message in messages])
     if largest_bytes > settings.SCALABLE_MAX_MESSAGE_BYTES:
         raise MessageTooLarge(size_bytes=largest_bytes, limit_bytes=settings.SCALABLE_MAX_MESSAGE_BYTES)
+
+
+def _measure(record: Record) -> int:
+    size_bytes = len(record.value or b"")
+    if record.properties:
+        size_bytes += sum(len(text.encode()) for pair in record.properties.items() for text in pair)
+    return size_bytes
 
 
 def _store(
@@ -153,24 +158,25 @@ def _list_message_ids(
     routes: Mapping[int, Sequence[int]], batches: Sequence[NewBatch], results: Sequence[AppendResult]
 ) -> list[tuple[int, int]]:
     """Return the ids in the order of the request. The batches are in the order of `routes`."""
-    stored_ids = [
-        (batch.segment_id, result.base_offset + position)
-        for batch, result in zip(batches, results, strict=True)
-        for position in range(batch.header.count)
-    ]
-    indexes = [index for routed in routes.values() for index in routed]
+    stored_ids: list[tuple[int, int]] = []
+    for batch, result in zip(batches, results, strict=True):
+        offsets = range(result.base_offset, result.base_offset + batch.header.count)
+        stored_ids += zip(repeat(batch.segment_id), offsets)
 
-    message_ids = dict(zip(indexes, stored_ids, strict=True))
-    return [message_ids[index] for index in range(len(indexes))]
+    message_ids = dict(zip(chain.from_iterable(routes.values()), stored_ids, strict=True))
+    return [message_ids[index] for index in range(len(stored_ids))]
 
 
 def _route(topic: TopicRecord, messages: Sequence[NewMessage]) -> dict[int, list[int]]:
     """Return the message indexes for each segment. All keyless messages go to one random segment."""
+    if len(topic.layout.active) == 1:
+        return {topic.layout.active[0].segment_id: list(range(len(messages)))}
+
     keyless_hash = secrets.randbelow(KEYSPACE_SIZE)
     routes = defaultdict(list)
     for index, message in enumerate(messages):
         key = message.record.key
-        hash16 = keyless_hash if key is None else segment_hash(key_hash(key))
+        hash16 = keyless_hash if key is None else segment_hash(encoded_key_hash(key.encode()))
         routes[topic.layout.find_active(hash16).segment_id].append(index)
     return routes
 
@@ -179,21 +185,21 @@ def _group(messages: Sequence[NewMessage]) -> Iterator[list[NewMessage]]:
     """Yield runs of consecutive messages that can share a batch."""
     group: list[NewMessage] = []
     group_bytes = 0
+    group_kind: object = None
+
     for message in messages:
-        size_bytes = message.size_bytes + len((message.record.key or "").encode())
-        if group and (group_bytes + size_bytes > BATCH_BYTES or _kind(message) != _kind(group[0])):
+        record, deliver_at_ms, attributes = message
+        size_bytes = _measure(record) + len((record.key or "").encode())
+        kind = record.key is None, deliver_at_ms, attributes
+        if group and (group_bytes + size_bytes > BATCH_BYTES or kind != group_kind):
             yield group
             group = []
             group_bytes = 0
 
         group.append(message)
         group_bytes += size_bytes
+        group_kind = kind
     yield group
-
-
-def _kind(message: NewMessage) -> tuple[bool, int, BatchAttributes]:
-    """Return what the messages of one batch must have in common."""
-    return message.record.key is None, message.deliver_at_ms, message.attributes
 
 
 def _encode(segment: Segment, group: Sequence[NewMessage], transaction: TransactionRef | None) -> Publish:
@@ -205,7 +211,9 @@ def _encode(segment: Segment, group: Sequence[NewMessage], transaction: Transact
         attributes=group[0].attributes,
     )
 
-    hashes = [segment_hash(key_hash(record.key)) for record in records if record.key is not None]
+    hashes = [
+        segment_hash(encoded_key_hash(record.key.encode())) for record in records if record.key is not None
+    ]
     parts = count_parts(segment.hash_range, hashes) if hashes else None
     transaction_id = transaction.transaction_id.bytes if transaction else None
     return Publish(
