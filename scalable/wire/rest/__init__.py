@@ -46,6 +46,8 @@ else:
         return globals()
 
     def __getattr__(name: str) -> object:
+        if name == "__all__":  # For `import *`
+            return [name for name in _load() if not name.startswith("_")]
         if name.startswith("_") or name not in _load():
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return globals()[name]

@@ -68,3 +68,9 @@ def test_multi_topic_consumer_rejects_a_checkpoint() -> None:
         client.AsyncMultiTopicStreamConsumer(
             "http://node", "public/default", "s", "t", initial_position=client.Checkpoint(1, {0: 0})
         )
+
+
+def test_star_import_of_the_response_types_loads_them() -> None:
+    names: dict[str, object] = {}
+    exec("from scalable.wire.rest import *", names)
+    assert {"AuditEvent", "StatsHistory"} <= names.keys()
