@@ -159,7 +159,7 @@ def create_subscription(
         if kind is SubscriptionType.STREAM and start != "earliest":
             # Mark the segments before the start as drained now. Otherwise the first consumer's join would do
             # that, while it locks the lease of the whole topic's leader.
-            reconcile_subscription(subscription_id=record.subscription_id)
+            reconcile_subscription(subscription_id=record.subscription_id, everything=start == "latest")
 
     subscription_roles.require(subject, name, record)
     subscriptions.check_type(record, kind)

@@ -61,10 +61,13 @@ def reconcile_subscriptions(*, topic_id: int) -> None:
             _reconcile_all(subscription_metadata.lock_many(batch_ids))
 
 
-def reconcile_subscription(*, subscription_id: int) -> bool:
-    """Reconcile a subscription, if it exists, and return whether anything changed."""
+def reconcile_subscription(*, subscription_id: int, everything: bool = False) -> bool:
+    """Reconcile a subscription, if it exists, and return whether anything changed.
+
+    `everything` loads all retained segments. If most of them will drain, that is faster than to find them.
+    """
     with transaction.atomic():
-        return _reconcile_all(subscription_metadata.lock_many([subscription_id]))
+        return _reconcile_all(subscription_metadata.lock_many([subscription_id]), everything=everything)
 
 
 def sweep(*, above: int = 0) -> int:
@@ -175,10 +178,10 @@ def build_plan(subscription: SubscriptionRecord, window: Window) -> AssignmentPl
     )
 
 
-def _reconcile_all(subscriptions: Sequence[SubscriptionRecord]) -> bool:
+def _reconcile_all(subscriptions: Sequence[SubscriptionRecord], *, everything: bool = False) -> bool:
     if not subscriptions:
         return False
-    return _TopicState(subscriptions).reconcile()
+    return _TopicState(subscriptions, everything=everything).reconcile()
 
 
 class _TopicState:
