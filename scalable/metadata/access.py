@@ -260,8 +260,12 @@ def list_role_topics(roles: Collection[str], *, tenant: str, namespace: str) -> 
     """Return (role, topic) for each grant of these roles on a topic of the namespace."""
     if not roles:
         return []
-    rows = Grant.objects.filter(role__in=roles, tenant=tenant, namespace=namespace).exclude(topic="")
-    return list(rows.order_by("topic", "role").values_list("role", "topic"))
+
+    statement = """
+    SELECT role, topic FROM scalable_grant
+    WHERE role = ANY(%s::text[]) AND tenant = %s AND namespace = %s AND topic <> '' ORDER BY topic, role
+    """
+    return prepared.execute(statement, [list(roles), tenant, namespace], prepare=False)
 
 
 def count_grants_at(scope: Scope) -> int:

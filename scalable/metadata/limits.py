@@ -4,6 +4,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from itertools import product
 from typing import Any
 
 from django.conf import settings
@@ -127,13 +128,19 @@ _SUBSCRIPTIONS = f"{_TOPICS} JOIN scalable_subscription AS subscription ON subsc
 _MIGRATIONS = (
     f"scalable_topicmigration AS migration {_IN_NAMESPACE.format('migration')} AND migration.ended_at IS NULL"
 )
+# Usually there is no operation and no division. The subquery finds that out once, from a partial index, and
+# then spares a lookup for each topic or subscription.
 _PLANNED_SEGMENTS = """
 JOIN scalable_operation AS operation
   ON operation.topic_id = topic.id AND operation.outcome IS NULL AND operation.phase = 'PLANNED'
+ AND (SELECT true FROM scalable_operation WHERE outcome IS NULL ORDER BY topic_id LIMIT 1)
 CROSS JOIN jsonb_array_elements(operation.plan -> 'children') AS child
 """
 _SEGMENTS = "topic.active_segments + topic.sealed_segments"
-_DIVISIONS = " JOIN scalable_assignment ON subscription_id = subscription.id AND hash_start > 0"
+_DIVISIONS = """
+JOIN scalable_assignment ON subscription_id = subscription.id AND hash_start > 0
+ AND (SELECT true FROM scalable_assignment WHERE hash_start > 0 ORDER BY subscription_id LIMIT 1)
+"""
 _MIGRATED_SEGMENTS = "(details ->> 'segments')::integer + jsonb_array_length(details -> 'partitions')"
 _MIGRATED_SUBSCRIPTIONS = "(SELECT count(*) FROM jsonb_object_keys(details -> 'observed_modes'))"
 _PROPERTY_BYTES = "(SELECT sum(octet_length(key || value)) FROM jsonb_each_text(topic.properties))"
@@ -164,21 +171,24 @@ COUNTED = tuple(_AMOUNTS)
 def count(names: Collection[Limit], *, tenant: str | None) -> Use:
     """Count the use of some of the `COUNTED` limits in one tenant and its namespaces, or in all tenants."""
     where = "" if tenant is None else "WHERE namespace.tenant = %(tenant)s"
-    selects = []
+    # Limits that cover the same rows share one pass over them.
+    amounts_by_rows = defaultdict(list)
     for name in names:
         function = "max" if name in PER_TOPIC else "sum"
         for expression, rows in _AMOUNTS[name]:
-            selects.append(
-                f"SELECT '{name}', namespace.tenant, namespace.name, {function}({expression})"
-                f" FROM {rows} {where} GROUP BY 2, 3"
-            )
-    statement = " UNION ALL ".join(selects)
+            amounts_by_rows[rows].append(f"'{name}', {function}({expression})")
+
+    statement = " UNION ALL ".join(
+        f"SELECT namespace.tenant, namespace.name, json_build_object({', '.join(amounts)})"
+        f" FROM {rows} {where} GROUP BY 1, 2"
+        for rows, amounts in amounts_by_rows.items()
+    )
 
     use: Use = defaultdict(dict)
-    for name, tenant_name, namespace, amount in prepared.execute(statement, {"tenant": tenant}):
-        for path in limits.paths(tenant_name, namespace):
+    for tenant_name, namespace, found in prepared.execute(statement, {"tenant": tenant}):
+        for path, name in product(limits.paths(tenant_name, namespace), found):
             so_far = use[path].get(name, 0)
-            added = int(amount or 0)
+            added = int(found[name] or 0)
             use[path][name] = max(so_far, added) if name in PER_TOPIC else so_far + added
 
     return use

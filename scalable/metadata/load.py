@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from django.db import connection
-from django.db.models import BigIntegerField, Q, Value
+from django.db.models import BigIntegerField, F, Q, Value
 from django.db.models.functions import Greatest
 
 from scalable.db import prepared
@@ -88,12 +88,37 @@ def read_sampled_topics(incarnations: Collection[int]) -> list[SampledTopic]:
 def active_segments(*, above: int, limit: int) -> Iterator[SampledSegment]:
     """Yield active segments whose row id is greater than `above`, in order, excluding system topics."""
     rows = Segment.objects.filter(pk__gt=above, state=SegmentState.ACTIVE)
-    rows = rows.exclude(topic__namespace__tenant=SYSTEM_TENANT).select_related("topic__namespace")
+    rows = rows.exclude(topic__namespace__tenant=SYSTEM_TENANT)
     rows = rows.exclude(topic__namespace__tenant__startswith=TENANT_PREFIX)  # The poller samples these.
 
-    for row in rows.order_by("pk")[:limit]:
-        values = row.segment_id, row.hash_start, row.hash_end, milliseconds(row.created_at)
-        yield SampledSegment(row.pk, row.segment_id, _sampled_topic(row.topic, [values]))
+    # Each node reads a page every few seconds, and three model instances per row would cost the most.
+    page = rows.order_by("pk").values(
+        "pk",
+        "segment_id",
+        "hash_start",
+        "hash_end",
+        "topic_id",
+        created_at_ms=Milliseconds("created_at"),
+        tenant=F("topic__namespace__tenant"),
+        namespace=F("topic__namespace__name"),
+        name=F("topic__name"),
+        topic_policy=F("topic__auto_scale_policy"),
+        namespace_policy=F("topic__namespace__auto_scale_policy"),
+        active_segments=F("topic__active_segments"),
+    )
+
+    for row in page[:limit]:
+        segment_id = row["segment_id"]
+        topic = SampledTopic(
+            name=TopicName(row["tenant"], row["namespace"], row["name"]),
+            incarnation=row["topic_id"],
+            topic_policy=row["topic_policy"],
+            namespace_policy=row["namespace_policy"],
+            ranges={segment_id: HashRange(row["hash_start"], row["hash_end"])},
+            created_at_ms={segment_id: row["created_at_ms"]},
+            active_segments=row["active_segments"],
+        )
+        yield SampledSegment(row["pk"], segment_id, topic)
 
 
 def _sampled_topic(topic: Topic, segments: list[_SegmentValues]) -> SampledTopic:

@@ -97,9 +97,9 @@ def find_protected_topic(namespace: NamespaceRecord) -> TopicName | None:
     return None if name is None else TopicName(namespace.tenant, namespace.name, name)
 
 
-def oldest_topics(namespace: NamespaceRecord, *, limit: int) -> list[tuple[TopicName, int]]:
-    """Return (name, incarnation) for the `limit` oldest topics of a namespace."""
-    rows = Topic.objects.filter(namespace_id=namespace.namespace_id).order_by("pk")
+def list_topics(namespace: NamespaceRecord, *, limit: int, newest_first: bool) -> list[tuple[TopicName, int]]:
+    """Return (name, incarnation) for the `limit` oldest or newest topics of a namespace."""
+    rows = Topic.objects.filter(namespace_id=namespace.namespace_id).order_by("-pk" if newest_first else "pk")
     return [
         (TopicName(namespace.tenant, namespace.name, name), incarnation)
         for name, incarnation in rows.values_list("name", "pk")[:limit]

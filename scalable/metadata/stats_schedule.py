@@ -7,6 +7,7 @@ from collections.abc import Collection
 
 from django.db import connection, transaction
 
+from scalable.db import prepared
 from scalable.domain.attached.topics import STALE_AFTER_SECONDS
 from scalable.domain.stats import RATE_WINDOW_MS, STEP_MS
 
@@ -68,9 +69,7 @@ UPDATE scalable_topicstats SET due_at_ms = %s WHERE topic_id = ANY(ARRAY(
 
 def schedule_measurement(incarnations: Collection[int]) -> list[int]:
     """Schedule an immediate measurement of topics and lock their stats rows. Return those that exist."""
-    with connection.cursor() as cursor:
-        cursor.execute(_SCHEDULE, [list(incarnations)])
-        return [key for (key,) in cursor.fetchall()]
+    return [key for (key,) in prepared.execute(_SCHEDULE, [list(incarnations)], prepare=False)]
 
 
 def schedule_measurement_on_commit(incarnation: int) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from django.db import IntegrityError, connection, transaction
+from django.db import connection
 from django.db.models import (
     CASCADE,
     BooleanField,
@@ -20,6 +20,7 @@ from django.db.models import (
     Q,
     QuerySet,
 )
+from psycopg.types.json import Jsonb
 
 from scalable.db import lookups, prepared
 from scalable.domain.errors import (
@@ -323,18 +324,20 @@ def insert(
 
     Raises NamespaceNotFound, NamespaceDeleting, TopicExists or TopicMigrating.
     """
-    row = TopicRow(
-        id=incarnation,
-        namespace_id=_lock_namespace(name.tenant, name.namespace),
-        name=name.name,
-        epoch=layout.epoch,
-        next_segment_id=layout.next_segment_id,
-        properties=dict(properties),
-        auto_scale_policy=policy,
-        created_at=created_at,
-        active_segments=len(layout.active),
-        sealed_segments=len(layout.segments) - len(layout.active),
-    )
+    values: dict[str, object] = {
+        "namespace_id": _lock_namespace(name.tenant, name.namespace),
+        "name": name.name,
+        "epoch": layout.epoch,
+        "revision": 1,
+        "next_segment_id": layout.next_segment_id,
+        "properties": Jsonb(dict(properties)),
+        "auto_scale_policy": None if policy is None else Jsonb(policy),
+        "created_at": created_at,
+        "active_segments": len(layout.active),
+        "sealed_segments": len(layout.segments) - len(layout.active),
+    }
+    if incarnation is not None:
+        values["id"] = incarnation
 
     ((is_taken, source),) = prepared.execute(_NAME_USES, [name.tenant, name.namespace, name.name, str(name)])
     if is_taken:
@@ -342,15 +345,15 @@ def insert(
     if source is not None:
         raise TopicMigrating(topic=str(name), source=source)
 
-    try:
-        with transaction.atomic():
-            row.save(force_insert=True)
-    except IntegrityError as error:
-        # A concurrent request created the topic after the check above.
-        raise TopicExists(topic=str(name)) from error
+    columns = ", ".join(values)
+    placeholders = ", ".join(f"%({column})s" for column in values)
+    statement = f"INSERT INTO scalable_topic ({columns}) VALUES ({placeholders})"
+    inserted = prepared.execute(f"{statement} ON CONFLICT DO NOTHING RETURNING id", values)
+    if not inserted:  # A concurrent request created the topic after the check above.
+        raise TopicExists(topic=str(name))
 
-    topic = read_incarnation(row.pk)  # Read first, so that a large layout is not loaded again.
-    insert_segments(row.pk, layout.segments.values())
+    topic = read_incarnation(inserted[0][0])  # Read first, so that a large layout is not loaded again.
+    insert_segments(topic.incarnation, layout.segments.values())
     return replace(topic, layout=layout)
 
 

@@ -51,7 +51,8 @@ def _read_rows(
     namespace: NamespaceName, wanted: Iterable[Address], settings: Collection[Setting]
 ) -> dict[SettingScope, _Row]:
     columns = {setting.column for setting in settings if "namespace" in setting.levels}
-    found = _select(["id", *sorted(columns)], _NAMESPACE, [namespace.tenant, namespace.namespace])
+    path = [namespace.tenant, namespace.namespace]
+    found = _select(["id", *sorted(columns)], _NAMESPACE, path, prepare=True)
     if not found:
         raise NamespaceNotFound(namespace=str(namespace))
 
@@ -93,10 +94,12 @@ def _read_grants(namespace: NamespaceName, wanted: Collection[Address]) -> dict[
     return {Address(scopes[row["topic"]], GRANT, role=row["role"]): sorted(row["actions"]) for row in rows}
 
 
-def _select(columns: Sequence[str], source: str, values: Sequence[Any]) -> list[_Row]:
+def _select(
+    columns: Sequence[str], source: str, values: Sequence[Any], *, prepare: bool = False
+) -> list[_Row]:
     """Each applied change reads its value again, and the ORM would take longer than the change itself.
 
-    The statement is not prepared, because applying a large file multiplies the tables' sizes.
+    Do not `prepare` a read of a table whose size a large file multiplies.
     """
-    rows = prepared.execute(f"SELECT {', '.join(columns)} FROM {source}", values, prepare=False)
+    rows = prepared.execute(f"SELECT {', '.join(columns)} FROM {source}", values, prepare=prepare)
     return [dict(zip(columns, row, strict=True)) for row in rows]

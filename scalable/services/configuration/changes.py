@@ -1,7 +1,7 @@
 """Preview or apply a list of changes."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from time import monotonic
 
@@ -19,7 +19,15 @@ from scalable.domain.configuration.changes import (
 )
 from scalable.domain.configuration.settings import EXCLUSIVE, GRANT, NEW_SUBSCRIPTION
 from scalable.domain.effects import Effect
-from scalable.domain.errors import ChangeConflict, ChangeHarmful, InvalidParameter, ScalableError, TopicExists
+from scalable.domain.errors import (
+    AlreadyExists,
+    ChangeConflict,
+    ChangeHarmful,
+    InvalidParameter,
+    ScalableError,
+    TopicDeleted,
+    TopicExists,
+)
 from scalable.domain.names import TopicName
 from scalable.services import audit
 from scalable.services.configuration import checks, in_pulsar, setters
@@ -178,6 +186,13 @@ def _apply_one(change: Change, pending: Sequence[Change], subject: Subject) -> S
     if in_pulsar.is_for_pulsar(change):
         in_pulsar.write(change, pending, subject)
         return "applied"
+
+    # A creation checks its preconditions itself, in its own transaction. If it has lost a race, the path
+    # below finds out what that means.
+    if change.is_creation and change.epoch is None:
+        with suppress(TopicExists, AlreadyExists, TopicDeleted):
+            setters.write(change, subject)
+            return "applied"
 
     with transaction.atomic():
         setters.lock(change)

@@ -97,6 +97,8 @@ def _write_subscription(change: Change, subscription: str, subject: Subject) -> 
             holds_pruning=new["holdsPruning"],
             replicated=new["replicated"],
             roles=new["roles"],
+            incarnation=change.incarnation,
+            create_only=True,
             subject=subject,
         )
 

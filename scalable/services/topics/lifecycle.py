@@ -243,8 +243,8 @@ def delete_topic(
         clients = "" if force else describe_clients(topic.incarnation)
         if clients:
             raise TopicInUse(topic=str(name), clients=clients)
-        running = operations.unfinished([topic.incarnation])
-        if running and not force:
+        running = [] if force else operations.unfinished([topic.incarnation])
+        if running:
             raise SegmentClaimed(
                 segment_id=running[0].plan.parent_ids[0], operation_id=running[0].operation_id
             )

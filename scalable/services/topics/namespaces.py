@@ -103,18 +103,20 @@ def finish_deletions() -> list[str]:
     finished = []
     for namespace in namespace_metadata.deleting(limit=NAMESPACES_PER_SWEEP):
         try:
-            if _delete_topics(namespace, SWEEPER):
+            # A request may still be deleting the oldest topics. In the same order, the two would compete for
+            # each topic, and the loser's rollback would discard its connection's prepared statements.
+            if _delete_topics(namespace, SWEEPER, newest_first=True):
                 finished.append(str(namespace))
         except Exception:
             logger.exception("Could not delete namespace %s; the next sweep will retry", namespace)
     return finished
 
 
-def _delete_topics(namespace: NamespaceRecord, actor: str) -> bool:
+def _delete_topics(namespace: NamespaceRecord, actor: str, *, newest_first: bool = False) -> bool:
     """Delete topics until a per-call limit is reached. Return True once the namespace is deleted."""
     deadline = monotonic() + SECONDS_PER_CALL
     for _ in range(TOPICS_PER_CALL // TOPICS_PER_PAGE):
-        page = namespace_metadata.oldest_topics(namespace, limit=TOPICS_PER_PAGE)
+        page = namespace_metadata.list_topics(namespace, limit=TOPICS_PER_PAGE, newest_first=newest_first)
         if not page:
             return _delete_row(namespace, actor)
 

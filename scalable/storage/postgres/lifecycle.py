@@ -69,6 +69,11 @@ _TRIM = """
 SELECT segment, deleted, visible, missed FROM segment_trim(
     %(incarnation)s::bigint, %(segment_ids)s::bigint[], %(offsets)s::int8multirange[], %(queues)s::text[])
 """
+_HAS_BATCHES = """
+SELECT true FROM segment_log log,
+    LATERAL (SELECT FROM segment_batch WHERE log_id = log.log_id ORDER BY base_offset LIMIT 1) AS head
+WHERE incarnation = %(incarnation)s AND segment_id = ANY (%(segment_ids)s::bigint[]) LIMIT 1
+"""
 DELETE = "SELECT segment_delete(%(incarnation)s::bigint, %(segment_ids)s::bigint[])"
 KEYS = "SELECT incarnation, segment_id FROM segment_log {condition} ORDER BY incarnation, segment_id"
 
@@ -156,9 +161,9 @@ class SegmentLifecycle(StorageStats):
 
     def delete(self, *, incarnation: int, segment_ids: Sequence[int]) -> None:
         """Delete stores and all their contents, ignoring missing ones."""
-        if segment_ids and disk.is_monitored():
-            self._shrink(incarnation, segment_ids)
         parameters = {"incarnation": incarnation, "segment_ids": list(segment_ids)}
+        if segment_ids and disk.is_monitored() and prepared.execute(_HAS_BATCHES, parameters, prepare=False):
+            self._shrink(incarnation, segment_ids)
         prepared.run(DELETE, parameters, prepare=True)
 
     def keys(self, *, incarnation: int | None = None) -> Sequence[SegmentKey]:

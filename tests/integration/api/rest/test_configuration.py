@@ -1,17 +1,29 @@
 """Preview and apply lists of changes."""
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import pytest
+from django.db import transaction
 
 from scalable.domain.access import Subject
 from scalable.domain.configuration.changes import Change
-from scalable.domain.configuration.settings import GRANT, RETENTION, ROLES, Setting, list_settings
+from scalable.domain.configuration.settings import (
+    GRANT,
+    NEW_SUBSCRIPTION,
+    NEW_TOPIC,
+    RETENTION,
+    ROLES,
+    Setting,
+    list_settings,
+)
 from scalable.domain.configuration.values import Choice, Quantity
 from scalable.services import retention
 from scalable.services.configuration import changes as service
 from scalable.services.configuration import setters
+from scalable.services.subscriptions.lifecycle import list_subscriptions
+from scalable.services.topics.lifecycle import delete_topic
 from tests.support.growth import assert_flat
 from tests.support.locks import race
 from tests.support.rest.changes import CHANGES, apply, change, preview, statuses
@@ -176,6 +188,37 @@ def test_concurrent_edit_conflicts_under_the_lock(transactional_db: None) -> Non
     assert own_values(ORDERS) == {"retention": 90}
 
 
+@pytest.mark.parametrize(
+    ("setting", "subscription"), [(NEW_TOPIC, None), (NEW_SUBSCRIPTION, "s")], ids=["topic", "subscription"]
+)
+@pytest.mark.usefixtures("transactional_db")
+def test_concurrent_creation_is_unchanged(setting: Setting, subscription: str | None) -> None:
+    orders = make_topic("orders").name
+    name = orders if subscription else replace(orders, name="new")
+    creation = Change(name, setting, {}, subscription=subscription)
+    admin = Subject("admin", superuser=True)
+
+    report = race(
+        lambda: setters.write(creation.validated(), admin),
+        lambda: service.apply(changes=[creation], subject=admin, allow_disruption=True),
+    )
+    assert isinstance(report, service.Report)
+    assert (report.outcomes[0].status, report.error) == ("unchanged", None)
+
+
+def test_subscription_is_not_created_on_a_recreated_topic(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = make_topic("orders").name
+
+    def recreate_after_the_checks(listed: list[Change], *_: object) -> list[Change]:
+        delete_topic(name=name, actor="colleague")
+        make_topic("orders")
+        return listed
+
+    monkeypatch.setattr(service, "order_safely", recreate_after_the_checks)
+    assert statuses(apply(change("orders", "subscription", {}, subscription="s"))) == ["conflict"]
+    assert list_subscriptions(name=name) == []
+
+
 def test_apply_stops_at_a_failure_and_a_second_run_finishes(rest: Rest) -> None:
     assert rest.call("POST", f"{DEFAULT}/limits", {"topics": 1}).status_code == 204
     wanted = [change(name, "topic", {}) for name in "abc"]
@@ -244,6 +287,7 @@ def test_killed_apply_deletes_nothing_that_the_final_state_keeps(
     write = setters.write
     written = []
 
+    @transaction.atomic  # A creation would otherwise commit by itself.
     def die_in_second_write(step: Change, subject: Subject) -> None:
         write(step, subject)
         written.append(step)

@@ -45,11 +45,11 @@ def test_statements_per_request(segments: int, monkeypatch: pytest.MonkeyPatch) 
         "merge": count("POST", f"/merge/{segments}/{segments + 1}"),
         "delete": count("DELETE", "?force=true"),
     } == {
-        "create": 15 + (segments > 1),
+        "create": 13 + (segments > 1),
         "subscribe": 9,
         "get": 1,
         "stats": 1,
         "split": 30,
         "merge": 30,
-        "delete": 19,
+        "delete": 18,
     }

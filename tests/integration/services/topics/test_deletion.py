@@ -333,6 +333,9 @@ def test_sweep_finishes_interrupted_deletion(monkeypatch: pytest.MonkeyPatch) ->
     with pytest.raises(NamespaceDeleting):
         namespaces.create_namespace(tenant="public", namespace="doomed")
     assert namespaces.finish_deletions() == []
+    # The sweep and a request start from opposite ends, so that they do not compete for each topic.
+    left = Topic.objects.filter(namespace__name="doomed").values_list("name", flat=True)
+    assert sorted(left) == ["topic-2", "topic-3"]
     assert not delete()  # Continuing a deletion does not require force.
     assert namespaces.finish_deletions() == ["public/doomed"]
     assert counts() == before
