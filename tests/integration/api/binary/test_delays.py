@@ -185,7 +185,7 @@ def test_delayed_messages_are_not_lag(client: Any, admin: Admin, topic: TopicRec
     assert [each.lag_ms for each in read_progress(stats.subscription, stats.backlog)] == [None] * 3
     measured = collector.measure([topic.incarnation], now_ms=time.time_ns() // 1_000_000 + HOUR_MS // 2)
     (levels,) = measured[topic.incarnation].subscriptions.values()
-    assert (levels.lag_ms, levels.behind) == (0, [])
+    assert (levels.lag_ms, list(levels.waits)) == (0, [])
 
 
 @pytest.mark.parametrize("kind", [pulsar.ConsumerType.Exclusive, pulsar.ConsumerType.KeyShared], ids=str)

@@ -31,7 +31,7 @@ ACCEPTED = {
     "markup": "<b onmouseover=alert(1)>&amp;\"'",
     "a query": "a?b=c&d#e",
     "a template": "{{7*7}}${x}",
-    "spaces": " a b ",
+    "spaces": "a  b c",
     "SQL": "'; DROP TABLE scalable_topic; --",
     "a scheme": "topic:",
     "a pattern": "%_\\",
