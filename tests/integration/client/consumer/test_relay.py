@@ -209,7 +209,7 @@ async def test_credentials_go_only_to_the_registered_leader(
 ) -> None:
     # A remote cluster's `localhost` is not this machine, even if something answers there.
     with monkeypatch.context() as patch:
-        patch.setattr(connection, "is_loopback", lambda url: url != cluster.relay.url)
+        patch.setattr("scalable.client.nodes.is_loopback", lambda url: url != cluster.relay.url)
         async with AsyncStreamConsumer(cluster.relay.url, TOPIC, "s", READER):
             assert cluster.link.connections == len(cluster.link.identities) == 1
 
