@@ -18,8 +18,10 @@ def main() -> None:
         signal.signal(signal.SIGINT, _exit_interrupted)
 
     gc.set_threshold(100_000)  # Modules and batches of messages are many objects, but little garbage.
-    from scalable.cli.root import run  # Slow, so imported after the handler is set.
+    from scalable.cli.root import load_command, run  # Slow, so imported after the handler is set.
     from scalable.cli.streams import drop_unwritten, wrap_streams
+
+    load_command(sys.argv[1:])
 
     wrap_streams()
     try:

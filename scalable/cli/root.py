@@ -131,6 +131,11 @@ def command(
     )
 
 
+def load_command(arguments: Sequence[str]) -> click.Command | None:
+    """Import the command that the arguments name, which `run` would otherwise do."""
+    return next((command.commands[argument] for argument in arguments if argument in COMMANDS), None)
+
+
 def run(arguments: Sequence[str]) -> int:
     """Run the CLI and return its exit status."""
     as_json = _wants_json(arguments)

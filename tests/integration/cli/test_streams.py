@@ -151,9 +151,8 @@ main()
 )
 def test_ctrl_c_during_import_exits_silently(name: str) -> None:
     program = INTERRUPTED_AT_AN_IMPORT.format(name=name, handler="default_int_handler")
-    done = subprocess.run(
-        [sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False
-    )
+    argv = [sys.executable, "-c", program, "produce" if name == "websockets" else "topics", "--help"]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
 
 

@@ -27,7 +27,7 @@ from scalable.client import connection
 from scalable.client.worker import handler, worker
 from scalable.domain.access import Subject
 from scalable.domain.errors import ScalableError
-from scalable.metadata import pending
+from scalable.metadata import disconnections, pending
 from scalable.node.coalescing import CoalescedServices, GroupedCalls
 from scalable.node.delivery import PageRead
 from scalable.node.leader import SessionTracker
@@ -93,6 +93,7 @@ class Cluster:
             (handler, "find_databases", _ignore),
             (worker, "_exit_later_if", _ignore),
             (events, "publish", self._publish),
+            (disconnections, "take", lambda *_: {}),  # No scenario has an operator.
             (node, "call", self._call),
             (node, "leader", SessionTracker(call=self._call, clock=self.loop.time)),
             (node, "coalesced", CoalescedServices(self._call)),
