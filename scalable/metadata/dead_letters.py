@@ -1,11 +1,13 @@
 """Queries for dead-letter topics, and for the subscriptions that fill and empty them."""
 
 from collections.abc import Collection, Mapping
+from datetime import datetime
 
 from django.db.models import BigIntegerField, F, OuterRef, Q, QuerySet, Subquery, TextField, Value
 from django.db.models.fields.json import KeyTextTransform
 from django.db.models.functions import Cast, Concat, Replace
 
+from scalable.domain.errors import TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.replication import is_reserved
 from scalable.domain.subscriptions.dead_letters import (
@@ -14,7 +16,9 @@ from scalable.domain.subscriptions.dead_letters import (
     possible_sources,
     select_handlers,
 )
-from scalable.models import Problem, Subscription, Topic
+from scalable.metadata.clock import database_now
+from scalable.metadata.replication.peers import get_installation
+from scalable.models import Installation, Problem, Subscription, Topic
 
 IS_DEAD_LETTER_TOPIC = (
     Q(name__endswith=TOPIC_SUFFIX)
@@ -59,6 +63,31 @@ def record_failed_messages(incarnation: int) -> None:
 
 def has_failed_messages(incarnation: int) -> bool:
     return Topic.objects.filter(pk=incarnation, has_failed_messages=True).exists()
+
+
+def read_progress(incarnation: int) -> tuple[datetime, dict[int, int]]:
+    """Return when a topic was created, and how far its segments were searched for failed messages."""
+    row = Topic.objects.filter(pk=incarnation).values_list("created_at", "checked_offsets").first()
+    if row is None:
+        raise TopicNotFound(topic=f"#{incarnation}")
+
+    created_at, offsets = row
+    return created_at, {int(segment_id): offset for segment_id, offset in (offsets or {}).items()}
+
+
+def write_progress(incarnation: int, offsets: Mapping[int, int]) -> None:
+    Topic.objects.filter(pk=incarnation).update(checked_offsets=offsets)
+
+
+def track_checked_since(*, is_checked: bool) -> datetime:
+    """Record whether all nodes check for failed messages. Return since when they do, or else the present."""
+    now = database_now()
+    get_installation()
+    if is_checked:
+        Installation.objects.filter(checked_since=None).update(checked_since=now)
+    else:
+        Installation.objects.exclude(checked_since=None).update(checked_since=None)
+    return Installation.objects.get().checked_since or now
 
 
 def write_start(subscription_id: int, offsets: Mapping[int, int]) -> None:

@@ -16,12 +16,14 @@ class Installation(models.Model):
 
     `installation_id` is part of every origin stream, and changes after a restore. `lineage_id` never changes,
     so peers use it to recognize the installation. `signing_key` signs the positions that they store for it.
+    Since `checked_since`, every node has recorded the topics that get failed messages.
     """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     installation_id = models.CharField(max_length=32)
     lineage_id = models.CharField(max_length=32)
     signing_key = models.UUIDField(db_default=RandomUUID())
+    checked_since = models.DateTimeField(null=True)
 
     class Meta:
         constraints = [models.CheckConstraint(condition=Q(id=1), name="installation_single_row")]

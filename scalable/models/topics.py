@@ -63,7 +63,8 @@ class Topic(models.Model):
     `unsubscribed_at` is when a subscription that retained messages was last deleted. `uses_reserve` marks a
     dead-letter topic that was created although a limit had been reached. `has_failed_messages` says that a
     producer has sent it messages that failed elsewhere, as also happens to a retry topic. `has_dead_letters`
-    marks it as a dead-letter topic, although neither its name nor its properties do.
+    marks it as a dead-letter topic, although neither its name nor its properties do. `checked_offsets` say
+    how far its older messages were searched for failed ones, by segment id.
     """
 
     namespace = models.ForeignKey(Namespace, on_delete=models.PROTECT, related_name="topics")
@@ -99,6 +100,7 @@ class Topic(models.Model):
     uses_reserve = models.BooleanField(db_default=False, default=False)
     has_failed_messages = models.BooleanField(db_default=False)
     has_dead_letters = models.BooleanField(db_default=False)
+    checked_offsets = models.JSONField(null=True)
 
     class Meta:
         constraints = [

@@ -9,7 +9,7 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from sys import maxsize
 from typing import NamedTuple
@@ -49,7 +49,8 @@ from scalable.services.decoding import Scan
 from scalable.services.policies import resolve_retention
 from scalable.services.replication.progress import preserve
 from scalable.services.subscriptions.backlog import count_backlogs, count_divided, index_backlogs
-from scalable.services.subscriptions.dead_letters import Unhandled, find_unhandled, recognize_topic
+from scalable.services.subscriptions.dead_letters import Unhandled, find_unhandled
+from scalable.services.subscriptions.failed_messages import recognize_topic
 from scalable.services.subscriptions.reconcile import reconcile_subscriptions
 from scalable.services.topics.lifecycle import delete_stores
 from scalable.storage.postgres.trim_search import TrimSearch
@@ -97,6 +98,7 @@ class Constraints:
         delayed: The segments with a delayed message that waits for a future queue. It is empty once a queue
             retains messages.
         dead_letters: The unhandled dead letters, or None if this is no dead-letter topic.
+        unchecked: The offset from which messages may turn out to be dead letters, by segment id.
     """
 
     retention_seconds: int
@@ -108,6 +110,7 @@ class Constraints:
     claimed: frozenset[int]
     delayed: frozenset[int]
     dead_letters: Unhandled | None = None
+    unchecked: Mapping[int, int] = field(default_factory=dict)
 
     @cached_property
     def holders(self) -> list[SubscriptionRecord]:
@@ -140,7 +143,7 @@ class Constraints:
         store = self.stores.get(segment.segment_id)
         if not is_expired or segment.segment_id in self.claimed or (store and store.is_pinned):
             return False
-        if segment.segment_id in (self.dead_letters or ()):
+        if segment.segment_id in (self.dead_letters or ()) or segment.segment_id in self.unchecked:
             return False
 
         return all(cursor and self._has_passed(cursor) for cursor in self._cursors(segment))
@@ -177,7 +180,7 @@ class Constraints:
             points.append(self.expired_offsets.get(segment.segment_id, 0))
         if self.dead_letters is not None:
             points.append(self._handled_until(self.dead_letters, segment.segment_id))
-        return min(points, default=0)
+        return min(min(points, default=0), self.unchecked.get(segment.segment_id, maxsize))
 
     def count_trimmable(self, segment: Segment) -> int:
         """Count the offsets from the segment's first stored message to its trim point."""
@@ -283,15 +286,15 @@ def sweep_topic(*, incarnation: int, idle_sweeps: int = 0, seconds: float = math
 
     Raises TopicNotFound.
     """
-    state = _read_state(incarnation)
     deadline = time.monotonic() + seconds
+    state = _read_state(incarnation, seconds=seconds / 4)
 
     trimmed = trim_topic(incarnation=incarnation, state=state, seconds=seconds / 2)
     pruned = prune_topic(incarnation=incarnation, state=state, seconds=deadline - time.monotonic())
     retention_metadata.trim_operations(incarnation)
 
     is_partly_pruned = 0 < len(pruned) < len(state.prunable)
-    if trimmed.has_work or is_partly_pruned:
+    if trimmed.has_work or is_partly_pruned or state.constraints.unchecked:
         retention_metadata.sweep_soon(incarnation)
         return
 
@@ -643,23 +646,33 @@ def _handles_every_message(holder: SubscriptionRecord) -> bool:
     return has_consumers and not holder.started_late
 
 
-def _read_state(incarnation: int) -> RetentionState:
+def _read_state(incarnation: int, *, seconds: float = math.inf) -> RetentionState:
     state = RetentionState(subscriptions.read_layout(incarnation), read_constraints(incarnation))
     constraints = state.constraints
     if constraints.dead_letters is not None or any(map(_handles_every_message, constraints.holders)):
         return state
 
     # No consumer may have acknowledged the expiring messages, so make sure that they are no dead letters.
-    prunable_ids = set(state.prunable)
-    expiring_stores = (
-        (segment_id, constraints.stores[segment_id])
-        for segment_id, segment in state.layout.segments.items()
-        if segment_id in constraints.stores
-        and (segment_id in prunable_ids or constraints.count_trimmable(segment))
-    )
-    if recognize_topic(incarnation, expiring_stores):
+    expiring = _find_expiring(state)
+    if not expiring:
+        return state
+
+    unchecked = recognize_topic(incarnation, expiring, seconds=seconds)
+    if read_handlers([incarnation]):
         return RetentionState(state.layout, read_constraints(incarnation))
-    return state
+    return RetentionState(state.layout, replace(constraints, unchecked=unchecked))
+
+
+def _find_expiring(state: RetentionState) -> dict[int, range]:
+    """Return the offsets that a sweep would delete, by segment id."""
+    prunable_ids = set(state.prunable)
+    expiring = {}
+    for segment_id, segment in state.layout.segments.items():
+        if store := state.constraints.stores.get(segment_id):
+            end = store.stable_offset if segment_id in prunable_ids else state.constraints.trim_point(segment)
+            if store.first_offset < end:
+                expiring[segment_id] = range(store.first_offset, end)
+    return expiring
 
 
 def read_constraints(incarnation: int, segment_ids: Collection[int] | None = None) -> Constraints:

@@ -65,7 +65,7 @@ from scalable.node.sampling import sampler
 from scalable.node.watch.topics import wait_for_deletion
 from scalable.services import dependents, transactions
 from scalable.services.messages import appends, streams
-from scalable.services.subscriptions import dead_letters
+from scalable.services.subscriptions import failed_messages
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch
 from scalable.wire.frames import Publish
 from scalable.wire.records.header import BATCH_OVERHEAD_BYTES, peek_uncompressed_bytes
@@ -244,16 +244,15 @@ class BaseProducerSession(Lifetime):
     async def inspect(self, batches: Sequence[Accepted | Invalid]) -> None:
         """Tell retention if this producer sends dead letters. Call it before the batches are stored.
 
-        Every client has a separate producer for those, so its first message shows that.
+        Every client has a separate producer for those, so its first batch shows that.
         """
         if self._has_inspected:
             return
 
         if first := next((found.batch for found in batches if isinstance(found, Accepted)), None):
-            read = partial(dead_letters.read_origin, first.payload)
-            origin = await decoding.run(read, size_bytes=first.header.uncompressed_bytes)
-            if origin not in {None, self.topic}:
-                await node.call(dead_letters.note_failed_messages, self.incarnation)
+            check = partial(failed_messages.has_failed_message, self.topic, [first.payload])
+            if await decoding.run(check, size_bytes=first.header.uncompressed_bytes):
+                await node.call(failed_messages.record, self.incarnation)
             self._has_inspected = True
 
     async def _watch_topic(self) -> None:

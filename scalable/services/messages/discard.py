@@ -22,13 +22,15 @@ from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.services import audit
 from scalable.services.messages.browse import Filters, browse
 from scalable.services.messages.search import Search
-from scalable.services.subscriptions.dead_letters import count_unhandled, read_unhandled, recognize_topic
+from scalable.services.subscriptions.dead_letters import count_unhandled, read_unhandled
+from scalable.services.subscriptions.failed_messages import recognize_topic
 from scalable.services.subscriptions.lifecycle import create_subscription
 from scalable.storage.registry import get_storage
 from scalable.storage.types import MAX_UNACKNOWLEDGED_RANGES, SegmentKey
 
 MAX_MESSAGES = 1_000
 """The most dead letters that one request selects or searches for."""
+RECOGNIZE_SECONDS = 10
 
 LetterIds = Collection[tuple[int, int]]
 """Segment ids with offsets."""
@@ -97,11 +99,21 @@ def discard_selected(*, name: TopicName, letter_ids: LetterIds) -> int:
 def _find_topic(name: TopicName) -> int:
     """Return the incarnation of a dead-letter topic."""
     incarnation = subscriptions.get_incarnation(name)
-    if not read_handlers([incarnation]):
-        stores = get_storage().segment_stats(incarnation=incarnation)
-        if not recognize_topic(incarnation, stores.items()):
-            raise InvalidParameter(parameter="topic", value=str(name), problem="it is no dead-letter topic")
-    return incarnation
+    if read_handlers([incarnation]):
+        return incarnation
+
+    stores = get_storage().segment_stats(incarnation=incarnation)
+    offsets = {
+        segment_id: range(store.first_offset, store.stable_offset) for segment_id, store in stores.items()
+    }
+    unchecked = recognize_topic(incarnation, offsets, seconds=RECOGNIZE_SECONDS)
+    if read_handlers([incarnation]):
+        return incarnation
+
+    problem = "it is no dead-letter topic"
+    if unchecked:
+        problem = "no dead letter was found so far; repeat the request to search the rest"
+    raise InvalidParameter(parameter="topic", value=str(name), problem=problem)
 
 
 def _to_offsets(letter_ids: LetterIds) -> dict[int, Ranges]:

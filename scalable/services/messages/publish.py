@@ -20,6 +20,7 @@ from scalable.metadata import topics
 from scalable.metadata.topics import TopicRecord
 from scalable.services import idempotency, quotas
 from scalable.services.messages import appends
+from scalable.services.subscriptions import failed_messages
 from scalable.storage.types import AppendRequest, AppendResult, NewBatch, TransactionRef
 from scalable.wire import rest
 from scalable.wire.frames import Publish, count_parts
@@ -139,6 +140,7 @@ def _store(
     request = AppendRequest(topic.incarnation, batches)
     if subject is not None:
         request = replace(request, role=subject.role, mapped_roles=subject.mapped_roles)
+    failed_messages.check_request(topic.name, request)
 
     def describe(results: Sequence[AppendResult]) -> Published:
         return Published(topic.incarnation, _list_message_ids(routes, batches, results), frames)

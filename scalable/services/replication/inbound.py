@@ -48,6 +48,7 @@ from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage
 from scalable.services.replication.descriptions import adopt_settings
 from scalable.services.schemas.registry import register_replicated_schema
+from scalable.services.subscriptions import failed_messages
 from scalable.services.topics.lifecycle import create_topic
 from scalable.services.versions import find_oldest_version
 from scalable.storage.types import AppendRequest, NewBatch
@@ -415,6 +416,7 @@ def _store(
     request = AppendRequest(topic.incarnation, batches, role=role, may_omit_version=True)
     if batches:
         quotas.admit(topic.incarnation, [batch.payload for batch in batches], from_peer=True)
+        failed_messages.check_request(topic.name, request)
         request = appends.upload(request)
 
     with transaction.atomic():

@@ -4,20 +4,17 @@ A dead letter is *handled* once any consumer has acknowledged it, or once it was
 Redrives and discards acknowledge with subscriptions of their own, so cursors record all three.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
-from scalable.domain.errors import BatchInvalid, SegmentStoreMissing, StoredBatchLost
-from scalable.domain.names import TopicName
+from scalable.domain.errors import SegmentStoreMissing
 from scalable.domain.ranges import Ranges, count_offsets, intersect_ranges, merge_ranges
-from scalable.domain.subscriptions.dead_letters import original_topic
-from scalable.metadata import dead_letters, topics
+from scalable.metadata import dead_letters
 from scalable.metadata.dead_letters import Handlers
 from scalable.services.subscriptions.backlog import index_backlogs
-from scalable.services.subscriptions.counting import Unacknowledged, read_batch
+from scalable.services.subscriptions.counting import Unacknowledged
 from scalable.storage.registry import get_storage
-from scalable.storage.types import CursorBacklog, SegmentKey, SegmentStats
-from scalable.wire.records.batch import decode_columns, decode_header
+from scalable.storage.types import CursorBacklog, SegmentStats
 
 Unhandled = Mapping[int, Ranges]
 """The offsets of a topic's unhandled dead letters, by segment id. Segments without any are left out."""
@@ -86,39 +83,3 @@ def measure_unhandled(incarnations: Collection[int]) -> dict[int, int]:
         unhandled = find_unhandled(incarnation, handlers[incarnation], indexed, stores)
         sizes[incarnation] = estimate_bytes(unhandled, stores)
     return sizes
-
-
-def note_failed_messages(incarnation: int) -> None:
-    """Record that a producer sends messages that have failed on another topic, before one is stored."""
-    dead_letters.record_failed_messages(incarnation)
-
-
-def recognize_topic(incarnation: int, stores: Iterable[tuple[int, SegmentStats]]) -> bool:
-    """Mark a topic if these stores have messages, and it has got dead letters. Return whether it is one.
-
-    An application can send its dead letters to any topic. Raises PulsarUnavailable.
-    """
-    for segment_id, store in stores:
-        if store.first_offset < store.stable_offset:
-            # No producer has announced the dead letters that a peer or a release before 0.9 has stored.
-            key = SegmentKey(incarnation, segment_id)
-            ends = (_has_dead_letter(key, offset) for offset in (store.first_offset, store.stable_offset - 1))
-            if not (dead_letters.has_failed_messages(incarnation) or any(ends)):
-                return False
-
-            dead_letters.mark_topic(incarnation)
-            return True
-    return False
-
-
-def read_origin(payload: bytes) -> TopicName | None:
-    """Return the topic on which the first message of a batch has failed, if it has."""
-    return original_topic(decode_columns(decode_header(payload), payload).properties[0])
-
-
-def _has_dead_letter(store: SegmentKey, offset: int) -> bool:
-    """Return whether the batch at an offset starts with a message that has failed on another topic."""
-    with suppress(BatchInvalid, SegmentStoreMissing, StoredBatchLost):
-        if batch := read_batch(store, offset):
-            return read_origin(batch.payload) not in {None, topics.find_name(store.incarnation)}
-    return False

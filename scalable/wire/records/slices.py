@@ -44,6 +44,16 @@ def record_bucket_hashes(batch: bytes, *, base_offset: int) -> list[int]:
     return [message_hash(key, offset) for offset, key in enumerate(record_keys(batch), base_offset)]
 
 
+def contains_any(header: BatchHeader, batch: bytes, needles: Sequence[bytes]) -> bool:
+    """Search the uncompressed bytes, which is much quicker than decoding them. Raises BatchInvalid."""
+    for index, entry in enumerate(header.buckets):
+        start, end = header.block_bounds(index)
+        plain = decompress(batch[start:end], entry, header.codec)
+        if any(needle in plain for needle in needles):
+            return True
+    return False
+
+
 def hash_single_record(batch: bytes, *, offset: int) -> tuple[int, bytes]:
     """Return the bucket hash and the encoded properties of a batch's only record, or raise BatchInvalid."""
     header = check_batch(batch)

@@ -6,10 +6,12 @@ from typing import Any
 import pytest
 
 from scalable.client import Admin
+from scalable.db.prepared import execute
 from scalable.metadata.replication import links
 from scalable.metadata.versions import BUILD
-from scalable.models import ReplicationLink, Subscription, TopicStats
+from scalable.models import ReplicationLink, Subscription, Topic, TopicStats
 from scalable.replicator import LinkReplicator
+from scalable.services import retention
 from scalable.services.diagnosis import runs
 from scalable.services.replication import subscriptions
 from scalable.services.stats.collector import collect_stats
@@ -87,3 +89,18 @@ def test_redrive_ends_the_problem_on_both_sides_and_repeats_nothing(
     assert on_west.redrive(TOPIC, "mail")["redriven"] == 1
     with west:
         assert not Subscription.objects.get(topic__name=LETTERS).holds_pruning
+
+
+def test_peer_keeps_dead_letters_in_a_topic_of_any_name(east, west, link):
+    origins = {"a": {}, "b": {"original-topic": "jobs"}, "c": {}}
+    with Admin(east.url, token("admin")) as admin:
+        for key, origin in origins.items():
+            admin.publish_messages(TOPIC, [{"key": key, "value": "job", "properties": origin}])
+    link.drain()
+
+    with west:
+        Topic.objects.update(retention_seconds=60, checked_offsets=dict.fromkeys(range(8), 3))
+        execute("UPDATE segment_batch SET appended_at = appended_at - interval '30 days' RETURNING 1")
+        retention.sweep_topic(incarnation=Topic.objects.get(name=TOPIC.name).pk)
+    with Admin(west.url, token("admin")) as admin:
+        assert "b" in [message["key"] for message in admin.browse_messages(TOPIC)["messages"]]

@@ -6,6 +6,7 @@ import pytest
 from scalable.client import Producer, QueueConsumer
 from scalable.db.prepared import execute
 from scalable.domain.names import TopicName
+from scalable.models import Topic
 from scalable.services import retention
 from scalable.services.topics.lifecycle import get_topic
 from tests.support.classic import connect
@@ -54,6 +55,7 @@ def test_dead_letter_between_ordinary_messages_stays(live_node, admin, topic, fa
 
     record = get_topic(name=TopicName.parse(FAILED))
     set_retention(record, 60)
+    Topic.objects.update(checked_offsets={0: 3})  # Only the record of the node can save it.
     execute("UPDATE segment_batch SET appended_at = appended_at - interval '30 days' RETURNING 1")
     retention.sweep_topic(incarnation=record.incarnation)
     assert "poison" in list_keys()

@@ -1,14 +1,19 @@
 """A dead letter stays until it is acknowledged, redriven or discarded, or until a TTL or quota deletes it."""
 
+from datetime import UTC, datetime
 from importlib import import_module
 
 import pytest
 
 from scalable.db.prepared import execute
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.models import Subscription
-from scalable.services import retention
+from scalable.metadata.replication.peers import get_installation
+from scalable.metadata.versions import BUILD
+from scalable.models import Heartbeat, Installation, Subscription, Topic
+from scalable.services import cluster, retention
+from scalable.services.decoding import Scan
 from scalable.services.quotas import sweep_quotas, trim_acknowledged
+from scalable.services.subscriptions import failed_messages
 from tests.support.rest.client import NAMESPACE
 from tests.support.services.aged_topics import acknowledge, age, retained_ids, set_retention, split, subscribe
 from tests.support.topology import make_topic
@@ -84,13 +89,74 @@ def test_topic_of_any_name_keeps_dead_letters(rest, origin, kept):
     assert letters.after_a_month() == kept
 
 
-@pytest.mark.parametrize("origins", [({}, ORIGIN), (ORIGIN, {})])
-def test_ordinary_message_does_not_hide_the_dead_letters_beside_it(rest, origins):
+def fill_mixed(rest, origin=ORIGIN):
+    """Return a topic of another name, with ordinary messages around the one that has the origin."""
     letters = Letters(rest, "failed")
-    for key, origin in zip("ab", origins, strict=True):
-        letters.add(key, origin=origin)
+    letters.add("a", origin={})
+    letters.add("b", origin=origin)
+    letters.add("c", origin={})
+    return letters
 
-    assert letters.after_a_month() == "ab"
+
+def forget_failed_messages():
+    """Leave the topics as 0.8 does."""
+    Topic.objects.update(has_failed_messages=False)
+
+
+def test_published_dead_letter_stays_between_ordinary_messages(rest):
+    letters = fill_mixed(rest)
+    Topic.objects.update(checked_offsets={0: 3})
+
+    assert letters.after_a_month() == "abc"
+
+
+@pytest.mark.parametrize(
+    ("origin", "kept"), [(ORIGIN, "abc"), ({"original-topic": "failed"}, ""), ({"x": "original-topic"}, "")]
+)
+def test_messages_of_the_last_release_are_read_before_they_expire(rest, origin, kept):
+    letters = fill_mixed(rest, origin)
+    forget_failed_messages()
+
+    assert letters.after_a_month() == kept
+
+
+def test_dead_letters_of_the_last_release_can_be_discarded(rest):
+    letters = fill_mixed(rest)
+    forget_failed_messages()
+
+    assert letters.post("discardDeadLetters")["discarded"] == 3
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(("origin", "kept"), [(ORIGIN, "bc"), ({}, "")])
+def test_sweep_deletes_only_what_it_had_time_to_read(rest, monkeypatch, origin, kept):
+    letters = fill_mixed(rest, origin)
+    forget_failed_messages()
+    split(letters.topic, 0)
+    age(letters.topic, seconds=3_600)
+    execute("UPDATE segment_batch SET appended_at = appended_at - interval '30 days' RETURNING 1")
+    monkeypatch.setattr(failed_messages, "Scan", lambda: Scan(batches=1))
+
+    retention.sweep_topic(incarnation=letters.topic.incarnation, seconds=0)
+    assert letters.stored() == "bc"
+
+    for _ in range(2):
+        retention.sweep_topic(incarnation=letters.topic.incarnation, seconds=0)
+    assert (letters.stored(), 0 in retained_ids(letters.topic)) == (kept, bool(kept))
+
+
+@pytest.mark.parametrize(("version", "kept"), [("0.8.0", "abc"), (BUILD, "")])
+def test_new_messages_are_read_only_beside_the_last_release(rest, version, kept):
+    letters = fill_mixed(rest)
+    forget_failed_messages()
+    long_ago = datetime(2020, 1, 1, tzinfo=UTC)
+    Topic.objects.update(created_at=long_ago)
+    get_installation()
+    Installation.objects.update(checked_since=long_ago)
+    cluster.record_heartbeat("worker", "other")
+    Heartbeat.objects.update(version=version)
+
+    assert letters.after_a_month() == kept
 
 
 @pytest.mark.parametrize(("origin", "kept"), [(ORIGIN, "ab"), ({}, "")])
