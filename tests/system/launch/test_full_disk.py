@@ -127,7 +127,8 @@ def test_full_external_disk_is_reported_until_it_has_space(volume: Path, externa
     def is_reported() -> bool:
         return any(each["details"]["cause"] == "disk" for each in admin.get_diagnosis()["problems"])
 
-    with Admin(url, token) as admin:
+    # On a full disk, PostgreSQL can refuse a new session, because it cannot write its catalog cache.
+    with Admin(url, token, retry_timeout_seconds=60) as admin:
         admin.create_topic("orders")
         with (
             Producer(url, "orders", token) as producer,
