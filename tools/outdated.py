@@ -78,8 +78,7 @@ def _list_npm_pins() -> Iterator[Pin]:
 
 
 def _list_maven_pins() -> Iterator[Pin]:
-    for artifact, version in {"pulsar-broker": pulsar.VERSION, **pulsar.OLDER_ARTIFACTS}.items():
-        yield Pin("Maven", f"org.apache.pulsar:{artifact}", version)
+    yield Pin("Maven", "org.apache.pulsar:pulsar-broker", pulsar.VERSION)
 
     project = ElementTree.parse(ROOT / "flink/pom.xml")
     flink_version = project.findtext("properties/flink.version", "", POM_NAMESPACE)

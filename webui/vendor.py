@@ -46,8 +46,8 @@ PACKAGES = (
     ),
     Package(
         "js-yaml",
-        "5.7.0",
-        "sha512-CA3rknHSGShsUUTKqxYOFiED5LyEVufr5trNeTW7N3Ex+blpzZ4q7z0Ltqal0mZBoJYpWr++A89Rz6JSTPTaEg==",
+        "5.7.1",
+        "sha512-PNOJ0BahUSTrTOBgSMHm/mkKDAhosUkmomjUu7QiAawvmLHserwKO4BLntNOmHIhGD5qWXvI7a8vGTmdJQifqA==",
         ("LICENSE", "dist/browser/js-yaml.umd.min.js"),
     ),
     # Inter's author does not publish to npm, but Inter's README names this package.

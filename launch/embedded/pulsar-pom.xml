@@ -8,19 +8,6 @@
 
   <dependencyManagement>
     <dependencies>
-      <dependency>
-        <groupId>org.apache.pulsar</groupId>
-        <artifactId>pulsar-client-tools-api</artifactId>
-        <version>${pulsar.artifactVersion}</version>
-      </dependency>
-      <!-- Tools of an earlier release get the clients of this one. -->
-      <dependency>
-        <groupId>org.apache.pulsar</groupId>
-        <artifactId>pulsar-bom</artifactId>
-        <version>${pulsar.version}</version>
-        <type>pom</type>
-        <scope>import</scope>
-      </dependency>
       <!-- Without these, Maven mixes versions of Jackson and Netty that do not work together. -->
       <dependency>
         <groupId>com.fasterxml.jackson</groupId>
@@ -43,7 +30,7 @@
     <dependency>
       <groupId>org.apache.pulsar</groupId>
       <artifactId>${pulsar.artifact}</artifactId>
-      <version>${pulsar.artifactVersion}</version>
+      <version>${pulsar.version}</version>
       <exclusions>
         <!-- Its test jar does not resolve, and a broker without functions does not use it. -->
         <exclusion>

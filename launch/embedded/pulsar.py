@@ -18,8 +18,6 @@ from launch.services import is_healthy
 from scalable.utils.files import make_private_directory
 
 VERSION = "5.0.2"
-OLDER_ARTIFACTS = {"pulsar-client-tools": "5.0.1"}
-"""The newest versions of the artifacts that Maven Central lacks for `VERSION`. They run on its libraries."""
 POM = Path(__file__).with_name("pulsar-pom.xml")
 DOWNLOAD_TIMEOUT_SECONDS = 1_800
 SILENCE_MS = 120_000
@@ -170,7 +168,6 @@ def _run_maven(artifact: str, version: str, project: str, report: Callable[[str]
     argv = (
         *("mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", f"-Dpulsar.version={version}"),
         f"-Dpulsar.artifact={artifact}",
-        f"-Dpulsar.artifactVersion={OLDER_ARTIFACTS.get(artifact, version)}",
         *("-DoutputDirectory=lib", "-DincludeScope=runtime", "-Dmdep.prependGroupId=true"),
         f"-Dmaven.wagon.rto={SILENCE_MS}",  # Maven 3.8
         f"-Daether.connector.requestTimeout={SILENCE_MS}",  # Maven 3.9 and later
