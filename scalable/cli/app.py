@@ -18,6 +18,10 @@ def main() -> None:
         signal.signal(signal.SIGINT, _exit_interrupted)
 
     gc.set_threshold(100_000)  # Modules and batches of messages are many objects, but little garbage.
+
+    # httpx imports its own command line, with Pygments, unless that import fails.
+    sys.modules["httpx._main"] = None  # type: ignore[assignment]
+
     from scalable.cli.root import load_command, run  # Slow, so imported after the handler is set.
     from scalable.cli.streams import drop_unwritten, wrap_streams
 

@@ -1,10 +1,5 @@
 """The top-level commands. Each is imported when it is called, which keeps the start of the others short."""
 
-import pkgutil
-from collections.abc import Callable, Iterator, Mapping
-
-import click
-
 COMMANDS = {
     "audit": ("audit:audit", "Read the audit log (superusers only)."),
     "autoscale": ("autoscale:autoscale", "Configure the autoscaler and inspect its decisions."),
@@ -62,22 +57,3 @@ COMMANDS = {
     "writes": ("write_pauses:writes", "Pause and resume the writes to a topic."),
 }
 """Where each command is in `scalable.cli.commands`, and the first line of its help, for `--help`."""
-
-
-class LazyCommands(Mapping[str, click.Command]):
-    """Imports a command when it is looked up, and passes it to `prepare`."""
-
-    def __init__(self, prepare: Callable[[click.Command], None]) -> None:
-        self._prepare = prepare
-
-    def __getitem__(self, name: str) -> click.Command:
-        location, _ = COMMANDS[name]
-        command: click.Command = pkgutil.resolve_name(f"scalable.cli.commands.{location}")
-        self._prepare(command)
-        return command
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(COMMANDS)
-
-    def __len__(self) -> int:
-        return len(COMMANDS)

@@ -15,9 +15,8 @@ import click
 
 from scalable.client.names import resolve_topic
 from scalable.domain import units
+from scalable.domain.days import FIRST_DAY, parse_day
 from scalable.domain.errors import ScalableError
-from scalable.domain.jobs import FIRST_DAY, parse_day
-from scalable.domain.migration import PERSISTENT_SCHEME
 from scalable.domain.names import SEGMENT_SCHEME, TOPIC_SCHEME, NamespaceName, SegmentName, TopicName
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.strict_json import load_shallow_json, unique_keys
@@ -65,18 +64,6 @@ class TopicType(click.ParamType[TopicName]):
             return resolve_topic(value)
         except ScalableError as error:
             self.fail(error.reason, param, ctx)
-
-
-class RegularTopicType(TopicType):
-    """A regular Pulsar topic, which may also have the `persistent://` scheme."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> TopicName:
-        if isinstance(value, str):
-            without_scheme = value.removeprefix(PERSISTENT_SCHEME)
-            # A name with two schemes stays as it is, so that it is rejected.
-            if "://" not in without_scheme:
-                value = without_scheme
-        return super().convert(value, param, ctx)
 
 
 class TopicOrSegmentType(click.ParamType["TopicName | SegmentName"]):

@@ -6,12 +6,13 @@ import logging
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import click
 
-from scalable.cli.command_index import COMMANDS, LazyCommands
+from scalable.cli.command_index import COMMANDS
 from scalable.cli.exit_codes import INTERRUPTED
+from scalable.cli.lazy_commands import add_lazily
 from scalable.cli.output import Output, report_click_error, report_error
 from scalable.cli.params import TIMEOUT, is_utf8
 from scalable.cli.streams import OutputFailed
@@ -23,11 +24,11 @@ PROGRAM = "scalable-topics"
 
 
 class RootGroup(click.Group):
-    """Accepts -o after any command, and points to the group of a command that was typed without it."""
+    """Lists commands without importing them, and names the group of a command that was typed without it."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = cast("dict[str, click.Command]", LazyCommands(_add_trailing_output))
+        add_lazily(self, **{name: location for name, (location, _) in COMMANDS.items()})
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -43,12 +44,6 @@ class RootGroup(click.Group):
         return super().resolve_command(ctx, args)
 
 
-def _add_trailing_output(parent: click.Command) -> None:
-    for _, leaf in _leaves(parent):
-        if _TRAILING_OUTPUT not in leaf.params:  # Aliases share their parameters.
-            leaf.params.append(_TRAILING_OUTPUT)
-
-
 def _leaves(parent: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
     """Yield each command that is not a group, with the names that lead to it."""
     if isinstance(parent, click.Group):
@@ -56,21 +51,6 @@ def _leaves(parent: click.Command, *path: str) -> Iterator[tuple[tuple[str, ...]
             yield from _leaves(child, *path, name)
     else:
         yield path, parent
-
-
-def _set_output(context: click.Context, _option: click.Parameter, value: str | None) -> None:
-    if value is not None and not context.resilient_parsing:
-        context.obj.output.as_json = value == "json"
-
-
-_TRAILING_OUTPUT = click.Option(
-    ["-o", "--output"],
-    type=click.Choice(["table", "json"]),
-    expose_value=False,
-    is_eager=True,  # The other options may print warnings.
-    callback=_set_output,
-    help="Output format.",
-)
 
 
 @click.group(

@@ -8,8 +8,9 @@ from urllib.parse import quote
 
 from scalable.domain.access import Permission, Scope
 from scalable.domain.attached.obstacles import VersionObstacle, forbids_all_changes, refuse
-from scalable.domain.attached.topics import Allowance, is_attached, split_tenant
+from scalable.domain.attached.topics import Allowance, split_tenant
 from scalable.domain.errors import NamespaceNotFound, NotAllowedByCluster, OwnedByPulsar, ScalableError
+from scalable.domain.names import is_attached
 
 
 class Capability(StrEnum):

@@ -10,6 +10,7 @@ from enum import StrEnum
 from typing import Any
 
 from scalable.domain.autoscale.policy import PROFILES, parse_override, resolve, validate
+from scalable.domain.days import FIRST_DAY, parse_day
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import NamespaceName
 
@@ -19,14 +20,11 @@ MAX_POLICIES = 16
 MAX_SEGMENTS = 65_536
 MAX_RATE = 1e12
 MAX_WARM_UP_SECONDS = 86_400.0
-FIRST_DAY = date(1970, 1, 1)
-"""The earliest valid day, because load history uses Unix time."""
 UTC_OFFSET = "SCALABLE_UTC_OFFSET"
 MAX_UTC_OFFSET = timedelta(hours=14)
 NIGHTLY_DELAY = timedelta(minutes=20)
 """The nightly jobs start this long after midnight, so that the history has the day's last minutes."""
 DAY_OPTIONS = ("day", "lastDay", "before")
-_DAY = re.compile(r"\d{4}-\d{2}-\d{2}", re.ASCII)
 _POLICY_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 
 
@@ -76,17 +74,6 @@ OPTIONS: Mapping[JobKind, frozenset[str]] = {
     ),
 }
 """The options that each kind accepts. The job provides defaults for omitted ones."""
-
-
-def parse_day(text: str) -> date:
-    """Parse a `YYYY-MM-DD` date from 1970 onwards, or raise ValueError.
-
-    This is stricter than `date.fromisoformat`, which also accepts `20261127` and `2026-W48-5`.
-    """
-    day = date.fromisoformat(text)
-    if not _DAY.fullmatch(text) or day < FIRST_DAY:
-        raise ValueError(f"{text!r} is not a YYYY-MM-DD date from 1970 onwards")
-    return day
 
 
 def history_zone(environment: Mapping[str, str]) -> timezone:

@@ -14,6 +14,8 @@ FIELDS_WITH_SLASHES = frozenset({"subscription", "producer", "consumer"})
 """These names can contain slashes. Pulsar's clients and functions build them from topic names."""
 TOPIC_SCHEME = "topic://"
 SEGMENT_SCHEME = "segment://"
+TENANT_PREFIX = "pulsar."
+"""Starts the tenants of attached Pulsar clusters."""
 _DESCRIPTOR = re.compile(r"(?P<hex>[0-9a-f]{4}-[0-9a-f]{4})-(?P<segment_id>0|[1-9][0-9]{0,17})")
 _INVISIBLE = frozenset({"Cc", "Cs", "Zl", "Zp"})
 
@@ -24,6 +26,10 @@ def validate_part(value: str, field: str) -> str:
     if problem:
         raise InvalidName(field=field, value=value[:MAX_NAME_LENGTH], problem=problem)
     return value
+
+
+def is_attached(tenant: str) -> bool:
+    return tenant.startswith(TENANT_PREFIX)
 
 
 def has_outer_spaces(value: str) -> bool:

@@ -1,10 +1,9 @@
-"""Webhooks and their notifications: names, payloads, signatures and retry schedule."""
+"""Webhooks and their notifications: payloads, signatures and retry schedule."""
 
 import base64
 import hmac
 import html
 import math
-import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
@@ -13,31 +12,15 @@ from http import HTTPStatus
 from typing import Any, Literal, NamedTuple
 from urllib.parse import quote, urlencode
 
-from scalable.domain.errors import InvalidName
 from scalable.domain.load import MINUTE_MS
-from scalable.domain.names import validate_part
 from scalable.domain.stats import MAX_WINDOW_MS
 
 Format = Literal["json", "slack"]
 EventType = Literal["problem.started", "problem.escalated", "problem.ended", "webhook.test"]
 DeliveryState = Literal["pending", "delivered", "failed"]
 
-NAME_PATTERN = "[a-z0-9][a-z0-9_-]{0,39}"
 SECRET_PREFIX = "whsec_"
 MAX_MUTE_SECONDS = 366 * 86_400
-
-
-def join_name(owner: Sequence[str], name: str) -> str:
-    """Return a webhook's full name, such as `acme/shop/on-call`, or raise InvalidName.
-
-    `owner` has the tenant, or the tenant and namespace, of a team. A superuser's webhook has neither.
-    """
-    for field, part in zip(("tenant", "namespace"), owner, strict=False):
-        validate_part(part, field)
-    if not re.fullmatch(NAME_PATTERN, name):
-        problem = "it must have up to 40 lowercase letters, digits, hyphens and underscores"
-        raise InvalidName(field="webhook", value=name[:100], problem=problem)
-    return "/".join([*owner, name])
 
 
 def split_name(full_name: str) -> tuple[str, str]:

@@ -29,7 +29,6 @@ from scalable.domain.attached.topics import (
     Observation,
     RemoteStats,
     RemoteSubscription,
-    is_attached,
     pulsar_policy,
     tenant_prefix,
     track_backlogs,
@@ -37,7 +36,7 @@ from scalable.domain.attached.topics import (
 from scalable.domain.autoscale.policy import EffectivePolicy
 from scalable.domain.capabilities import ClusterAccess
 from scalable.domain.errors import AttachedClusterNotFound, PulsarUnavailable, TopicNotFound
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName, TopicName, is_attached
 from scalable.metadata import leases
 from scalable.metadata.attached_credentials import to_credentials
 from scalable.metadata.clock import (

@@ -11,9 +11,8 @@ from django.db.models import Case, Count, F, Min, OuterRef, Q, QuerySet, Subquer
 from scalable.domain.access import Scope
 from scalable.domain.attached import classic_topics as rules
 from scalable.domain.attached.classic_topics import Assessment, Sort
-from scalable.domain.attached.topics import TENANT_PREFIX
 from scalable.domain.in_place_migration.plan import InPlaceState
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import TENANT_PREFIX, NamespaceName, TopicName
 from scalable.metadata.clock import ClockTimestamp, seconds_from_now, to_datetime
 from scalable.metadata.name_search import match_topic
 from scalable.models import AttachedTopic, ClassicNamespace, ClassicTopic, InPlaceMigration, Segment

@@ -15,7 +15,6 @@ from django.db.models.functions import Greatest
 
 from scalable.db import prepared
 from scalable.domain.access import SYSTEM_TENANT
-from scalable.domain.attached.topics import TENANT_PREFIX
 from scalable.domain.keyspace import HashRange
 from scalable.domain.load import (
     TEN_MINUTES,
@@ -27,7 +26,7 @@ from scalable.domain.load import (
     SegmentRates,
     Trend,
 )
-from scalable.domain.names import TOPIC_SCHEME, TopicName
+from scalable.domain.names import TENANT_PREFIX, TOPIC_SCHEME, TopicName
 from scalable.domain.segments import SegmentState
 from scalable.metadata import leases
 from scalable.metadata.clock import Milliseconds, milliseconds, optional_milliseconds, to_datetime

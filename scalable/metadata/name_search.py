@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from django.db.models import Q
 
-from scalable.domain.attached.topics import CLUSTER_PATTERN, TENANT_PREFIX
-from scalable.domain.names import TOPIC_SCHEME
+from scalable.domain.attached.topics import CLUSTER_PATTERN
+from scalable.domain.names import TENANT_PREFIX, TOPIC_SCHEME
 
 _OF_TOPIC = re.compile(r"(?<!\S)(?P<subscription>\S+) of (?P<topic>[^/ ]+/[^/]+/[^/]+)$")
 

@@ -7,7 +7,8 @@ from django.contrib.postgres.fields import ArrayField
 from django.db import models
 from django.db.models import Q
 
-from scalable.domain.webhooks import NAME_PATTERN, DeliveryState, EventType, Format
+from scalable.domain.webhook_names import NAME_PATTERN
+from scalable.domain.webhooks import DeliveryState, EventType, Format
 from scalable.models.credentials import CredentialField
 
 

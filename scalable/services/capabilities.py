@@ -3,9 +3,10 @@
 import re
 
 from scalable.domain.access import Scope
-from scalable.domain.attached.topics import CLUSTER_PATTERN, is_attached, split_tenant
+from scalable.domain.attached.topics import CLUSTER_PATTERN, split_tenant
 from scalable.domain.capabilities import Capability, ClusterAccess, find_deselection, find_refusal
 from scalable.domain.errors import ScalableError
+from scalable.domain.names import is_attached
 from scalable.metadata import attached
 
 

@@ -16,12 +16,11 @@ from django.db import transaction
 
 from scalable.domain import limits
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale import policy as policy_rules
 from scalable.domain.errors import LimitExceeded, TenantProtected
 from scalable.domain.errors.limits import LIMIT_REMEDY
 from scalable.domain.limits import MAX_VALUE, Limit
-from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.names import NamespaceName, SettingScope, TopicName, is_attached
 from scalable.domain.partitions import is_non_partitioned
 from scalable.domain.quotas import UNLIMITED
 from scalable.domain.subscriptions import dead_letters

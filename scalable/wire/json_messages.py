@@ -6,9 +6,9 @@ from typing import Annotated
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
+from scalable.wire import rest
 from scalable.wire.records.batch import Record
 from scalable.wire.records.header import BatchAttributes
-from scalable.wire.rest import MessageLabels, MessageValue
 
 MAX_PAGE_BYTES = 4 * 1024 * 1024
 """A response with messages ends with the one that reaches this `page_bytes`."""
@@ -89,7 +89,7 @@ class MessageChanges(_Content, kw_only=True):
             self.read_value()
 
 
-def labels_to_json(attributes: BatchAttributes, *, encrypted: bool) -> MessageLabels:
+def labels_to_json(attributes: BatchAttributes, *, encrypted: bool) -> rest.MessageLabels:
     return {
         "producerName": attributes.producer_name or None,
         "schemaVersion": attributes.schema_version,
@@ -97,7 +97,7 @@ def labels_to_json(attributes: BatchAttributes, *, encrypted: bool) -> MessageLa
     }
 
 
-def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> MessageValue:
+def value_to_json(value: bytes | None, *, max_bytes: int | None = None) -> rest.MessageValue:
     """Return a dict with the key `value` for text or null, or `valueBase64` for binary data.
 
     The value is truncated to `max_bytes`, without splitting a character of text.

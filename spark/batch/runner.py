@@ -27,8 +27,9 @@ from pyspark import SparkContext
 from pyspark.errors import PySparkException
 from pyspark.sql import DataFrame, SparkSession
 
+from scalable.domain.days import FIRST_DAY, parse_day
 from scalable.domain.errors import ScalableError
-from scalable.domain.jobs import FIRST_DAY, history_zone, parse_day
+from scalable.domain.jobs import history_zone
 from scalable.domain.names import TopicName
 from scalable.locations import HISTORY, STORAGE_SETTING, list_names, storage_location
 from spark.errors import summarize_error

@@ -17,9 +17,9 @@ from scalable.api.core.authentication import user_to_subject
 from scalable.api.rest.access import serialize_identity
 from scalable.api.rest.topics import serialize_refusals
 from scalable.domain.access import Permission, Scope, Subject
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale.policy import PROFILES
 from scalable.domain.errors import Forbidden
+from scalable.domain.names import is_attached
 from scalable.metadata import features_in_use
 from scalable.services.access import authorization
 from scalable.services.access import grants as access_grants

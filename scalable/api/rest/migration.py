@@ -14,7 +14,6 @@ from scalable.api.rest import in_place_migration as in_place
 from scalable.api.rest.common import MAX_BIGINT, TOPIC, PageQuery
 from scalable.api.rest.router import Accepted, Router
 from scalable.domain.access import Permission, Subject
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.errors import (
     AttachedClusterNotFound,
     CopyMismatch,
@@ -48,7 +47,7 @@ from scalable.domain.migration import (
     parse_source,
     source_name,
 )
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.metadata.in_place_migration import InPlaceRecord
 from scalable.metadata.migration import MigrationRecord
 from scalable.services.in_place_migration import requests as in_place_requests

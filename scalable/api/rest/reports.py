@@ -11,8 +11,8 @@ from scalable.api.rest.common import NamespaceText, TopicSelectorQuery
 from scalable.api.rest.router import Router
 from scalable.domain.access import Permission, Subject
 from scalable.domain.autoscale.policy import AXES
+from scalable.domain.days import parse_day
 from scalable.domain.errors import InvalidParameter, ReportNotFound
-from scalable.domain.jobs import parse_day
 from scalable.domain.reports.advice import Advice, Replayed
 from scalable.domain.reports.daily import DECIMALS, MAX_PAGE_SIZE, Order, TopicDay
 from scalable.metadata.access import TopicSelector

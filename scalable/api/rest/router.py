@@ -52,7 +52,7 @@ from scalable.domain.access import Level, Permission
 from scalable.domain.capabilities import Capability
 from scalable.domain.errors import InvalidParameter, NamespaceNotFound, ScalableError, TopicNotFound
 from scalable.domain.names import NamespaceName, SegmentName, TopicName, validate_part
-from scalable.domain.webhooks import join_name
+from scalable.domain.webhook_names import join_name
 
 _Body = TypeVar("_Body")
 _F = TypeVar("_F", bound=Callable[..., Any])

@@ -46,20 +46,10 @@ from scalable.cli.terminal import escaping
 from scalable.client import Admin
 from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
+from scalable.wire import rest
 from scalable.wire.files.exports import CSV_COLUMNS
 from scalable.wire.json_messages import MAX_BROWSED_MESSAGES, JsonMessage, value_to_json
 from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
-from scalable.wire.rest import (
-    BrowsedMessage,
-    FailureReason,
-    KeyTrace,
-    LostBatches,
-    MessageId,
-    MessagePage,
-    SchemaHistory,
-    SegmentLoss,
-    TracedDelivery,
-)
 from scalable.wire.spreadsheets import defuse
 
 # Page through a topic's messages without a subscription
@@ -75,7 +65,7 @@ UNDECODED_WARNING = (
 class MessageReader:
     """Reads the pages of `fetch`, which is `Admin.browse_messages` with the topic and filters bound."""
 
-    def __init__(self, fetch: Callable[..., MessagePage], *, warn: Callable[[str], None]) -> None:
+    def __init__(self, fetch: Callable[..., rest.MessagePage], *, warn: Callable[[str], None]) -> None:
         self._fetch = fetch
         self._warn = warn
         self.tail_cursor: str | None = None
@@ -83,7 +73,7 @@ class MessageReader:
 
     def read(
         self, *, cursor: str | None = None, idle_seconds: float = 0, **options: Any
-    ) -> Iterator[BrowsedMessage]:
+    ) -> Iterator[rest.BrowsedMessage]:
         """Yield messages until the end is reached and none has arrived for `idle_seconds`."""
         deadline = time.monotonic() + idle_seconds
         while True:
@@ -240,7 +230,7 @@ def tail(
     _print(invocation, reader.read(cursor=reader.tail_cursor, idle_seconds=idle_seconds, count=MAX_PAGE_SIZE))
 
 
-def _print(invocation: Invocation, browsed: Iterable[BrowsedMessage]) -> None:
+def _print(invocation: Invocation, browsed: Iterable[rest.BrowsedMessage]) -> None:
     for message in browsed:
         invocation.output.event(message, format_message(message))
 
@@ -349,7 +339,7 @@ def trace(
         invocation.output.warn(warning)
 
 
-def _find_trace_warnings(pages: Sequence[KeyTrace]) -> set[str]:
+def _find_trace_warnings(pages: Sequence[rest.KeyTrace]) -> set[str]:
     warnings: set[str] = set()
     for page in pages:
         warnings.update(_find_warnings(page))
@@ -365,7 +355,7 @@ def _find_trace_warnings(pages: Sequence[KeyTrace]) -> set[str]:
     return warnings
 
 
-def _describe(delivery: TracedDelivery) -> str:
+def _describe(delivery: rest.TracedDelivery) -> str:
     letter = delivery["deadLetter"]
     details = {
         "consumer": delivery["consumer"],
@@ -387,7 +377,7 @@ def reasons(invocation: Invocation, admin: Admin, topic: TopicName) -> None:
     Reasons that differ only in ids, numbers and times count as one. Pass one as --reason to
     "messages search", "subscriptions redrive" or "messages discard".
     """
-    totals: dict[str, FailureReason] = {}
+    totals: dict[str, rest.FailureReason] = {}
     cursor = None
     scanned = 0
     has_more = True
@@ -437,7 +427,7 @@ def edit_options(command: Callable[..., None]) -> Callable[..., None]:
 def read_edited(
     admin: Admin,
     topic: TopicName,
-    message_id: MessageId,
+    message_id: rest.MessageId,
     *,
     key: str | None,
     value: str | None,
@@ -471,7 +461,7 @@ def read_edited(
 @edit_options
 @with_admin
 def resend(
-    invocation: Invocation, admin: Admin, /, topic: TopicName, message_id: MessageId, **edits: Any
+    invocation: Invocation, admin: Admin, /, topic: TopicName, message_id: rest.MessageId, **edits: Any
 ) -> None:
     """Publish a copy of a message to the same topic, with optional changes.
 
@@ -521,7 +511,7 @@ def export(
     warnings: set[str] = set()
     reader = MessageReader(partial(admin.browse_messages, topic, **filters), warn=warnings.add)
 
-    def read(**options: Any) -> Iterator[BrowsedMessage]:
+    def read(**options: Any) -> Iterator[rest.BrowsedMessage]:
         browsed = reader.read(max_value_bytes=WHOLE_VALUE_BYTES, **options)
         return _omit_redriven(browsed, invocation.output.note)
 
@@ -544,8 +534,8 @@ def export(
 
 
 def _omit_redriven(
-    browsed: Iterable[BrowsedMessage], note: Callable[[str], None]
-) -> Iterator[BrowsedMessage]:
+    browsed: Iterable[rest.BrowsedMessage], note: Callable[[str], None]
+) -> Iterator[rest.BrowsedMessage]:
     """Leave out the copies for one subscription, which an import would repeat for all."""
     count = 0
     for message in browsed:
@@ -559,8 +549,8 @@ def _omit_redriven(
 
 
 def _report_undecoded(
-    browsed: Iterable[BrowsedMessage], warn: Callable[[str], None], failures: set[str]
-) -> Iterator[BrowsedMessage]:
+    browsed: Iterable[rest.BrowsedMessage], warn: Callable[[str], None], failures: set[str]
+) -> Iterator[rest.BrowsedMessage]:
     """Pass the messages on, warn about each value that is not decoded, and add their number to `failures`."""
     count = 0
     for message in browsed:
@@ -575,7 +565,7 @@ def _report_undecoded(
 
 
 def _write_json_lines(
-    file: IO[str], browsed: Iterable[BrowsedMessage], get_history: Callable[[], SchemaHistory]
+    file: IO[str], browsed: Iterable[rest.BrowsedMessage], get_history: Callable[[], rest.SchemaHistory]
 ) -> int:
     """Write one line for each message, and return their number.
 
@@ -608,7 +598,7 @@ def _to_ascii_json(fields: Mapping[str, Any]) -> str:
     return encoded.decode() if encoded.isascii() else json.dumps(fields)
 
 
-def _write_csv(file: IO[str], browsed: Iterable[BrowsedMessage]) -> int:
+def _write_csv(file: IO[str], browsed: Iterable[rest.BrowsedMessage]) -> int:
     writer = csv.writer(file, quoting=csv.QUOTE_ALL)
     writer.writerow(CSV_COLUMNS)
 
@@ -620,7 +610,7 @@ def _write_csv(file: IO[str], browsed: Iterable[BrowsedMessage]) -> int:
     return count
 
 
-def _to_csv_cells(message: BrowsedMessage) -> tuple[object, ...]:
+def _to_csv_cells(message: rest.BrowsedMessage) -> tuple[object, ...]:
     """Return the values of `CSV_COLUMNS`."""
     stored_at = datetime.fromtimestamp(message["storedAtMs"] / 1000, UTC).isoformat(timespec="milliseconds")
     encoding, value = _choose_value(message)
@@ -629,7 +619,7 @@ def _to_csv_cells(message: BrowsedMessage) -> tuple[object, ...]:
     return message["segmentId"], offset, stored_at, message["key"], value, encoding, properties
 
 
-def _choose_value(message: BrowsedMessage) -> tuple[str, object]:
+def _choose_value(message: rest.BrowsedMessage) -> tuple[str, object]:
     """Return the encoding and the content of the value's most readable form."""
     for encoding, field in (("decoded", "decoded"), ("text", "value"), ("base64", "valueBase64")):
         if (value := message.get(field)) is not None:
@@ -675,7 +665,7 @@ def discard(
     invocation: Invocation,
     admin: Admin,
     topic: TopicName,
-    selected: tuple[MessageId, ...],
+    selected: tuple[rest.MessageId, ...],
     reason: str | None,
     before: int | None,
     preview: bool,
@@ -760,9 +750,9 @@ def skip_lost(invocation: Invocation, admin: Admin, topic: TopicName, dry_run: b
 
 
 def _collect_losses(
-    request: Callable[..., LostBatches], label: str, total: int | None = None
-) -> list[SegmentLoss]:
-    losses: list[SegmentLoss] = []
+    request: Callable[..., rest.LostBatches], label: str, total: int | None = None
+) -> list[rest.SegmentLoss]:
+    losses: list[rest.SegmentLoss] = []
     segment_id: int | None = 0
 
     with progress_bar(quiet=False) as progress:

@@ -13,11 +13,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from scalable.cli.exit_codes import FAILED
 from scalable.cli.invocation import Invocation, fetch_all, with_admin
 from scalable.cli.output import format_timestamp
-from scalable.cli.params import PAIR, RegularTopicType, pairs_to_dict, yes_option
+from scalable.cli.params import PAIR, TopicType, pairs_to_dict, yes_option
 from scalable.client import Admin
 from scalable.domain.errors import error_from_json
 from scalable.domain.in_place_migration.plan import InPlaceState
-from scalable.domain.migration import MAX_PARTITIONS, AcceptableKind
+from scalable.domain.migration import MAX_PARTITIONS, PERSISTENT_SCHEME, AcceptableKind
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
@@ -25,6 +25,19 @@ COLUMNS = ("started", "topic", "source", "kind", "state", "blocked", "copiedMess
 POLL_SECONDS = 0.5
 IN_PLACE_FIELDS = ("topic", "source", "state", "segments")
 IN_PLACE_STEPS = [state for state in InPlaceState if not state.is_finished]
+
+
+class RegularTopicType(TopicType):
+    """A regular Pulsar topic, which may also have the `persistent://` scheme."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> TopicName:
+        if isinstance(value, str):
+            without_scheme = value.removeprefix(PERSISTENT_SCHEME)
+            # A name with two schemes stays as it is, so that it is rejected.
+            if "://" not in without_scheme:
+                value = without_scheme
+        return super().convert(value, param, ctx)
+
 
 topic_argument = click.argument("topic", type=RegularTopicType())
 wait_option = click.option("--wait/--no-wait", default=True, help="Show the progress and wait (the default).")

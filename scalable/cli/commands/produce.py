@@ -21,8 +21,7 @@ from scalable.cli.resuming import check_resumed
 from scalable.cli.schemas import TargetSchemas
 from scalable.cli.sender import Sender
 from scalable.client import AsyncProducer
-from scalable.domain.attached.topics import is_attached
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.domain.schemas import Schema
 from scalable.wire.files.content import GZIP_SIGNATURE
 from scalable.wire.files.lines import check_encoding

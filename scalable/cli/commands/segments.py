@@ -27,7 +27,7 @@ from scalable.domain.errors import SegmentNotFound
 from scalable.domain.names import SegmentName, TopicName
 from scalable.wire import rest
 
-Submit = Callable[[bool], rest.Operation | None]
+type Submit = Callable[[bool], rest.Operation | None]
 CHILD_COLUMNS = ("segment", "range", "msg/s in", "msg/s out")
 MOVE_COLUMNS = ("subscription", "segmentId", "hashes", "from", "to")
 BACKLOG_COLUMNS = ("segmentId", "msgBacklog", "storageSize", "blocked", "blocking", "consumerCount")

@@ -33,11 +33,10 @@ from scalable.cli.params import (
     yes_option,
 )
 from scalable.client import Admin
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import NEW_SUBSCRIPTION, REPLICATED, ROLES
 from scalable.domain.errors import ChangeHarmful, ConsumerNotFound, OwnedByPulsar, SubscriptionNotFound
 from scalable.domain.load import abbreviate_key
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.domain.subscriptions.checkpoint import checkpoint_from_text
 from scalable.domain.subscriptions.dead_letters import default_topic
 from scalable.wire import rest

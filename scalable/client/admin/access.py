@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import cast
 
 from scalable.client.admin.http import (
     TENANT_ROOT,
@@ -15,7 +16,6 @@ from scalable.client.admin.http import (
 )
 from scalable.client.credentials import mask
 from scalable.domain.names import TopicName
-from scalable.domain.tokens import TokenSort, TokenStatus, UserChange
 from scalable.wire import rest
 from scalable.wire.rest.access import Action
 
@@ -33,7 +33,7 @@ class AccessAdmin(RestClient):
 
     def get_identity(self) -> rest.Identity:
         """Return the caller's role and its permissions in each scope."""
-        return self._result(rest.Identity, "GET", "/admin/v2/identity")
+        return cast("rest.Identity", self._object("GET", "/admin/v2/identity"))
 
     def search_grants(self, search: str = "", *, limit: int = 100, offset: int = 0) -> list[rest.RoleGrant]:
         """Return the grants in all tenants, ordered by role. Requires a superuser.
@@ -131,7 +131,7 @@ class AccessAdmin(RestClient):
             offset: The number of results to skip.
         """
         params = {"scope": scope, "role": role, "keep": ",".join(keep), "limit": limit, "offset": offset}
-        return self._result(rest.GrantUsePage, "GET", "/admin/v2/scalable-grant-uses", params=params)
+        return cast("rest.GrantUsePage", self._object("GET", "/admin/v2/scalable-grant-uses", params=params))
 
     def mint_token(self, role: str, *, ttl_seconds: float | None = None) -> rest.IssuedToken:
         """Create a token. Unlike other writes, this is not retried if the response is lost.
@@ -143,16 +143,17 @@ class AccessAdmin(RestClient):
         Returns:
             An object with `id`, `token` and `expiresAtMs`.
         """
-        return self._result(
-            rest.IssuedToken, "POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}
+        return cast(
+            "rest.IssuedToken",
+            self._object("POST", TOKEN_ROOT, json={"role": role, "ttlSeconds": ttl_seconds}),
         )
 
     def list_tokens(
         self,
         search: str = "",
         *,
-        status: TokenStatus | None = None,
-        sort: TokenSort | None = None,
+        status: rest.TokenStatus | None = None,
+        sort: rest.TokenSort | None = None,
         descending: bool = False,
         limit: int = 100,
         offset: int = 0,
@@ -301,7 +302,7 @@ class UserAdmin(RestClient):
     def preview_user_change(
         self,
         username: str,
-        change: UserChange,
+        change: rest.UserChange,
         *,
         keep_issued: bool = False,
         limit: int = 100,

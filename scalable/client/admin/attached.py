@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
 from scalable.client.credentials import mask
 from scalable.client.names import resolve_topic
-from scalable.domain.attached.classic_topics import Sort
-from scalable.domain.attached.topics import Allowance, Mode
 from scalable.domain.names import TopicName
 from scalable.domain.oauth2 import OAuth2Client
 from scalable.wire import rest
@@ -32,8 +31,8 @@ class AttachmentAdmin(RestClient):
         client_certificate: str = "",
         client_key: str = "",
         namespaces: Sequence[str] = (),
-        mode: Mode = "observe",
-        allows: Sequence[Allowance] = (),
+        mode: rest.Mode = "observe",
+        allows: Sequence[rest.Allowance] = (),
     ) -> None:
         """Attach a Pulsar 5 cluster. Its scalable topics appear in tenants named `pulsar.NAME.TENANT`.
 
@@ -80,8 +79,8 @@ class AttachmentAdmin(RestClient):
         client_certificate: str | None = None,
         client_key: str | None = None,
         namespaces: Sequence[str] | None = None,
-        mode: Mode | None = None,
-        allows: Sequence[Allowance] | None = None,
+        mode: rest.Mode | None = None,
+        allows: Sequence[rest.Allowance] | None = None,
         brokers_upgraded: bool | None = None,
         force: bool = False,
     ) -> None:
@@ -142,7 +141,7 @@ class AttachmentAdmin(RestClient):
         Raises:
             AttachedClusterNotFound: The cluster is not attached.
         """
-        return self._result(rest.AttachedCluster, "GET", _cluster_path(name))
+        return cast("rest.AttachedCluster", self._object("GET", _cluster_path(name)))
 
     def get_attachment(self, topic: TopicName | str) -> rest.Attachment:
         """Return an attached topic's mode and freshness.
@@ -150,9 +149,9 @@ class AttachmentAdmin(RestClient):
         Raises:
             TopicNotAttached: The topic is a local one.
         """
-        return self._result(rest.Attachment, "GET", topic_path(topic, "attachment"))
+        return cast("rest.Attachment", self._object("GET", topic_path(topic, "attachment")))
 
-    def set_attachment_mode(self, topic: TopicName | str, mode: Mode | None) -> None:
+    def set_attachment_mode(self, topic: TopicName | str, mode: rest.Mode | None) -> None:
         """Set an attached topic's own mode.
 
         Args:
@@ -169,7 +168,7 @@ class AttachmentAdmin(RestClient):
         *,
         namespace: str | None = None,
         search: str = "",
-        sort: Sort = "name",
+        sort: rest.ClassicTopicSort = "name",
         descending: bool = False,
         limit: int = 100,
         offset: int = 0,
@@ -192,7 +191,7 @@ class AttachmentAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
-        return self._result(rest.ClassicTopicPage, "GET", CLASSIC_ROOT, params=params)
+        return cast("rest.ClassicTopicPage", self._object("GET", CLASSIC_ROOT, params=params))
 
     def get_classic_topic(self, topic: TopicName | str) -> rest.ClassicTopicDetails:
         """Read a classic topic's partitions, subscriptions and clients from Pulsar, which loads the topic.
@@ -205,7 +204,7 @@ class AttachmentAdmin(RestClient):
         """
         name = resolve_topic(topic)
         path = f"{CLASSIC_ROOT}/{join_path(name.tenant, name.namespace, name.name)}"
-        return self._result(rest.ClassicTopicDetails, "GET", path)
+        return cast("rest.ClassicTopicDetails", self._object("GET", path))
 
 
 def _credential_fields(

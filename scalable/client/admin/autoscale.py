@@ -14,9 +14,7 @@ from scalable.client.admin.http import (
     time_range_params,
     topic_path,
 )
-from scalable.domain.autoscale.decision import DecisionKind
 from scalable.domain.names import SettingScope, TopicName
-from scalable.domain.operations import OperationStatus
 from scalable.wire import rest
 
 
@@ -131,7 +129,7 @@ class AutoscaleAdmin(RestClient):
         namespace: str | None = None,
         *,
         search: str = "",
-        kind: DecisionKind | None = None,
+        kind: rest.DecisionKind | None = None,
         latest: bool = False,
         from_ms: int = 0,
         to_ms: int | None = None,
@@ -164,7 +162,7 @@ class AutoscaleAdmin(RestClient):
         namespace: str | None = None,
         *,
         search: str = "",
-        status: OperationStatus | None = None,
+        status: rest.OperationStatus | None = None,
         limit: int = 100,
         offset: int = 0,
     ) -> list[rest.Operation]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from scalable.client.admin.http import Json, RestClient, page_items
 from scalable.domain.names import TopicName
-from scalable.domain.reports.capacity import Activity
-from scalable.domain.reports.capacity_views import MAX_PAGE_SIZE, Grouping, Measure, Ranking
 from scalable.wire import rest
 
 CAPACITY_ROOT = "/admin/v2/scalable-capacity"
@@ -23,10 +23,10 @@ class CapacityAdmin(RestClient):
         Raises:
             CapacityReportNotFound: There is no report yet.
         """
-        return self._result(rest.CapacityReport, "GET", CAPACITY_ROOT, params=_select(scope))
+        return cast("rest.CapacityReport", self._object("GET", CAPACITY_ROOT, params=_select(scope)))
 
     def list_outlooks(
-        self, scope: TopicName | str | None = None, *, limit: int = MAX_PAGE_SIZE, offset: int = 0
+        self, scope: TopicName | str | None = None, *, limit: int = 100, offset: int = 0
     ) -> list[rest.ResourceOutlook]:
         """Return when each resource runs out, most urgent first. Those of the cluster need a superuser.
 
@@ -53,11 +53,11 @@ class CapacityAdmin(RestClient):
         self,
         scope: TopicName | str | None = None,
         *,
-        group_by: Grouping = "topic",
-        activity: Activity | None = None,
-        sort: Measure = "storageBytes",
-        rank_by: Ranking = "size",
-        limit: int = MAX_PAGE_SIZE,
+        group_by: rest.Grouping = "topic",
+        activity: rest.Activity | None = None,
+        sort: rest.Measure = "storageBytes",
+        rank_by: rest.Ranking = "size",
+        limit: int = 100,
         offset: int = 0,
     ) -> list[rest.OwnerUsage]:
         """Return the last week's usage, its weekly change and its days.
@@ -81,10 +81,10 @@ class CapacityAdmin(RestClient):
         self,
         scope: TopicName | str | None = None,
         *,
-        group_by: Grouping = "topic",
-        activity: Activity | None = None,
-        sort: Measure = "storageBytes",
-        rank_by: Ranking = "size",
+        group_by: rest.Grouping = "topic",
+        activity: rest.Activity | None = None,
+        sort: rest.Measure = "storageBytes",
+        rank_by: rest.Ranking = "size",
     ) -> bytes:
         """Return all of `list_usage`, without the days, as a CSV file.
 
@@ -95,7 +95,7 @@ class CapacityAdmin(RestClient):
         return self._download(f"{CAPACITY_ROOT}/usage.csv", params=params).content
 
     def list_consumer_hours(
-        self, scope: TopicName | str | None = None, *, limit: int = MAX_PAGE_SIZE, offset: int = 0
+        self, scope: TopicName | str | None = None, *, limit: int = 100, offset: int = 0
     ) -> list[rest.ConsumerHours]:
         """Return each application's consumer-hours in the last week, beside those of a fixed size.
 
@@ -131,10 +131,10 @@ def _select(scope: TopicName | str | None) -> Json:
 
 def _select_usage(
     scope: TopicName | str | None,
-    group_by: Grouping,
-    activity: Activity | None,
-    sort: Measure,
-    rank_by: Ranking,
+    group_by: rest.Grouping,
+    activity: rest.Activity | None,
+    sort: rest.Measure,
+    rank_by: rest.Ranking,
 ) -> Json:
     params = {**_select(scope), "groupBy": group_by, "sort": sort, "rankBy": rank_by}
     return {**params, "activity": activity} if activity else params

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -181,7 +181,7 @@ class Admin(
 
     def get_topic(self, topic: TopicName | str) -> rest.Topic:
         """Return a topic's epoch, segments, properties and policy."""
-        return self._result(rest.Topic, "GET", topic_path(topic))
+        return cast("rest.Topic", self._object("GET", topic_path(topic)))
 
     def set_properties(
         self, topic: TopicName | str, properties: Mapping[str, str], *, expected_epoch: int | None = None
@@ -414,7 +414,7 @@ class Admin(
         Raises:
             OperationNotFound: The operation does not exist.
         """
-        return self._result(rest.Operation, "GET", topic_path(topic, "operations", operation_id))
+        return cast("rest.Operation", self._object("GET", topic_path(topic, "operations", operation_id)))
 
     def abort_operation(self, topic: TopicName | str, operation_id: str) -> rest.Operation:
         """Abort an operation that has not sealed its segments yet, and return it.
@@ -422,7 +422,9 @@ class Admin(
         Raises:
             OperationNotAbortable: It is too late to abort the operation.
         """
-        return self._result(rest.Operation, "POST", topic_path(topic, "operations", operation_id, "abort"))
+        return cast(
+            "rest.Operation", self._object("POST", topic_path(topic, "operations", operation_id, "abort"))
+        )
 
     # Autoscaler
 
@@ -458,13 +460,13 @@ class Admin(
             SegmentsProtected: The topic's layout cannot be changed.
         """
         body = None if policy is None else dict(policy)
-        return self._result(
-            rest.DecisionPreview, "POST", topic_path(topic, "decisions", "preview"), json=body
+        return cast(
+            "rest.DecisionPreview", self._object("POST", topic_path(topic, "decisions", "preview"), json=body)
         )
 
     def get_loads(self, topic: TopicName | str) -> rest.Loads:
         """Return each segment's rates, the load pipeline's watermark and whether load data is available."""
-        return self._result(rest.Loads, "GET", topic_path(topic, "loads"))
+        return cast("rest.Loads", self._object("GET", topic_path(topic, "loads")))
 
     def get_load_history(
         self, topic: TopicName | str, *, from_ms: int, to_ms: int, segment_id: int | None = None
@@ -494,7 +496,7 @@ class Admin(
         path = topic_path(topic, "positions")
         finished_text = _format_id_ranges(finished)
         params = {"finished": finished_text} if finished_text else {}
-        return self._result(rest.TopicPositions, "GET", path, params=params)
+        return cast("rest.TopicPositions", self._object("GET", path, params=params))
 
     def read_batches(
         self,
@@ -576,7 +578,7 @@ class Admin(
             TopicDeleted: The topic was recreated.
         """
         path = topic_path(topic, "oldestUnread")
-        return self._result(rest.OldestUnread, "POST", path, json=checkpoint.to_json())
+        return cast("rest.OldestUnread", self._object("POST", path, json=checkpoint.to_json()))
 
     def verify_checkpoint(self, topic: TopicName | str, checkpoint: Checkpoint) -> None:
         """Check that no database restore or failover has lost messages before a checkpoint.
@@ -628,7 +630,9 @@ class Admin(
         Returns:
             The numbers of written, unchanged and unknown entries.
         """
-        return self._result(rest.ReportOutcome, "POST", f"{LOAD_ROOT}/reports", **_bulk_body(dict(report)))
+        return cast(
+            "rest.ReportOutcome", self._object("POST", f"{LOAD_ROOT}/reports", **_bulk_body(dict(report)))
+        )
 
     def report_load_progress(self, progress: Mapping[str, Any]) -> None:
         """Record a completed micro-batch and advance the watermark. Requires the system role.
@@ -662,7 +666,9 @@ class Admin(
         Returns:
             The lease, whoever holds it.
         """
-        return self._result(rest.ReporterLease, "POST", f"{LOAD_ROOT}/lease/claim", json={"holder": holder})
+        return cast(
+            "rest.ReporterLease", self._object("POST", f"{LOAD_ROOT}/lease/claim", json={"holder": holder})
+        )
 
     def release_reporter_lease(self, holder: str) -> None:
         """Let the load reporter's lease expire now, if `holder` has it. Requires the system role."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path
 from scalable.domain.names import TopicName
 from scalable.wire import rest
@@ -18,7 +20,7 @@ class ClusterAdmin(RestClient):
         Raises:
             Unavailable: The node cannot reach PostgreSQL.
         """
-        return self._result(rest.Health, "GET", "/admin/v2/scalable-cluster/health")
+        return cast("rest.Health", self._object("GET", "/admin/v2/scalable-cluster/health"))
 
     def report_restart(self, kind: str, name: str, *, error: str = "") -> None:
         """Count a restart in the cluster's health. Requires the system role.
@@ -48,7 +50,7 @@ class ClusterAdmin(RestClient):
             NodeNotFound: No live node has this id or URL.
             MoveRefused: The node cannot take the topic, or some of the topic's clients could not follow.
         """
-        return self._result(rest.TopicLeader, "POST", topic_path(topic, "move"), json={"node": node})
+        return cast("rest.TopicLeader", self._object("POST", topic_path(topic, "move"), json={"node": node}))
 
     def list_schedules(self) -> list[rest.ScheduledTask]:
         """Return the periodic tasks, ordered by name. Requires a superuser."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import cast
 
 from scalable.client.admin.http import RestClient, scope_path, topic_path
 from scalable.domain.errors import ScalableError, error_from_json
@@ -17,14 +18,14 @@ class ConfigurationAdmin(RestClient):
 
     def list_setting_declarations(self) -> list[rest.SettingDeclaration]:
         """Return the settings that namespaces, topics and subscriptions have."""
-        return self._result(rest.SettingDeclarations, "GET", f"{_CONFIGURATION}/settings")["settings"]
+        return cast("rest.SettingDeclarations", self._object("GET", f"{_CONFIGURATION}/settings"))["settings"]
 
     def get_settings(
         self, scope: SettingScope | str, *, subscription: str | None = None
     ) -> rest.SettingValues:
         """Return all settings of a namespace, a topic or a topic's `subscription`, and where each is set."""
         member = () if subscription is None else ("subscriptions", subscription)
-        return self._result(rest.SettingValues, "GET", scope_path(scope, *member, "settings"))
+        return cast("rest.SettingValues", self._object("GET", scope_path(scope, *member, "settings")))
 
     def preview_changes(self, changes: Iterable[rest.SettingChange]) -> rest.ChangeReport:
         """Return the old and new values of a list of changes, and what it would delete or block.
@@ -33,8 +34,9 @@ class ConfigurationAdmin(RestClient):
             changes: For example, `[{"target": "acme/shop", "setting": "retention", "new": "14 days"}]`.
         """
         body = {"changes": list(changes)}
-        return self._result(
-            rest.ChangeReport, "POST", f"{_CONFIGURATION}/changes", params={"preview": True}, json=body
+        return cast(
+            "rest.ChangeReport",
+            self._object("POST", f"{_CONFIGURATION}/changes", params={"preview": True}, json=body),
         )
 
     def apply_changes(
@@ -58,7 +60,9 @@ class ConfigurationAdmin(RestClient):
         try:
             # The server limits the time of a request, and makes at least one change in each.
             while True:
-                report = self._result(rest.ChangeReport, "POST", f"{_CONFIGURATION}/changes", json=body)
+                report = cast(
+                    "rest.ChangeReport", self._object("POST", f"{_CONFIGURATION}/changes", json=body)
+                )
                 outcomes = dict(enumerate(report["changes"]))
                 applied |= {
                     index: outcome for index, outcome in outcomes.items() if outcome["status"] == "applied"
@@ -82,6 +86,6 @@ class ConfigurationAdmin(RestClient):
         To bring back earlier values, pass an entry's `restore` to `apply_changes`.
         """
         params = {"limit": limit, "offset": offset}
-        return self._result(rest.TopicChangePage, "GET", topic_path(topic, "changes"), params=params)[
+        return cast("rest.TopicChangePage", self._object("GET", topic_path(topic, "changes"), params=params))[
             "changes"
         ]

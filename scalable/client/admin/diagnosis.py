@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from scalable.client.admin.http import Json, RestClient, page_items, scope_path, time_range_params, topic_path
-from scalable.domain.diagnosis.problems import ProblemKind, Severity
 from scalable.domain.names import SettingScope, TopicName
 from scalable.wire import rest
 
@@ -18,7 +19,7 @@ class DiagnosisAdmin(RestClient):
         *,
         namespace: str | None = None,
         topic: TopicName | str | None = None,
-        kind: ProblemKind | None = None,
+        kind: rest.ProblemKind | None = None,
         limit: int = 100,
         offset: int = 0,
     ) -> rest.Diagnosis:
@@ -39,14 +40,14 @@ class DiagnosisAdmin(RestClient):
         }
         if kind:
             params["kind"] = kind
-        return self._result(rest.Diagnosis, "GET", PROBLEMS, params=params)
+        return cast("rest.Diagnosis", self._object("GET", PROBLEMS, params=params))
 
     def list_ended_problems(
         self,
         *,
         namespace: str | None = None,
         topic: TopicName | str | None = None,
-        kind: ProblemKind | None = None,
+        kind: rest.ProblemKind | None = None,
         subscription: str | None = None,
         window_seconds: int = 3_600,
         to_ms: int | None = None,
@@ -103,17 +104,17 @@ class DiagnosisAdmin(RestClient):
             "maxPerKind": max_per_kind,
             **time_range_params(window_seconds, to_ms),
         }
-        return self._result(rest.Changes, "GET", f"{PROBLEMS}/changes", params=params)
+        return cast("rest.Changes", self._object("GET", f"{PROBLEMS}/changes", params=params))
 
     def create_silences(
         self,
         *resources: SettingScope | str,
-        kind: ProblemKind,
+        kind: rest.ProblemKind,
         seconds: float,
         note: str,
         subscription: str | None = None,
         cause: str | None = None,
-        severity: Severity | None = None,
+        severity: rest.Severity | None = None,
     ) -> list[rest.Silence]:
         """Keep webhooks from reporting some problems. Return one silence for each resource.
 
@@ -171,4 +172,4 @@ class DiagnosisAdmin(RestClient):
 
     def get_thresholds(self, scope: SettingScope | str) -> rest.ThresholdSettings:
         """Return the `thresholds` that a topic or a `NamespaceName` sets, and the `effective` ones."""
-        return self._result(rest.ThresholdSettings, "GET", scope_path(scope, "thresholds"))
+        return cast("rest.ThresholdSettings", self._object("GET", scope_path(scope, "thresholds")))

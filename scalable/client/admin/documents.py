@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, cast
 
 from scalable.client.admin.configuration import ConfigurationAdmin
 from scalable.client.admin.http import namespace_path
-from scalable.domain.access import Permission
 from scalable.domain.errors import Forbidden, InvalidDocument
 from scalable.wire import rest
 
@@ -16,7 +15,7 @@ def require_compared_grants(plan: rest.ConfigPlan) -> None:
     """Raise Forbidden if the plan was made without the admin permission, and so may lack differences."""
     for warning in plan["warnings"]:
         if warning["kind"] == "grants_not_compared":
-            raise Forbidden(role=warning["names"][0], permission=Permission.ADMIN.value)
+            raise Forbidden(role=warning["names"][0], permission="admin")
 
 
 class DocumentAdmin(ConfigurationAdmin):
@@ -74,8 +73,9 @@ class DocumentAdmin(ConfigurationAdmin):
         params = {"preview": True, "copyAccess": copy_access, "copyProperties": copy_properties}
         if standby is not None:
             params["standby"] = standby
-        return self._result(
-            rest.ConfigPlan, "POST", namespace_path(target, "config"), params=params, json=dict(document)
+        return cast(
+            "rest.ConfigPlan",
+            self._object("POST", namespace_path(target, "config"), params=params, json=dict(document)),
         )
 
     def apply_config(

@@ -9,7 +9,7 @@ import uuid
 from contextlib import nullcontext
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import quote
 
 import httpx
@@ -66,7 +66,6 @@ JSON_TYPE = "application/json"
 BINARY_TYPE = "application/octet-stream"
 
 Json = dict[str, Any]
-ResultT = TypeVar("ResultT")
 
 
 class RestClient:
@@ -102,11 +101,8 @@ class RestClient:
         """Close the connections."""
         self._http.get().close()
 
-    def _result(self, result_type: type[ResultT], method: str, path: str, **request: Any) -> ResultT:
-        """Return the response as one of the types in `scalable.wire.rest`."""
-        return result_type(**self._object(method, path, **request))
-
     def _object(self, method: str, path: str, **request: Any) -> Json:
+        """Callers cast the result to the quoted name of its type, so that `rest` is not loaded."""
         return dict(self._json(method, path, **request))
 
     def _json(self, method: str, path: str, **request: Any) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, join_path, page_items
 from scalable.wire import rest
@@ -28,7 +28,7 @@ class JobAdmin(RestClient):
             MalformedPolicy: A policy field cannot be parsed.
             PolicyInvalid: The policy's values are out of range or inconsistent.
         """
-        return self._result(rest.Job, "POST", JOB_ROOT, json={"kind": kind, **(options or {})})
+        return cast("rest.Job", self._object("POST", JOB_ROOT, json={"kind": kind, **(options or {})}))
 
     def list_jobs(
         self, *, kind: str = "", state: str = "", limit: int = 50, offset: int = 0
@@ -53,7 +53,7 @@ class JobAdmin(RestClient):
         Raises:
             JobNotFound: The job does not exist.
         """
-        return self._result(rest.Job, "GET", f"{JOB_ROOT}/{join_path(job_id)}")
+        return cast("rest.Job", self._object("GET", f"{JOB_ROOT}/{join_path(job_id)}"))
 
     def cancel_job(self, job_id: str) -> rest.Job:
         """Cancel an unfinished job and return it.
@@ -62,7 +62,7 @@ class JobAdmin(RestClient):
             JobNotFound: The job does not exist.
             JobEnded: The job has already finished.
         """
-        return self._result(rest.Job, "POST", f"{JOB_ROOT}/{join_path(job_id, 'cancel')}")
+        return cast("rest.Job", self._object("POST", f"{JOB_ROOT}/{join_path(job_id, 'cancel')}"))
 
     def get_job_file(self, job_id: str, file: str) -> bytes:
         """Return the contents of a job's output file.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import cast
 
 from scalable.client.admin.http import TENANT_ROOT, RestClient, join_path, namespace_path
 from scalable.wire import rest
@@ -17,7 +18,7 @@ class LimitAdmin(RestClient):
         Raises:
             TenantNotFound: The tenant does not exist.
         """
-        return self._result(rest.Limits, "GET", _limits_path(scope))
+        return cast("rest.Limits", self._object("GET", _limits_path(scope)))
 
     def set_limits(self, scope: str, limits: Mapping[str, int]) -> None:
         """Change some limits of a tenant or `tenant/namespace`. Requires a superuser.

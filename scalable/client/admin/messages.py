@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from scalable.client.admin.http import RestClient, topic_path
 from scalable.domain.names import TopicName
@@ -39,7 +39,9 @@ class MessageAdmin(RestClient):
         """
         body = [dict(message) for message in messages]
         params = {} if transaction_id is None else {"transactionId": transaction_id}
-        return self._result(rest.Published, "POST", topic_path(topic, "messages"), json=body, params=params)
+        return cast(
+            "rest.Published", self._object("POST", topic_path(topic, "messages"), json=body, params=params)
+        )
 
     def resend_message(
         self, topic: TopicName | str, segment_id: int, offset: int, *, edited: Mapping[str, Any] | None = None
@@ -59,7 +61,7 @@ class MessageAdmin(RestClient):
             Forbidden: The role lacks `produce` or `read`.
         """
         body = {"segmentId": segment_id, "offset": offset, "edited": dict(edited or {})}
-        return self._result(rest.Published, "POST", topic_path(topic, "resend"), json=body)
+        return cast("rest.Published", self._object("POST", topic_path(topic, "resend"), json=body))
 
     def browse_messages(
         self,
@@ -128,7 +130,7 @@ class MessageAdmin(RestClient):
         }
 
         params = {name: value for name, value in options.items() if value is not None}
-        return self._result(rest.MessagePage, "GET", topic_path(topic, "messages"), params=params)
+        return cast("rest.MessagePage", self._object("GET", topic_path(topic, "messages"), params=params))
 
     def count_failure_reasons(
         self, topic: TopicName | str, *, cursor: str | None = None
@@ -143,7 +145,9 @@ class MessageAdmin(RestClient):
             The counts of up to 2,000 messages. Continue while `hasMore` is true, and add up the pages.
         """
         params = {} if cursor is None else {"cursor": cursor}
-        return self._result(rest.FailureReasonPage, "GET", topic_path(topic, "failureReasons"), params=params)
+        return cast(
+            "rest.FailureReasonPage", self._object("GET", topic_path(topic, "failureReasons"), params=params)
+        )
 
     def discard_dead_letters(
         self,
@@ -174,7 +178,7 @@ class MessageAdmin(RestClient):
 
         while True:
             params = {name: value for name, value in options.items() if value is not None}
-            result = self._result(rest.Discard, "POST", path, params=params)
+            result = cast("rest.Discard", self._object("POST", path, params=params))
             discarded += result["discarded"]
             if not result["remaining"]:
                 return {**result, "discarded": discarded}
@@ -194,7 +198,7 @@ class MessageAdmin(RestClient):
         """
         selection = [{"segmentId": message["segmentId"], "offset": message["offset"]} for message in messages]
         path = topic_path(topic, "discardSelectedDeadLetters")
-        return self._result(rest.SelectedDiscard, "POST", path, json={"messages": selection})
+        return cast("rest.SelectedDiscard", self._object("POST", path, json={"messages": selection}))
 
     def trace_key(
         self,
@@ -241,7 +245,7 @@ class MessageAdmin(RestClient):
         }
 
         params = {name: value for name, value in options.items() if value is not None}
-        return self._result(rest.KeyTrace, "GET", topic_path(topic, "trace"), params=params)
+        return cast("rest.KeyTrace", self._object("GET", topic_path(topic, "trace"), params=params))
 
     def get_hot_keys(self, topic: TopicName | str, segment_id: int, *, count: int = 5) -> rest.HotKeys:
         """Return up to `count` (at most 50) of the busiest keys among a segment's newest messages.
@@ -250,7 +254,7 @@ class MessageAdmin(RestClient):
             SegmentNotFound: The segment does not exist.
         """
         path = topic_path(topic, "segments", str(segment_id), "hotKeys")
-        return self._result(rest.HotKeys, "GET", path, params={"count": count})
+        return cast("rest.HotKeys", self._object("GET", path, params={"count": count}))
 
     def skip_corrupt_batch(self, topic: TopicName | str, segment_id: int, offset: int) -> rest.SkippedBatch:
         """Drop a corrupt or lost batch for all readers, and count its messages as dropped.
@@ -268,7 +272,7 @@ class MessageAdmin(RestClient):
             PulsarUnavailable: The server cannot tell whether the batch is lost.
         """
         path = topic_path(topic, "segments", str(segment_id), "skipCorruptBatch")
-        return self._result(rest.SkippedBatch, "POST", path, params={"offset": offset})
+        return cast("rest.SkippedBatch", self._object("POST", path, params={"offset": offset}))
 
     def list_lost_batches(self, topic: TopicName | str, *, from_segment_id: int = 0) -> rest.LostBatches:
         """Ask Pulsar which of a topic's batches it has lost. This is the preview of `skip_lost_batches`.
@@ -283,7 +287,7 @@ class MessageAdmin(RestClient):
             PulsarUnavailable: The server cannot tell which batches are lost.
         """
         path = topic_path(topic, "lostBatches")
-        return self._result(rest.LostBatches, "GET", path, params={"fromSegmentId": from_segment_id})
+        return cast("rest.LostBatches", self._object("GET", path, params={"fromSegmentId": from_segment_id}))
 
     def skip_lost_batches(self, topic: TopicName | str, *, from_segment_id: int = 0) -> rest.LostBatches:
         """Drop the batches that Pulsar confirms as missing for all readers, and return what was dropped.
@@ -292,7 +296,7 @@ class MessageAdmin(RestClient):
         errors. Then restart the consumers that stopped.
         """
         path = topic_path(topic, "skipLostBatches")
-        return self._result(rest.LostBatches, "POST", path, params={"fromSegmentId": from_segment_id})
+        return cast("rest.LostBatches", self._object("POST", path, params={"fromSegmentId": from_segment_id}))
 
 
 def _list_conditions(conditions: Mapping[str, str] | Sequence[str]) -> list[str]:

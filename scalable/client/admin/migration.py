@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from typing import cast
 
 from scalable.client.admin.http import RestClient, page_items, topic_path
-from scalable.domain.migration import AcceptableKind, SubscriptionMode
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 
@@ -19,7 +19,7 @@ class MigrationAdmin(RestClient):
         *,
         source: str | None = None,
         segments: int | None = None,
-        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+        subscription_types: Mapping[str, rest.SubscriptionMode] | None = None,
         terminate_source: str | None = None,
     ) -> rest.Migration:
         """Start copying a Pulsar topic to this server, or migrating it in place. Requires a superuser.
@@ -49,7 +49,7 @@ class MigrationAdmin(RestClient):
             "subscriptionTypes": dict(subscription_types or {}),
             "terminateSource": terminate_source,
         }
-        return self._result(rest.Migration, "POST", topic_path(topic, "migrate"), json=body)
+        return cast("rest.Migration", self._object("POST", topic_path(topic, "migrate"), json=body))
 
     def preview_migrate(
         self,
@@ -57,7 +57,7 @@ class MigrationAdmin(RestClient):
         *,
         source: str | None = None,
         segments: int | None = None,
-        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+        subscription_types: Mapping[str, rest.SubscriptionMode] | None = None,
     ) -> rest.MigrationPreview:
         """Return what `migrate` would copy and its warnings, or raise its errors. Nothing changes.
 
@@ -72,7 +72,9 @@ class MigrationAdmin(RestClient):
         """
         body = {"source": source, "segments": segments, "subscriptionTypes": dict(subscription_types or {})}
         path = topic_path(topic, "migrate")
-        return self._result(rest.MigrationPreview, "POST", path, params={"preview": "true"}, json=body)
+        return cast(
+            "rest.MigrationPreview", self._object("POST", path, params={"preview": "true"}, json=body)
+        )
 
     def list_migrations(self, *, limit: int = 100, offset: int = 0) -> list[rest.Migration]:
         """Return migrations, newest first.
@@ -90,16 +92,16 @@ class MigrationAdmin(RestClient):
         Raises:
             MigrationNotFound: The topic has no migration.
         """
-        return self._result(rest.Migration, "GET", topic_path(topic, "migration"))
+        return cast("rest.Migration", self._object("GET", topic_path(topic, "migration")))
 
     def cut_over_migration(
         self,
         topic: TopicName | str,
         *,
         terminate_source: str,
-        accept: Collection[AcceptableKind] = (),
+        accept: Collection[rest.AcceptableKind] = (),
         force: bool = False,
-        subscription_types: Mapping[str, SubscriptionMode] | None = None,
+        subscription_types: Mapping[str, rest.SubscriptionMode] | None = None,
     ) -> rest.Migration:
         """Start the cut-over, which terminates the source. This cannot be undone.
 
@@ -125,7 +127,9 @@ class MigrationAdmin(RestClient):
             "force": force,
             "subscriptionTypes": dict(subscription_types or {}),
         }
-        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "cutOver"), json=body)
+        return cast(
+            "rest.Migration", self._object("POST", topic_path(topic, "migration", "cutOver"), json=body)
+        )
 
     def resume_migration(self, topic: TopicName | str) -> rest.Migration:
         """Continue a blocked migration from where it stopped.
@@ -134,7 +138,7 @@ class MigrationAdmin(RestClient):
             MigrationNotFound: The topic has no migration.
             MigrationStateConflict: The migration is not blocked.
         """
-        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "resume"))
+        return cast("rest.Migration", self._object("POST", topic_path(topic, "migration", "resume")))
 
     def cancel_migration(self, topic: TopicName | str) -> rest.Migration:
         """Cancel a migration. A worker deletes the copy and the holding subscription in Pulsar.
@@ -143,4 +147,4 @@ class MigrationAdmin(RestClient):
             MigrationNotFound: The topic has no migration.
             MigrationStateConflict: The migration has finished, or may have changed its source.
         """
-        return self._result(rest.Migration, "POST", topic_path(topic, "migration", "cancel"))
+        return cast("rest.Migration", self._object("POST", topic_path(topic, "migration", "cancel")))

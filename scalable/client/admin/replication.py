@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from scalable.client.admin.http import (
     RestClient,
     join_path,
@@ -22,7 +24,7 @@ class ReplicationAdmin(RestClient):
 
     def get_installation(self) -> rest.Installation:
         """Return the identity of this installation."""
-        return self._result(rest.Installation, "GET", INSTALLATION_PATH)
+        return cast("rest.Installation", self._object("GET", INSTALLATION_PATH))
 
     def set_peer(
         self,
@@ -67,7 +69,7 @@ class ReplicationAdmin(RestClient):
         Raises:
             PeerNotFound: The peer does not exist.
         """
-        return self._result(rest.Peer, "GET", f"{PEERS_PATH}/{join_path(name)}")
+        return cast("rest.Peer", self._object("GET", f"{PEERS_PATH}/{join_path(name)}"))
 
     def delete_peer(self, name: str, *, force: bool = False) -> None:
         """Delete a peer. Requires a superuser.
@@ -172,7 +174,7 @@ class ReplicationAdmin(RestClient):
             offset: The number of entries to skip in each list.
         """
         params = _select(scope, limit=limit, offset=offset)
-        return self._result(rest.Replication, "GET", "/admin/v2/scalable-replication", params=params)
+        return cast("rest.Replication", self._object("GET", "/admin/v2/scalable-replication", params=params))
 
     def check_failover(
         self,
@@ -196,7 +198,7 @@ class ReplicationAdmin(RestClient):
         params = _select(scope, limit=limit, offset=offset)
         if settle_seconds:
             params["settleSeconds"] = settle_seconds
-        return self._result(rest.Failover, "GET", "/admin/v2/scalable-failover", params=params)
+        return cast("rest.Failover", self._object("GET", "/admin/v2/scalable-failover", params=params))
 
     def forget_replication_source(self, scope: SettingScope | str, lineage_id: str) -> None:
         """Leave an installation out of `check_failover`, until it sends again. Its messages stay.

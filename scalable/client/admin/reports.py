@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from datetime import date
+from typing import cast
 
 from scalable.client.admin.http import Json, RestClient, join_path, page_items
 from scalable.domain.names import TopicName
-from scalable.domain.reports.daily import MAX_PAGE_SIZE, Order
 from scalable.wire import rest
 
 REPORT_ROOT = "/admin/v2/scalable-reports"
@@ -24,7 +24,7 @@ class ReportAdmin(RestClient):
             namespace: Include only the topics of this namespace, as `tenant/namespace`.
             topic: Include only this topic.
         """
-        return self._result(rest.DailyReports, "GET", REPORT_ROOT, params=_select(namespace, topic))
+        return cast("rest.DailyReports", self._object("GET", REPORT_ROOT, params=_select(namespace, topic)))
 
     def get_daily_report(
         self, day: date | str, *, namespace: str | None = None, topic: TopicName | str | None = None
@@ -40,7 +40,7 @@ class ReportAdmin(RestClient):
             ReportNotFound: The day has no report.
         """
         path = f"{REPORT_ROOT}/{join_path(day)}"
-        return self._result(rest.DailyReport, "GET", path, params=_select(namespace, topic))
+        return cast("rest.DailyReport", self._object("GET", path, params=_select(namespace, topic)))
 
     def list_topic_reports(
         self,
@@ -48,8 +48,8 @@ class ReportAdmin(RestClient):
         *,
         namespace: str | None = None,
         topic: TopicName | str | None = None,
-        sort: Order = "messages",
-        limit: int = MAX_PAGE_SIZE,
+        sort: rest.Order = "messages",
+        limit: int = 100,
         offset: int = 0,
     ) -> list[rest.TopicReport]:
         """Return each topic's load, capacity and busiest keys on a day.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import cast
 
 from scalable.client.admin.http import ROOT, RestClient, page_items, scope_path, topic_path
 from scalable.domain.names import SettingScope, TopicName
@@ -19,7 +20,7 @@ class SchemaAdmin(RestClient):
             SchemaNotFound: The topic has no schema, or not this version.
         """
         parts = () if version is None else (str(version),)
-        return self._result(rest.SchemaInfo, "GET", _path(topic, "schema", *parts))
+        return cast("rest.SchemaInfo", self._object("GET", _path(topic, "schema", *parts)))
 
     def list_schemas(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
@@ -53,8 +54,8 @@ class SchemaAdmin(RestClient):
         """
         body = {"type": schema_type, "schema": definition, "properties": dict(properties or {})}
         params = {"deleted": True} if deleted else {}
-        registered = self._result(
-            rest.RegisteredSchema, "POST", _path(topic, "schema"), json=body, params=params
+        registered = cast(
+            "rest.RegisteredSchema", self._object("POST", _path(topic, "schema"), json=body, params=params)
         )
         return registered["version"]["version"]
 
@@ -72,12 +73,14 @@ class SchemaAdmin(RestClient):
             SchemaInvalid: The type is unknown, or the definition is malformed.
         """
         body = {"type": schema_type, "schema": definition, "properties": dict(properties or {})}
-        result = self._result(rest.SchemaCompatibility, "POST", _path(topic, "compatibility"), json=body)
+        result = cast(
+            "rest.SchemaCompatibility", self._object("POST", _path(topic, "compatibility"), json=body)
+        )
         return result["compatibility"]
 
     def get_schema_history(self, topic: TopicName | str) -> rest.SchemaHistory:
         """Return all versions of a topic's schema, including the deleted ones."""
-        return self._result(rest.SchemaHistory, "GET", _path(topic, "history"))
+        return cast("rest.SchemaHistory", self._object("GET", _path(topic, "history")))
 
     def import_schema_history(self, topic: TopicName | str, history: rest.SchemaHistory) -> None:
         """Give a topic the result of `get_schema_history`, even if its versions are incompatible.
@@ -117,7 +120,9 @@ class SchemaAdmin(RestClient):
         previous_step: object = {}
         while True:
             # The server continues from its own last response.
-            step = self._result(rest.SchemaPruning, "POST", path, json=previous_step, params={"force": force})
+            step = cast(
+                "rest.SchemaPruning", self._object("POST", path, json=previous_step, params={"force": force})
+            )
             if step["done"]:
                 return step["versions"]
             previous_step = step

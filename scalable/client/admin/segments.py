@@ -35,7 +35,7 @@ class LayoutAdmin(RestClient):
             at_ms: Use the layout at this Unix time in milliseconds instead of the current one.
         """
         params: Json = {"key": key} if at_ms is None else {"key": key, "atTime": at_ms}
-        return self._result(rest.KeyLocation, "GET", topic_path(topic, "locate"), params=params)
+        return cast("rest.KeyLocation", self._object("GET", topic_path(topic, "locate"), params=params))
 
     def get_lineage(
         self, topic: TopicName | str, *, pruned: int = 1_000, pruned_offset: int = 0
@@ -48,7 +48,7 @@ class LayoutAdmin(RestClient):
             pruned_offset: How many pruned segments to skip.
         """
         params = {"pruned": pruned, "prunedOffset": pruned_offset}
-        return self._result(rest.Lineage, "GET", topic_path(topic, "lineage"), params=params)
+        return cast("rest.Lineage", self._object("GET", topic_path(topic, "lineage"), params=params))
 
     def list_pruned_segments(
         self, topic: TopicName | str, *, limit: int = 100, offset: int = 0
@@ -69,7 +69,9 @@ class LayoutAdmin(RestClient):
         Raises:
             SegmentNotFound: The segment does not exist.
         """
-        return self._result(rest.SegmentStats, "GET", topic_path(topic, "segments", segment_id, "stats"))
+        return cast(
+            "rest.SegmentStats", self._object("GET", topic_path(topic, "segments", segment_id, "stats"))
+        )
 
     def explain_segment(self, topic: TopicName | str, segment_id: int) -> rest.SegmentExplanation:
         """Return why and by whom a segment was sealed, or what prevents an active one from splitting.
@@ -82,7 +84,7 @@ class LayoutAdmin(RestClient):
             SegmentNotFound: The segment does not exist.
         """
         path = topic_path(topic, "segments", segment_id, "explanation")
-        return self._result(rest.SegmentExplanation, "GET", path)
+        return cast("rest.SegmentExplanation", self._object("GET", path))
 
     def preview_split(
         self,
@@ -102,12 +104,14 @@ class LayoutAdmin(RestClient):
         """
         body = {"boundaries": list(boundaries)} if boundaries is not None else None
         params = _preview_params(expected_epoch)
-        return self._result(
-            rest.LayoutChangePreview,
-            "POST",
-            topic_path(topic, "split", segment_id),
-            params=params,
-            json=body,
+        return cast(
+            "rest.LayoutChangePreview",
+            self._object(
+                "POST",
+                topic_path(topic, "split", segment_id),
+                params=params,
+                json=body,
+            ),
         )
 
     def preview_merge(
@@ -121,12 +125,14 @@ class LayoutAdmin(RestClient):
             expected_epoch: Proceed only if the layout still has this epoch.
         """
         body = {"segmentIds": list(segment_ids)}
-        return self._result(
-            rest.LayoutChangePreview,
-            "POST",
-            topic_path(topic, "merge"),
-            params=_preview_params(expected_epoch),
-            json=body,
+        return cast(
+            "rest.LayoutChangePreview",
+            self._object(
+                "POST",
+                topic_path(topic, "merge"),
+                params=_preview_params(expected_epoch),
+                json=body,
+            ),
         )
 
     def preview_rebucket(
@@ -141,8 +147,9 @@ class LayoutAdmin(RestClient):
             expected_epoch: Proceed only if the layout still has this epoch.
         """
         params = {**_preview_params(expected_epoch), "bucketCount": bucket_count}
-        return self._result(
-            rest.LayoutChangePreview, "POST", topic_path(topic, "rebucket", segment_id), params=params
+        return cast(
+            "rest.LayoutChangePreview",
+            self._object("POST", topic_path(topic, "rebucket", segment_id), params=params),
         )
 
     def merge_pair(self, topic: TopicName | str, first_id: int, second_id: int) -> None:
@@ -208,7 +215,7 @@ class TopologyAdmin(RestClient):
             within_segments: Whether to divide wide segments into several rows.
         """
         params = {**time_range_params(window_seconds, to_ms), "withinSegments": str(within_segments).lower()}
-        return self._result(rest.LoadMap, "GET", topic_path(topic, "loadMap"), params=params)
+        return cast("rest.LoadMap", self._object("GET", topic_path(topic, "loadMap"), params=params))
 
     def get_split_points(
         self, topic: TopicName | str, segment_id: int, *, parts: int = 2
@@ -225,7 +232,7 @@ class TopologyAdmin(RestClient):
             SegmentTooNarrow: The segment covers a single hash.
         """
         path = topic_path(topic, "segments", segment_id, "splitPoints")
-        return self._result(rest.SplitPoints, "GET", path, params={"parts": parts})
+        return cast("rest.SplitPoints", self._object("GET", path, params={"parts": parts}))
 
     def get_backlogs(self, topic: TopicName | str, *, segment_id: int | None = None) -> rest.Backlogs:
         """Return each segment's largest backlog, size and consumers.
@@ -235,7 +242,7 @@ class TopologyAdmin(RestClient):
             segment_id: Also return each subscription's state in this segment.
         """
         params = {} if segment_id is None else {"segmentId": segment_id}
-        return self._result(rest.Backlogs, "GET", topic_path(topic, "backlogs"), params=params)
+        return cast("rest.Backlogs", self._object("GET", topic_path(topic, "backlogs"), params=params))
 
 
 # Admin operations on single segments, equivalent to Pulsar's broker-to-broker calls

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, cast
 
 from scalable.client.admin.http import (
     Json,
@@ -15,7 +15,6 @@ from scalable.client.admin.http import (
     topic_path,
 )
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.domain.quotas import QuotaAction
 from scalable.wire import rest
 
 
@@ -30,7 +29,7 @@ class SettingsAdmin(RestClient):
         Returns:
             `retentionSeconds` (None if inherited), and `effective` with its `value` and `source`.
         """
-        return self._result(rest.RetentionSetting, "GET", scope_path(scope, "retentionPolicy"))
+        return cast("rest.RetentionSetting", self._object("GET", scope_path(scope, "retentionPolicy")))
 
     def set_retention(self, scope: SettingScope | str, seconds: int) -> None:
         """Set how long messages are kept after every subscription has consumed them. -1 is forever."""
@@ -46,7 +45,7 @@ class SettingsAdmin(RestClient):
         Returns:
             `sessionGraceSeconds` (None if inherited), and `effective` with its `value` and `source`.
         """
-        return self._result(rest.SessionGraceSetting, "GET", scope_path(scope, "sessionGrace"))
+        return cast("rest.SessionGraceSetting", self._object("GET", scope_path(scope, "sessionGrace")))
 
     def set_session_grace(self, scope: SettingScope | str, seconds: float) -> None:
         """Set how long a disconnected consumer keeps its segments."""
@@ -81,7 +80,7 @@ class SettingsAdmin(RestClient):
 
     def get_quota(self, topic: TopicName | str) -> rest.QuotaStatus:
         """Return a topic's limits, its usage and the counts of deleted messages."""
-        return self._result(rest.QuotaStatus, "GET", topic_path(topic, "quota"))
+        return cast("rest.QuotaStatus", self._object("GET", topic_path(topic, "quota")))
 
     def get_namespace_quota(self, namespace: str) -> rest.NamespaceQuotaStatus:
         """Return a namespace's limits, its size and its largest topics.
@@ -89,7 +88,7 @@ class SettingsAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(rest.NamespaceQuotaStatus, "GET", namespace_path(namespace, "quota"))
+        return cast("rest.NamespaceQuotaStatus", self._object("GET", namespace_path(namespace, "quota")))
 
     def set_quota(
         self,
@@ -98,7 +97,7 @@ class SettingsAdmin(RestClient):
         total_storage_bytes: int | None = None,
         storage_bytes: int | None = None,
         backlog_bytes: int | None = None,
-        action: QuotaAction | None = None,
+        action: rest.QuotaAction | None = None,
         message_ttl_seconds: int | None = None,
         subscription_expiry_seconds: int | None = None,
     ) -> None:
@@ -144,7 +143,7 @@ class SettingsAdmin(RestClient):
 
     def get_storage_policy(self, scope: SettingScope | str) -> rest.StoragePolicy:
         """Return the storage backend of a topic or namespace, and its retained bytes in each backend."""
-        return self._result(rest.StoragePolicy, "GET", scope_path(scope, "storagePolicy"))
+        return cast("rest.StoragePolicy", self._object("GET", scope_path(scope, "storagePolicy")))
 
     # Autoscale policies
 
@@ -180,7 +179,7 @@ class SettingsAdmin(RestClient):
 
     def get_effective_policy(self, scope: SettingScope | str) -> rest.EffectivePolicy:
         """Return the resolved autoscale policy of a topic or namespace, and the source of each field."""
-        return self._result(rest.EffectivePolicy, "GET", _policy_path(scope, "effective"))
+        return cast("rest.EffectivePolicy", self._object("GET", _policy_path(scope, "effective")))
 
     def preview_namespace_policy(self, namespace: str, override: Mapping[str, Any]) -> rest.EffectivePolicy:
         """Return the effective policy that a namespace would have with an override, without saving it.
@@ -190,7 +189,7 @@ class SettingsAdmin(RestClient):
             PolicyInvalid: The policy's values are out of range or inconsistent.
         """
         path = _policy_path(NamespaceName.parse(namespace), "preview")
-        return self._result(rest.EffectivePolicy, "POST", path, json=dict(override))
+        return cast("rest.EffectivePolicy", self._object("POST", path, json=dict(override)))
 
 
 def _policy_path(scope: SettingScope | str, *suffix: str) -> str:

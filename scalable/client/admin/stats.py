@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Literal, cast
 
 from scalable.client.admin.http import Json, RestClient, time_range_params, topic_path
 from scalable.domain.names import TopicName
@@ -22,7 +22,7 @@ class StatsAdmin(RestClient):
 
     def get_stats_summary(self, topic: TopicName | str) -> rest.StatsSummary:
         """Return a topic's current rates, size and lag, without the per-segment detail of `get_stats`."""
-        return self._result(rest.StatsSummary, "GET", topic_path(topic, "stats", "summary"))
+        return cast("rest.StatsSummary", self._object("GET", topic_path(topic, "stats", "summary")))
 
     def get_stats_history(
         self,
@@ -46,7 +46,9 @@ class StatsAdmin(RestClient):
         params = time_range_params(window_seconds, to_ms)
         if subscription is not None:
             params["subscription"] = subscription
-        return self._result(rest.StatsHistory, "GET", topic_path(topic, "stats", "history"), params=params)
+        return cast(
+            "rest.StatsHistory", self._object("GET", topic_path(topic, "stats", "history"), params=params)
+        )
 
     def list_annotations(
         self, topic: TopicName | str, *, window_seconds: int = 3_600, to_ms: int | None = None
@@ -59,7 +61,7 @@ class StatsAdmin(RestClient):
             to_ms: The end of the time range in Unix milliseconds. Defaults to now.
         """
         params = time_range_params(window_seconds, to_ms)
-        return self._result(rest.Annotations, "GET", topic_path(topic, "annotations"), params=params)
+        return cast("rest.Annotations", self._object("GET", topic_path(topic, "annotations"), params=params))
 
     def get_cluster_stats(self, namespace: str | None = None) -> rest.ClusterStats:
         """Return the totals of the topics that the caller can look up.
@@ -67,7 +69,9 @@ class StatsAdmin(RestClient):
         Args:
             namespace: Include only this namespace, as `tenant/namespace`.
         """
-        return self._result(rest.ClusterStats, "GET", STATS_ROOT, params={"namespace": namespace or ""})
+        return cast(
+            "rest.ClusterStats", self._object("GET", STATS_ROOT, params={"namespace": namespace or ""})
+        )
 
     def get_cluster_stats_history(
         self, namespace: str | None = None, *, window_seconds: int = 3_600, to_ms: int | None = None
@@ -80,7 +84,7 @@ class StatsAdmin(RestClient):
             to_ms: The end of the time range in Unix milliseconds. Defaults to now.
         """
         params = {"namespace": namespace or "", **time_range_params(window_seconds, to_ms)}
-        return self._result(rest.StatsHistory, "GET", f"{STATS_ROOT}/history", params=params)
+        return cast("rest.StatsHistory", self._object("GET", f"{STATS_ROOT}/history", params=params))
 
     def search_subscriptions(
         self,
@@ -127,7 +131,7 @@ class StatsAdmin(RestClient):
         if properties:
             params["property"] = [f"{key}={value}" for key, value in properties.items()]
 
-        return self._result(rest.SubscriptionSummaryPage, "GET", SUBSCRIPTIONS_ROOT, params=params)
+        return cast("rest.SubscriptionSummaryPage", self._object("GET", SUBSCRIPTIONS_ROOT, params=params))
 
     def list_applications(
         self,
@@ -159,7 +163,7 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
-        return self._result(rest.ApplicationPage, "GET", APPLICATIONS_ROOT, params=params)
+        return cast("rest.ApplicationPage", self._object("GET", APPLICATIONS_ROOT, params=params))
 
     def list_writers(
         self,
@@ -193,4 +197,4 @@ class StatsAdmin(RestClient):
             "limit": limit,
             "offset": offset,
         }
-        return self._result(rest.WriterPage, "GET", WRITERS_ROOT, params=params)
+        return cast("rest.WriterPage", self._object("GET", WRITERS_ROOT, params=params))

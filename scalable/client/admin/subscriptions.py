@@ -11,7 +11,6 @@ from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.domain.strict_json import load_shallow_json
 from scalable.domain.subscriptions.checkpoint import Checkpoint, checkpoint_from_json
-from scalable.domain.subscriptions.jobs import Engine
 from scalable.wire import rest
 
 Kind = Literal["STREAM", "QUEUE", "CHECKPOINT"]
@@ -117,7 +116,7 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(rest.SubscriptionDetails, "GET", _path(topic, subscription))
+        return cast("rest.SubscriptionDetails", self._object("GET", _path(topic, subscription)))
 
     def delete_subscription(self, topic: TopicName | str, subscription: str, *, force: bool = False) -> None:
         """Delete a subscription.
@@ -139,7 +138,7 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(rest.Assignments, "GET", _path(topic, subscription, "assignments"))
+        return cast("rest.Assignments", self._object("GET", _path(topic, subscription, "assignments")))
 
     def disconnect_consumer(
         self,
@@ -179,7 +178,7 @@ class SubscriptionAdmin(RestClient):
         checkpoint: Checkpoint,
         *,
         read_from: Mapping[int, int] | None = None,
-        engine: Engine | None = None,
+        engine: rest.Engine | None = None,
         interval_ms: int = 0,
         finished: bool = False,
     ) -> rest.RetentionHold:
@@ -203,7 +202,7 @@ class SubscriptionAdmin(RestClient):
         """
         hold = {**checkpoint.to_json(), "readFrom": read_from, "engine": engine, "intervalMs": interval_ms}
         path = _path(topic, subscription, "checkpoint")
-        return self._result(rest.RetentionHold, "PUT", path, json={**hold, "finished": finished})
+        return cast("rest.RetentionHold", self._object("PUT", path, json={**hold, "finished": finished}))
 
     def get_subscription_replication(
         self, topic: TopicName | str, subscription: str
@@ -213,7 +212,9 @@ class SubscriptionAdmin(RestClient):
         Raises:
             SubscriptionNotFound: The subscription does not exist.
         """
-        return self._result(rest.SubscriptionReplication, "GET", _path(topic, subscription, "replication"))
+        return cast(
+            "rest.SubscriptionReplication", self._object("GET", _path(topic, subscription, "replication"))
+        )
 
     def enable_subscription_replication(self, topic: TopicName | str, subscription: str) -> None:
         """Share a subscription's acknowledgements with the topic's peers, which create it if necessary.
@@ -587,7 +588,7 @@ class SubscriptionAdmin(RestClient):
         while True:
             if max_messages is not None:
                 params["maxMessages"] = min(max_messages - redriven, REDRIVE_PAGE_MESSAGES)
-            result = self._result(rest.Redrive, "POST", path, params=params)
+            result = cast("rest.Redrive", self._object("POST", path, params=params))
 
             # Each response counts one page, but the caller gets the totals.
             redriven += result["redriven"]
@@ -635,7 +636,7 @@ class SubscriptionAdmin(RestClient):
 
         redriven = 0
         while True:
-            result = self._result(rest.SelectedRedrive, "POST", path, params=params, json=body)
+            result = cast("rest.SelectedRedrive", self._object("POST", path, params=params, json=body))
             redriven += result["redriven"]
             if not result["remaining"]:
                 return {"redriven": redriven, "skipped": len(messages) - redriven, "remaining": 0}
@@ -675,7 +676,7 @@ class SubscriptionAdmin(RestClient):
         redriven = skipped = scanned = 0
 
         while True:
-            result = self._result(rest.ReasonRedrive, "POST", path, params=params)
+            result = cast("rest.ReasonRedrive", self._object("POST", path, params=params))
 
             # Each response counts one page, but the caller gets the totals.
             redriven += result["redriven"]
@@ -694,7 +695,7 @@ class SubscriptionAdmin(RestClient):
 
     def get_stats(self, topic: TopicName | str) -> rest.TopicStats:
         """Return a topic's layout and rates, and the backlog and consumers of each subscription."""
-        return self._result(rest.TopicStats, "GET", topic_path(topic, "stats"))
+        return cast("rest.TopicStats", self._object("GET", topic_path(topic, "stats")))
 
     def _move(
         self,

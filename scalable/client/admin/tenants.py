@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Literal
+from typing import Literal, cast
 
 from scalable.client.admin.http import (
     NAMESPACE_ROOT,
@@ -41,7 +41,7 @@ class TenantAdmin(RestClient):
         Raises:
             TenantNotFound: The tenant does not exist.
         """
-        return self._result(rest.Tenant, "GET", _tenant_path(tenant))
+        return cast("rest.Tenant", self._object("GET", _tenant_path(tenant)))
 
     def create_tenant(self, tenant: str, *, admin_roles: Collection[str] = ()) -> None:
         """Create a tenant.
@@ -109,7 +109,7 @@ class TenantAdmin(RestClient):
         Raises:
             NamespaceNotFound: The namespace does not exist.
         """
-        return self._result(rest.Namespace, "GET", namespace_path(namespace))
+        return cast("rest.Namespace", self._object("GET", namespace_path(namespace)))
 
     def list_topic_summaries(
         self,
@@ -156,10 +156,11 @@ class TenantAdmin(RestClient):
             params["state"] = state
 
         if namespace is None:
-            return self._result(rest.TopicSummaryPage, "GET", COLLECTION_ROOT, params=params)
+            return cast("rest.TopicSummaryPage", self._object("GET", COLLECTION_ROOT, params=params))
         tenant, _, name = namespace.partition("/")
-        return self._result(
-            rest.TopicSummaryPage, "GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params
+        return cast(
+            "rest.TopicSummaryPage",
+            self._object("GET", f"{COLLECTION_ROOT}/{join_path(tenant, name)}", params=params),
         )
 
     def list_nodes(self, *, limit: int = 100, offset: int = 0) -> list[rest.Node]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from scalable.client.admin.http import TRANSACTIONS_PATH, RestClient, join_path, page_items
-from scalable.domain.transactions import TransactionState
 from scalable.wire import rest
 
 
@@ -27,7 +28,7 @@ class TransactionAdmin(RestClient):
             TransactionEpochCommitted: The label has committed this epoch or a later one.
         """
         body = {"timeoutSeconds": timeout_seconds, "label": label, "epoch": epoch}
-        return self._result(rest.TransactionInfo, "POST", TRANSACTIONS_PATH, json=body)
+        return cast("rest.TransactionInfo", self._object("POST", TRANSACTIONS_PATH, json=body))
 
     def commit_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Commit the messages and acknowledgements that the server has confirmed. This is safe to retry.
@@ -38,7 +39,7 @@ class TransactionAdmin(RestClient):
             TransactionExpired: The transaction timed out.
             TransactionConflict: A topic or subscription that it used was deleted or reset.
         """
-        return self._result(rest.TransactionInfo, "POST", _path(transaction_id, "commit"))
+        return cast("rest.TransactionInfo", self._object("POST", _path(transaction_id, "commit")))
 
     def abort_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Discard a transaction's messages and redeliver those that it acknowledged. This is safe to retry.
@@ -47,7 +48,7 @@ class TransactionAdmin(RestClient):
             TransactionUnknown: The transaction does not exist, or the caller may not access it.
             TransactionCommitted: The transaction has committed.
         """
-        return self._result(rest.TransactionInfo, "POST", _path(transaction_id, "abort"))
+        return cast("rest.TransactionInfo", self._object("POST", _path(transaction_id, "abort")))
 
     def get_transaction(self, transaction_id: str) -> rest.TransactionInfo:
         """Return a transaction's state and the subscriptions that it blocks.
@@ -55,10 +56,10 @@ class TransactionAdmin(RestClient):
         Raises:
             TransactionUnknown: The transaction does not exist, or the caller may not access it.
         """
-        return self._result(rest.TransactionInfo, "GET", _path(transaction_id))
+        return cast("rest.TransactionInfo", self._object("GET", _path(transaction_id)))
 
     def list_transactions(
-        self, *, state: TransactionState = "OPEN", limit: int = 100, offset: int = 0
+        self, *, state: rest.TransactionState = "OPEN", limit: int = 100, offset: int = 0
     ) -> list[rest.TransactionInfo]:
         """Return the transactions that the caller owns or administers.
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
 from scalable.client.admin.http import RestClient, join_path, page_items
 from scalable.client.credentials import mask
-from scalable.domain.diagnosis.problems import ProblemKind
-from scalable.domain.webhooks import Format, join_name
+from scalable.domain.webhook_names import join_name
 from scalable.wire import rest
 
 WEBHOOK_ROOT = "/admin/v2/webhooks"
@@ -28,9 +28,9 @@ class WebhookAdmin(RestClient):
         name: str,
         url: str,
         *,
-        payload_format: Format = "json",
+        payload_format: rest.Format = "json",
         scope: str = "",
-        kinds: Sequence[ProblemKind] = (),
+        kinds: Sequence[rest.ProblemKind] = (),
         console_url: str | None = None,
     ) -> rest.WebhookSecret:
         """Create a webhook that reports when problems start and end, and return its signing secret.
@@ -54,8 +54,9 @@ class WebhookAdmin(RestClient):
         """
         url = mask(url)
         body = {"url": url, "format": payload_format, "scope": scope, "kinds": kinds}
-        return self._result(
-            rest.WebhookSecret, "PUT", _webhook_path(name), json={**body, "consoleUrl": console_url}
+        return cast(
+            "rest.WebhookSecret",
+            self._object("PUT", _webhook_path(name), json={**body, "consoleUrl": console_url}),
         )
 
     def update_webhook(
@@ -63,9 +64,9 @@ class WebhookAdmin(RestClient):
         name: str,
         *,
         url: str | None = None,
-        payload_format: Format | None = None,
+        payload_format: rest.Format | None = None,
         scope: str | None = None,
-        kinds: Sequence[ProblemKind] | None = None,
+        kinds: Sequence[rest.ProblemKind] | None = None,
         console_url: str | None = None,
     ) -> None:
         """Change a webhook. The arguments are those of `create_webhook`, and omitted ones are unchanged.
@@ -95,7 +96,7 @@ class WebhookAdmin(RestClient):
         Raises:
             WebhookNotFound: The webhook does not exist.
         """
-        return self._result(rest.WebhookSecret, "POST", _webhook_path(name, "secret"))
+        return cast("rest.WebhookSecret", self._object("POST", _webhook_path(name, "secret")))
 
     def mute_webhook(self, name: str, seconds: float) -> None:
         """Stop a webhook's notifications for a time. Afterwards it reports the problems that remain.
@@ -115,7 +116,7 @@ class WebhookAdmin(RestClient):
         Raises:
             WebhookNotFound: The webhook does not exist.
         """
-        return self._result(rest.WebhookDelivery, "POST", _webhook_path(name, "test"))
+        return cast("rest.WebhookDelivery", self._object("POST", _webhook_path(name, "test")))
 
     def list_webhook_deliveries(
         self, name: str, *, limit: int = 100, offset: int = 0

@@ -52,7 +52,7 @@ class WritePauseAdmin(RestClient):
 
     def list_write_pauses(self, topic: TopicName | str) -> list[rest.WritePause]:
         """Return the pauses of a topic's writes."""
-        return self._result(rest.WritePauseList, "GET", topic_path(topic, "writePauses"))["pauses"]
+        return cast("rest.WritePauseList", self._object("GET", topic_path(topic, "writePauses")))["pauses"]
 
 
 def _list_roles(roles: Collection[str] | None) -> list[str] | None:

@@ -16,7 +16,7 @@ from scalable.domain.attached.untrusted import Amount, Rate, clean_fields, clean
 from scalable.domain.autoscale.policy import DEFAULTS, AutoScalePolicy, EffectivePolicy, resolve
 from scalable.domain.errors import ChangeUnsupported, InvalidParameter, TopicNotManaged
 from scalable.domain.migration import Position
-from scalable.domain.names import TopicName
+from scalable.domain.names import TENANT_PREFIX, TopicName, is_attached
 from scalable.domain.operations import OperationKind
 from scalable.domain.segments import NOT_SEALED_EPOCH
 from scalable.domain.stats import Rates, Traffic
@@ -29,7 +29,6 @@ from scalable.domain.topics import Layout, LayoutChange, PlannedSegment, Segment
 
 ACTOR = "pulsar-poller"
 """The audit log's name for what this server does on its own in an attached cluster."""
-TENANT_PREFIX = "pulsar."
 CLUSTER_PATTERN = "[a-z0-9][a-z0-9_-]{0,39}"
 """A cluster name has no dot, so that two clusters never produce the same tenant name."""
 OWN_SUBSCRIPTION_PREFIX = "scalable-topics-"
@@ -46,10 +45,6 @@ def validate_cluster(name: str) -> str:
         problem = "use up to 40 lowercase letters, digits, '-' and '_', starting with a letter or digit"
         raise InvalidParameter(parameter="cluster", value=name, problem=problem)
     return name
-
-
-def is_attached(tenant: str) -> bool:
-    return tenant.startswith(TENANT_PREFIX)
 
 
 def tenant_prefix(cluster: str) -> str:

@@ -13,7 +13,6 @@ from typing import Annotated, Any, Literal, NamedTuple, Self
 import msgspec
 from msgspec.structs import replace
 
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.configuration.settings import (
     BACKLOG_QUOTA,
     MESSAGE_TTL,
@@ -23,7 +22,7 @@ from scalable.domain.configuration.settings import (
 )
 from scalable.domain.effects import Effect, unknown_effect
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.names import SettingScope, TopicName
+from scalable.domain.names import SettingScope, TopicName, is_attached
 from scalable.domain.quotas import UNLIMITED
 
 TOPIC_POLICIES = (RETENTION, MESSAGE_TTL)

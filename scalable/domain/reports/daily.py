@@ -10,8 +10,7 @@ from typing import Literal
 
 import msgspec
 
-from scalable.domain.attached.topics import is_attached
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 
 TOPICS_FILE = "topics.json"
 """The job's output: one `TopicDay` per line."""

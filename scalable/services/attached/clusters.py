@@ -10,7 +10,7 @@ from django.conf import settings
 from django.db import transaction
 
 from scalable.domain.attached.obstacles import OLDEST_SAFE_VERSION, BrokerVersion
-from scalable.domain.attached.topics import Allowance, Attachment, Mode, is_attached, validate_cluster
+from scalable.domain.attached.topics import Allowance, Attachment, Mode, validate_cluster
 from scalable.domain.errors import (
     AttachmentConflict,
     InvalidParameter,
@@ -19,7 +19,7 @@ from scalable.domain.errors import (
     PulsarUnavailable,
     TopicNotAttached,
 )
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName, TopicName, is_attached
 from scalable.domain.oauth2 import OAuth2Client
 from scalable.metadata import attached, topics
 from scalable.metadata.attached import ClusterRecord, Versions

@@ -6,12 +6,13 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.attached.topics import Attachment, is_attached, restrict_policy
+from scalable.domain.attached.topics import Attachment, restrict_policy
 from scalable.domain.autoscale.decision import FailureBackoffs, GuardCode, merged_for_ms
 from scalable.domain.autoscale.evaluate import Snapshot
 from scalable.domain.autoscale.policy import AutoScalePolicy, bounded_seconds
 from scalable.domain.autoscale.snapshot import NodeLoad
 from scalable.domain.load import LoadCoverage, LoadRecord, RecentLoad, stale_after_seconds
+from scalable.domain.names import is_attached
 from scalable.domain.segments import Segment
 from scalable.metadata import attached, autoscale, controller, load, operations, segments, stats
 from scalable.metadata.autoscale import ConsumerCounts

@@ -1,7 +1,6 @@
 """Choose a topic's backend."""
 
-from scalable.domain.attached.topics import is_attached
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.services.backends.base import TopicBackend
 from scalable.services.backends.local import LocalBackend
 from scalable.services.backends.pulsar import PulsarBackend

@@ -5,11 +5,10 @@ from dataclasses import astuple
 from typing import Any
 
 from scalable.domain.access import Scope, Subject
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.pulsar_policies import list_pulsar_policies
 from scalable.domain.configuration.settings import RETENTION
-from scalable.domain.names import SettingScope
+from scalable.domain.names import SettingScope, is_attached
 from scalable.services import capabilities, policies, quotas
 from scalable.services.attached.policies import set_policies
 

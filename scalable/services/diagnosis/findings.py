@@ -10,7 +10,6 @@ from typing import Any
 
 from django.conf import settings
 
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale.decision import GuardCode, Proposal
 from scalable.domain.autoscale.nodes import propose_node_splits
 from scalable.domain.autoscale.policy import AutoScalePolicy, violations
@@ -19,7 +18,7 @@ from scalable.domain.diagnosis import problems
 from scalable.domain.diagnosis.problems import OFF, Finding, Resource, Thresholds, reaches
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.load import METRICS
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.domain.quotas import RECLAIM_TO_FRACTION, Quota, QuotaKeeper, QuotaLimit, QuotaUsage
 from scalable.domain.replication import is_reserved
 from scalable.domain.segments import place_segments

@@ -7,11 +7,11 @@ from time import monotonic
 from msgspec import ValidationError, convert
 from msgspec.structs import replace
 
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.diagnosis.problems import Finding, Problem, describe_lag
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES
 from scalable.domain.errors import ScalableError
 from scalable.domain.keyspace import bucket_hash
+from scalable.domain.names import is_attached
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.lag import (
     Blockage,

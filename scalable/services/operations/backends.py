@@ -2,8 +2,7 @@
 
 from typing import Protocol
 
-from scalable.domain.attached.topics import is_attached
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.domain.topics import LayoutChange
 from scalable.metadata.operations import OperationLease, OperationRecord
 from scalable.metadata.topics import TopicRecord

@@ -3,9 +3,8 @@
 from collections.abc import Mapping
 from typing import Protocol
 
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.autoscale.policy import EffectivePolicy
-from scalable.domain.names import TopicName
+from scalable.domain.names import TopicName, is_attached
 from scalable.domain.stats import Measurement
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord

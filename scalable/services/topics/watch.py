@@ -13,11 +13,10 @@ from django.conf import settings
 from django.utils import timezone
 
 from scalable.domain.access import SYSTEM_TENANT, Scope
-from scalable.domain.attached.topics import is_attached
 from scalable.domain.capabilities import Capability
 from scalable.domain.configuration.settings import AUTO_CREATE_TOPICS
 from scalable.domain.errors import NamespaceNotFound, TopicNotFound
-from scalable.domain.names import NamespaceName, TopicName
+from scalable.domain.names import NamespaceName, TopicName, is_attached
 from scalable.domain.segments import Segment, place_segments
 from scalable.metadata import attached, autoscale, operations, subscriptions, topics
 from scalable.metadata import watch as watch_metadata

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from scalable.wire.rest.jobs import *
     from scalable.wire.rest.messages import *
     from scalable.wire.rest.migration import *
+    from scalable.wire.rest.parameters import *
     from scalable.wire.rest.policies import *
     from scalable.wire.rest.pulsar import *
     from scalable.wire.rest.replication import *

@@ -1,9 +1,12 @@
 """A short-lived client repeats no expensive set-up."""
 
+import ast
 import os
 import subprocess
 import sys
+from inspect import getmembers, isfunction
 from pathlib import Path
+from typing import get_args, get_type_hints
 
 import pytest
 
@@ -15,6 +18,10 @@ from scalable.wire.transport import environment_context
 from tests.support.certificates import Authority
 
 URL = "https://127.0.0.1"
+RULES = {
+    f"scalable.domain.{name}" for name in ("attached", "autoscale", "configuration", "diagnosis", "load")
+}
+"""Each of these imports much of the domain."""
 
 
 def list_imports(code):
@@ -24,8 +31,33 @@ def list_imports(code):
 
 def test_producer_is_imported_without_the_other_clients_and_the_servers_rules() -> None:
     clients = {"httpx", "scalable.client.admin", "scalable.client.consumer", "scalable.wire.rest"}
-    rules = {f"scalable.domain.{name}" for name in ("attached", "autoscale", "configuration", "diagnosis")}
-    assert not list_imports("from scalable.client import Producer") & (clients | rules)
+    assert not list_imports("from scalable.client import Producer") & (clients | RULES)
+
+
+def test_admin_returns_results_without_importing_their_types_or_the_servers_rules():
+    call = "Admin._json = lambda *_, **__: {}; Admin('http://127.0.0.1:1', 't').get_schema('orders')"
+    assert not list_imports(f"from scalable.client import Admin; {call}") & RULES
+
+
+def test_admin_names_the_rest_types_only_where_they_are_not_evaluated():
+    """Evaluating any of them imports them all, and the server's rules with them."""
+    for module in Path(client.__file__).with_name("admin").glob("*.py"):
+        tree = ast.parse(module.read_text())
+        for node in ast.walk(tree):
+            node.annotation = node.returns = None
+
+        names = [node for node in ast.walk(tree) if isinstance(node, ast.Name)]
+        assert [f"{module.name}:{name.lineno}" for name in names if name.id == "rest"] == []
+
+
+def test_annotations_of_admin_can_be_resolved():
+    hints = {name: get_type_hints(method) for name, method in getmembers(client.Admin, isfunction)}
+    assert get_args(hints["list_transactions"]["state"]) == ("OPEN", "COMMITTED", "ABORTED")
+
+
+@pytest.mark.parametrize("arguments", [["produce"], ["consume"], ["messages", "import"]])
+def test_command_that_moves_messages_imports_none_of_the_servers_rules(arguments):
+    assert not list_imports(f"from scalable.cli.root import run; run({[*arguments, '--help']})") & RULES
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["topics", "list", "--help"]])
@@ -33,6 +65,7 @@ def test_command_imports_no_other_command_and_no_unused_client(arguments):
     loaded = list_imports(f"from scalable.cli.root import run; run({arguments})")
 
     assert not loaded & {"websockets", "yaml", "scalable.wire.rest.stats", "scalable.cli.commands.access"}
+    assert not loaded & RULES
 
 
 def test_index_lists_each_command_with_its_name_and_summary():

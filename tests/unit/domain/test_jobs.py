@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from scalable.domain.days import FIRST_DAY, parse_day
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.jobs import DAY_OPTIONS, FIRST_DAY, OPTIONS, JobKind, check_options, parse_day
+from scalable.domain.jobs import DAY_OPTIONS, OPTIONS, JobKind, check_options
 
 TODAY = date(2026, 11, 29)
 WITH_DAYS = [(kind, name) for kind in JobKind for name in DAY_OPTIONS if name in OPTIONS[kind]]
