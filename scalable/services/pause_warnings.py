@@ -15,7 +15,9 @@ from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import quotas
 from scalable.services.limits import measure_tenant
 from scalable.services.stats.collector import measure
+from scalable.services.stats.local_measurements import measure_rates
 from scalable.services.stats.subscriptions import subscription_stats
+from scalable.services.subscriptions.backlog import count_backlog
 from scalable.services.subscriptions.pauses import check_pause
 from scalable.services.subscriptions.rate_limits import check_limit
 
@@ -49,13 +51,12 @@ def plan_rate_limit(
 ) -> RateLimitPlan:
     """Describe a limit that would begin now. Raises the errors of `check_limit`."""
     record = check_limit(name=name, subscription=subscription, subject=subject)
-    measured = measure([record.incarnation], now_ms=milliseconds(database_now())).get(record.incarnation)
-    levels = measured.subscriptions.get(record.subscription_id) if measured else None
+    rates = measure_rates([record.incarnation], now_ms=milliseconds(database_now()))
 
     return RateLimitPlan(
         messages_per_second=messages_per_second,
-        backlog=levels.backlog if levels else None,
-        msg_rate_in=measured.rates.msg_rate_in if measured and measured.rates else None,
+        backlog=count_backlog(record),
+        msg_rate_in=rates[record.incarnation].msg_rate_in,
         quota=quota_metadata.read(record.incarnation).quota,
         holds_pruning=record.holds_pruning,
         is_replicated=record.replicated,

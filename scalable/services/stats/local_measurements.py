@@ -13,6 +13,7 @@ from scalable.domain.stats import (
     STEP_MS,
     Levels,
     Measurement,
+    Rates,
     SubscriptionLevels,
     Traffic,
     reported_until_ms,
@@ -73,10 +74,7 @@ def measure_local(
 ) -> dict[int, Measurement]:
     """Only divided backlogs and blocked keys need queries of their own."""
     incarnations = list(active_segments)
-    until_ms = reported_until_ms(now_ms)
-    traffic = stats.sum_traffic(
-        incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
-    )
+    rates = measure_rates(incarnations, now_ms=now_ms)
     sizes = get_storage().topic_sizes(incarnations=incarnations)
     records = subscriptions.list_for_topics(incarnations)
 
@@ -99,11 +97,21 @@ def measure_local(
         subscription_levels = by_subscription[incarnation]
         backlog = sum(levels.backlog for levels in subscription_levels.values() if not levels.is_redrive)
         measurements[incarnation] = Measurement(
-            traffic.get(incarnation, Traffic()).rates(RATE_WINDOW_MS),
+            rates[incarnation],
             Levels(backlog, sizes.get(incarnation, 0), segment_count),
             subscription_levels,
         )
     return measurements
+
+
+def measure_rates(incarnations: list[int], *, now_ms: int) -> dict[int, Rates]:
+    until_ms = reported_until_ms(now_ms)
+    traffic = stats.sum_traffic(
+        incarnations, range(until_ms - RATE_WINDOW_MS, until_ms, STEP_MS), by="topic_id"
+    )
+    return {
+        incarnation: traffic.get(incarnation, Traffic()).rates(RATE_WINDOW_MS) for incarnation in incarnations
+    }
 
 
 def _has_divided_backlog(segments: Sequence[SegmentLag]) -> bool:

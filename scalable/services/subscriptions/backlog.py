@@ -34,7 +34,7 @@ from scalable.domain.subscriptions.backlog import (
     sum_blockers,
     sum_earlier,
 )
-from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
+from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -319,6 +319,18 @@ def _find_finished(layout: Layout, segments: Mapping[int, SegmentBacklog]) -> fr
     }
     # The first set has the sealed segments without any backlog. The second adds those with pending messages.
     return drained_segments(layout, unacknowledged) | passed_ids
+
+
+def count_backlog(subscription: SubscriptionRecord) -> int:
+    """Count an application's backlog without loading the topic's history. Raises TopicNotFound."""
+    incarnation = subscription.incarnation
+    cursors = get_storage().undrained_backlogs(incarnation=incarnation, subscription=subscription.name)
+    messages = sum(cursor.backlog for cursor in cursors if cursor.hashes == ALL_HASHES)
+
+    if divided := [cursor for cursor in cursors if cursor.hashes != ALL_HASHES]:
+        layout = subscription_metadata.read_layout(incarnation, {cursor.segment_id for cursor in divided})
+        messages += count_backlogs(incarnation, layout, divided, Scan()).total()
+    return messages
 
 
 def count_backlogs(

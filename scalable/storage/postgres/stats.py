@@ -159,9 +159,8 @@ CROSS JOIN LATERAL segment_last_batch(l.log_id, at) AS b
 _CURSORS_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_cursor_backlogs(id, NULL) AS found
 """
-_BACKLOGS_OF_TOPICS = f"""{_CURSORS_OF_TOPICS}
-WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)
-"""
+_WITHOUT_DRAINED = "WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)"
+_BACKLOGS_OF_TOPICS = f"{_CURSORS_OF_TOPICS} {_WITHOUT_DRAINED}"
 _USAGE_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_usage(id, NULL) AS found
 """
@@ -276,6 +275,11 @@ class StorageStats(PostgresBase):
         else:
             rows = lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids), "exact": exact})
         return BACKLOGS.parse(rows)
+
+    def undrained_backlogs(self, *, incarnation: int, subscription: str) -> Sequence[CursorBacklog]:
+        """Return `backlogs` without the undivided segments that are fully acknowledged."""
+        values = {"incarnation": incarnation, "subscription": subscription}
+        return BACKLOGS.parse(prepared.execute(f"{BACKLOGS.statement} {_WITHOUT_DRAINED}", values))
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""

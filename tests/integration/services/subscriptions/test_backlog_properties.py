@@ -12,7 +12,7 @@ from scalable.domain.topics import Layout, Segment
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services.operations import requests as operation_requests
 from scalable.services.subscriptions import seek
-from scalable.services.subscriptions.backlog import read_backlog
+from scalable.services.subscriptions.backlog import count_backlog, read_backlog
 from scalable.services.subscriptions.cursors import AtPositions
 from scalable.services.topics.lifecycle import TopicRecord
 from scalable.storage.registry import SegmentStorage
@@ -162,3 +162,4 @@ def test_backlog_matches_messages_read(storage: SegmentStorage, seed: int) -> No
             backlog = read_backlog(subscription, history.layout)
             assert backlog.exact
             assert backlog.unacknowledged == history.received(subscription), (seed, subscription.name)
+            assert count_backlog(subscription) == backlog.messages

@@ -1,0 +1,47 @@
+"""The preview of a subscription's rate limit, on old topics."""
+
+import pytest
+
+from scalable.domain.access import Subject
+from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.services.pause_warnings import plan_rate_limit
+from scalable.services.subscriptions.lifecycle import create_subscription
+from tests.support.growth import (
+    IN_THIS_THREAD,
+    assert_flat,
+    assert_not_grown,
+    count_work,
+    find_lowest,
+    make_old_topic,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.django_db]
+
+
+def preview(old, subscription):
+    subject = Subject("admin", superuser=True)
+    return plan_rate_limit(name=old.name, subscription=subscription, messages_per_second=1, subject=subject)
+
+
+def test_preview_loads_only_the_segments_with_its_subscriptions_backlog():
+    pair = [make_old_topic("young", segments=30), make_old_topic(segments=300)]
+    for old in pair:
+        for start in ("earliest", "latest"):
+            create_subscription(name=old.name, subscription=start, kind=SubscriptionType.STREAM, start=start)
+
+        assert preview(old, "earliest").backlog == len(old.records)
+        assert preview(old, "latest").backlog == 0
+
+    assert_flat(pair, lambda old: preview(old, "latest"), counts=["statements", "rows", "calls"])
+    assert_flat(pair, lambda old: preview(old, "earliest"), counts=["statements"], rounds=1)
+
+
+def test_preview_ignores_the_other_subscriptions():
+    old = make_old_topic(segments=100)
+
+    def subscribe_and_measure(*names):
+        for name in names:
+            create_subscription(name=old.name, subscription=name, kind=SubscriptionType.STREAM)
+        return find_lowest([count_work(lambda: preview(old, "a")) for _ in range(3)], IN_THIS_THREAD)
+
+    assert_not_grown(subscribe_and_measure("a"), subscribe_and_measure(*"bcdef"), factor=1.5)
