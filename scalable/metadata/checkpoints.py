@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from scalable.domain.subscriptions.checkpoint import LastRestore
+from scalable.domain.subscriptions.resumption import LastRestore
 from scalable.models import ConsumerRegistration, Subscription
 
 MAX_LOST_SEGMENTS = 100

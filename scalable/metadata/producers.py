@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from django.conf import settings
 from django.db.models import Max, QuerySet
 
+from scalable.domain.exclusive_access import Applicant, LeaseRecord
 from scalable.domain.keyspace import HashRange
-from scalable.domain.producers import Applicant, LeaseRecord
 from scalable.metadata import presence
 from scalable.metadata.clock import ClockTimestamp, database_now, optional_milliseconds, seconds_from_now
 from scalable.models import ProducerLease

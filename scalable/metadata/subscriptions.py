@@ -21,10 +21,10 @@ from scalable.domain.replication import is_reserved
 from scalable.domain.segments import Segment as SegmentValue
 from scalable.domain.segments import SegmentState
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.checkpoint import PrunedExtent
 from scalable.domain.subscriptions.jobs import Engine
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pauses import Pause
+from scalable.domain.subscriptions.resumption import PrunedExtent
 from scalable.domain.topics import Layout
 from scalable.metadata import autoscale
 from scalable.metadata.clock import ClockTimestamp, Milliseconds, milliseconds, optional_milliseconds

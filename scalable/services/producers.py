@@ -10,8 +10,8 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.errors import ProducerFenced, SegmentTerminated
+from scalable.domain.exclusive_access import AccessMode, Applicant, LeaseRecord, choose_epoch
 from scalable.domain.keyspace import FULL_RANGE, HashRange
-from scalable.domain.producers import AccessMode, Applicant, LeaseRecord, choose_epoch
 from scalable.domain.topics import Layout
 from scalable.metadata import producers, subscriptions, topics
 from scalable.metadata.clock import database_now, milliseconds

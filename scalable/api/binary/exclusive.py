@@ -9,8 +9,8 @@ from django.db import Error
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.names import parse_topic
 from scalable.domain.errors import FeatureUnsupported, ScalableError, TopicLeased, Unavailable
+from scalable.domain.exclusive_access import AccessMode, Applicant
 from scalable.domain.names import segment_suffix
-from scalable.domain.producers import AccessMode, Applicant
 from scalable.metadata.producers import renew
 from scalable.node.notifier import notifier, producers_key
 from scalable.node.runtime import node

@@ -37,8 +37,8 @@ from scalable.domain import errors
 from scalable.domain.access import Permission
 from scalable.domain.configuration.settings import DEDUPLICATION
 from scalable.domain.errors import ScalableError
+from scalable.domain.exclusive_access import AccessMode
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.producers import AccessMode
 from scalable.metadata import presence, topics
 from scalable.metadata.producers import is_leased
 from scalable.node import fairness

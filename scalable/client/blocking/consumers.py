@@ -36,8 +36,9 @@ from scalable.client.nodes import ConnectionLost, Urls
 from scalable.client.serializers import ReceivedT, Serializer
 from scalable.client.transactions.work import BaseTransaction
 from scalable.domain.names import NamespaceName, TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import Skipped
 
 
 class BlockingConsumer(Generic[MessageT]):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import multiprocessing.util
 import os
 import signal
 import sys
@@ -62,8 +61,9 @@ class ExitFlusher:
         if not self._hooked:
             self._hooked = True
             # The children of multiprocessing and Celery end with os._exit, which skips atexit.
-            _add_finalizer(self)
-            multiprocessing.util.register_after_fork(self, _add_finalizer)  # A child drops its finalizers.
+            if multiprocessing_util := sys.modules.get("multiprocessing.util"):
+                _add_finalizer(self)
+                multiprocessing_util.register_after_fork(self, _add_finalizer)  # A child drops finalizers.
             if celery_signals := sys.modules.get("celery.signals"):
                 celery_signals.worker_process_shutdown.connect(_flush_at_exit)
 
@@ -196,7 +196,7 @@ def _flush_at_exit(**_: object) -> None:
 
 
 def _add_finalizer(_: ExitFlusher) -> None:
-    multiprocessing.util.Finalize(None, _flush_at_exit, exitpriority=100)
+    sys.modules["multiprocessing.util"].Finalize(None, _flush_at_exit, exitpriority=100)
 
 
 def _on_sigterm(*_: object) -> None:

@@ -16,7 +16,8 @@ from scalable.client.admin.client import Admin
 from scalable.client.credentials import Token
 from scalable.domain.keyspace import HashRange
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
+from scalable.domain.subscriptions.resumption import Resumption, resume
 from scalable.wire.rest.messages import TopicPositions
 from scalable.wire.rest.topics import SegmentNode
 

@@ -36,8 +36,10 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import Ownership, SubscriptionType
-from scalable.domain.subscriptions.checkpoint import (
-    Checkpoint,
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.jobs import Engine
+from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import (
     LastRestore,
     PrunedExtent,
     Resumption,
@@ -45,8 +47,6 @@ from scalable.domain.subscriptions.checkpoint import (
     pass_earlier_segments,
     resume,
 )
-from scalable.domain.subscriptions.jobs import Engine
-from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.metadata import checkpoints as checkpoint_metadata
 from scalable.metadata import subscriptions, topics
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit

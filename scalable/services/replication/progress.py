@@ -54,8 +54,9 @@ from scalable.domain.replication import (
     pass_covered,
 )
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Resumption, SegmentExtent, resume
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent
 from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange, by_segment
+from scalable.domain.subscriptions.resumption import Resumption, resume
 from scalable.domain.timelines import counter_offsets
 from scalable.domain.topics import Layout
 from scalable.metadata import quotas, subscriptions, topics

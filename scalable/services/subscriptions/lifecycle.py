@@ -41,8 +41,9 @@ from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Ranges, intersect_ranges, merge_ranges
 from scalable.domain.replication import Pairing, reject_reserved
 from scalable.domain.subscriptions.assignment import Owned, Ownership, SubscriptionType, find_owned_parts
-from scalable.domain.subscriptions.checkpoint import Checkpoint, find_drained
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange, find_overlapping
+from scalable.domain.subscriptions.resumption import find_drained
 from scalable.metadata import dead_letters, presence, subscriptions, topics
 from scalable.metadata.replication import progress
 from scalable.metadata.subscriptions import SubscriptionRecord

@@ -3,6 +3,8 @@
 This runs in a `LimitedProcess`, so it must not import Django. The file and the schemas stay in the parent.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple

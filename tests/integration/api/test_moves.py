@@ -10,7 +10,7 @@ from pytest_django import Settings
 
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, AsyncTransactionClient
 from scalable.domain.errors import MoveRefused
-from scalable.domain.producers import AccessMode
+from scalable.domain.exclusive_access import AccessMode
 from scalable.domain.segments import home_node
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.topics import TopicRecord

@@ -12,7 +12,8 @@ import pytest
 from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.keyspace import bucket_hash
-from scalable.domain.subscriptions.pending import MAX_KEY_HASH, PendingMessages, Verdict
+from scalable.domain.subscriptions.pending import MAX_KEY_HASH
+from scalable.domain.subscriptions.pending_messages import PendingMessages, Verdict
 from scalable.metadata import pending
 from scalable.services.controller import assignment, sessions
 from tests.support.simulation.journal import Check, Violation

@@ -13,7 +13,7 @@ from django.test import override_settings
 
 from scalable.client import Admin
 from scalable.domain.errors import LeaseLost
-from scalable.domain.producers import AccessMode, Applicant
+from scalable.domain.exclusive_access import AccessMode, Applicant
 from scalable.domain.replication import LinkPosition, Origin
 from scalable.domain.schemas import UNKNOWN_VERSION, Schema, SchemaType
 from scalable.metadata.replication import sources

@@ -9,8 +9,8 @@ from django.db import connection
 from msgspec.structs import replace
 
 from scalable.domain.errors import SegmentStoreMissing, SegmentTerminated, TopicLeased
+from scalable.domain.exclusive_access import AccessMode, Applicant
 from scalable.domain.keyspace import FULL_RANGE
-from scalable.domain.producers import AccessMode, Applicant
 from scalable.metadata.timelines import current_timeline
 from scalable.node.database import LoopConnection
 from scalable.services import producers

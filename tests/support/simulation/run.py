@@ -39,8 +39,8 @@ RANGES_PER_CONSUMER = 4
 MAX_SECONDS = 5_000
 TIGHT_BOUNDS = {
     "scalable.client.worker.waiting.KEY_FRACTION": 1 / 4_096,
-    "scalable.domain.subscriptions.pending.MAX_UNSENT_RECORDS": 4,
-    "scalable.domain.subscriptions.pending.MAX_CLAIMED_RETRIES": 4,
+    "scalable.domain.subscriptions.pending_messages.MAX_UNSENT_RECORDS": 4,
+    "scalable.domain.subscriptions.pending_messages.MAX_CLAIMED_RETRIES": 4,
 }
 
 

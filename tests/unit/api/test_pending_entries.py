@@ -6,7 +6,8 @@ from scalable.api.binary.consumers.cursor import Cursor
 from scalable.api.binary.consumers.delivery import DeliveredEntry
 from scalable.api.binary.consumers.pending import PendingEntries
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.subscriptions.pending import BlockedKeys, SyncResponse, Verdict
+from scalable.domain.subscriptions.pending import BlockedKeys, SyncResponse
+from scalable.domain.subscriptions.pending_messages import Verdict
 
 
 def test_new_range_and_its_parts_wait_without_holding_up_the_others() -> None:

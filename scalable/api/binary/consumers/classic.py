@@ -57,13 +57,8 @@ from scalable.domain.access import Permission
 from scalable.domain.errors import ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import validate_part
 from scalable.domain.subscriptions.assignment import Owned, SubscriptionType
-from scalable.domain.subscriptions.pending import (
-    HOLD_AFTER_SECONDS,
-    RangeProgress,
-    SyncRequest,
-    SyncResponse,
-    Verdict,
-)
+from scalable.domain.subscriptions.pending import HOLD_AFTER_SECONDS, RangeProgress, SyncRequest, SyncResponse
+from scalable.domain.subscriptions.pending_messages import Verdict
 from scalable.metadata import subscriptions
 from scalable.node.runtime import node
 from scalable.node.tail_cache import tail_cache

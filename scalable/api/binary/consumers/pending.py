@@ -49,14 +49,13 @@ from scalable.domain.subscriptions.pending import (
     NEW_PER_CLAIMED,
     Claim,
     Location,
-    PendingMessages,
     RangeProgress,
     Record,
     SyncRequest,
     SyncResponse,
-    Verdict,
     identify_delayed,
 )
+from scalable.domain.subscriptions.pending_messages import PendingMessages, Verdict
 from scalable.metadata.pending import read_member
 from scalable.metadata.subscriptions import SubscriptionRecord, read_layout
 from scalable.node.runtime import node

@@ -54,8 +54,9 @@ from scalable.domain.errors import (
     ConsumerStalled,
 )
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import Skipped
 from scalable.wire.frames import (
     AssignedSegment,
     Assignment,

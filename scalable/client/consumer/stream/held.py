@@ -37,7 +37,8 @@ from scalable.client.consumer.stream.owned_range import OwnedRange, locate
 from scalable.client.consumer.stream.turns import Turns
 from scalable.domain.keyspace import bucket_hash, segment_hash
 from scalable.domain.subscriptions.key_ranges import KeyRange
-from scalable.domain.subscriptions.pending import Claim, Location, PendingMessages, Record
+from scalable.domain.subscriptions.pending import Claim, Location, Record
+from scalable.domain.subscriptions.pending_messages import PendingMessages
 from scalable.wire.frames import AssignedSegment
 
 MAX_FINISHED = 10_000

@@ -73,13 +73,12 @@ from scalable.domain.subscriptions.pending import (
     MAX_HELD_MESSAGES,
     Attempt,
     Claim,
-    PendingMessages,
     RangeProgress,
     Record,
     SyncRequest,
     SyncResponse,
-    Verdict,
 )
+from scalable.domain.subscriptions.pending_messages import PendingMessages, Verdict
 from scalable.wire.frames import Ack, AssignedSegment, Assignment, Delivery, Released
 
 MAX_REMEMBERED = 200_000

@@ -9,8 +9,8 @@ import pytest
 from scalable.api.binary.errors import ServerError
 from scalable.client import Admin, Producer
 from scalable.domain.errors import ProducerFenced, TopicLeased
+from scalable.domain.exclusive_access import AccessMode, Applicant
 from scalable.domain.operations import OperationKind
-from scalable.domain.producers import AccessMode, Applicant
 from scalable.metadata.topics import TopicRecord
 from scalable.pulsar.protocol import commands
 from scalable.services import producers

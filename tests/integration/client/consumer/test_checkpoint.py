@@ -17,7 +17,8 @@ from scalable.client.consumer.options import InitialPosition
 from scalable.domain.errors import CheckpointSuperseded, InvalidParameter, TopicDeleted
 from scalable.domain.keyspace import FULL_RANGE
 from scalable.domain.names import SegmentName, TopicName
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.resumption import Skipped
 from tests.support.client.proxy import TcpProxy, crashing
 from tests.support.client.streams import fill
 from tests.support.leaders import make_leader

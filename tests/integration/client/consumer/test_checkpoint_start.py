@@ -9,7 +9,7 @@ from django.db import transaction
 
 from scalable.client import AsyncCheckpointConsumer, CheckpointDataLoss, CheckpointGroupRunning
 from scalable.domain.names import TopicName
-from scalable.domain.subscriptions.checkpoint import Skipped
+from scalable.domain.subscriptions.resumption import Skipped
 from scalable.services import retention
 from scalable.services.topics.lifecycle import get_topic
 from tests.support.client.proxy import crashing

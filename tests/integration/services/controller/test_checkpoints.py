@@ -17,8 +17,9 @@ from scalable.domain.errors import (
 )
 from scalable.domain.operations import OperationKind
 from scalable.domain.subscriptions.assignment import SubscriptionType
-from scalable.domain.subscriptions.checkpoint import Checkpoint, Skipped
+from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import Skipped
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import retention

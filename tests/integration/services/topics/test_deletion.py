@@ -20,9 +20,9 @@ from scalable.domain.errors import (
     ScalableError,
     TopicNotFound,
 )
+from scalable.domain.exclusive_access import AccessMode, Applicant
 from scalable.domain.moves import MoveReason
 from scalable.domain.names import TopicName
-from scalable.domain.producers import AccessMode, Applicant
 from scalable.domain.replication import Coverage, GapCause
 from scalable.domain.schemas import Schema, SchemaType
 from scalable.domain.subscriptions.assignment import SubscriptionType

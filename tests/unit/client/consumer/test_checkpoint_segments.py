@@ -13,8 +13,8 @@ from scalable.client.consumer.base import Prefetch
 from scalable.client.consumer.stream.fetcher import NodeRoute, StreamFetcher
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
 from scalable.domain.errors import GenerationSuperseded
-from scalable.domain.subscriptions.checkpoint import Skipped
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import Skipped
 from scalable.wire.frames import (
     Assignment,
     Commit,

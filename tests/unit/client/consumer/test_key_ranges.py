@@ -15,9 +15,9 @@ from scalable.client.consumer.stream import receive_queue
 from scalable.client.consumer.stream.owned_range import OwnedRange, hash_of
 from scalable.domain.keyspace import key_hash
 from scalable.domain.ranges import Ranges, clip_ranges, merge_ranges
-from scalable.domain.subscriptions import pending
+from scalable.domain.subscriptions import pending_messages
 from scalable.domain.subscriptions.key_ranges import KeyRange, message_hash
-from scalable.domain.subscriptions.pending import BlockedKeys, SyncRequest, SyncResponse
+from scalable.domain.subscriptions.pending import BlockedKeys, Bound, SyncRequest, SyncResponse
 from scalable.wire.frames import Acked, Delivery
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record, encode_batch
@@ -214,14 +214,14 @@ def test_failure_is_stored_with_the_acknowledgements_that_are_on_their_way() -> 
 
 
 def test_joiner_reads_only_so_far_past_the_keys_of_another_consumer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending, "MAX_LOOK_AHEAD", 50)
+    monkeypatch.setattr(pending_messages, "MAX_LOOK_AHEAD", 50)
     segment = Segment()
     segment.sync(keys=BlockedKeys(foreign=[key_hash(key_at(offset)) for offset in range(500)]))
     assert (segment.read(1_000), len(segment.sync().records)) == ([], 50)
 
 
 @pytest.mark.parametrize(("bound", "delivered"), [("keys", []), ("messages", [0, 1])])
-def test_range_stops_at_a_bound_and_then_continues(bound: pending.Bound, delivered: list[int]) -> None:
+def test_range_stops_at_a_bound_and_then_continues(bound: Bound, delivered: list[int]) -> None:
     segment = Segment()
     segment.sync(keys=BlockedKeys(waiting=[key_hash(key_at(2))], bound=bound))
     assert offsets(segment.read(4)) == delivered

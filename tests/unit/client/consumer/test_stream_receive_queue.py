@@ -6,8 +6,8 @@ from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.owned_range import OwnedRange
 from scalable.client.consumer.stream.receive_queue import StreamReceiveQueue
-from scalable.domain.subscriptions.checkpoint import Skipped
 from scalable.domain.subscriptions.key_ranges import KeyRange
+from scalable.domain.subscriptions.resumption import Skipped
 from scalable.wire.frames import Acked
 from tests.support.client.stream_frames import (
     TOPIC,

@@ -5,13 +5,8 @@ from random import Random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from scalable.domain.subscriptions.checkpoint import (
-    Checkpoint,
-    PrunedExtent,
-    SegmentExtent,
-    checkpoint_from_text,
-    resume,
-)
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, checkpoint_from_text
+from scalable.domain.subscriptions.resumption import PrunedExtent, resume
 
 MessageId = tuple[int, int]
 

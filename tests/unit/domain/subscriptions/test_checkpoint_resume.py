@@ -3,15 +3,8 @@
 import pytest
 
 from scalable.domain.errors import InvalidParameter
-from scalable.domain.subscriptions.checkpoint import (
-    Checkpoint,
-    PrunedExtent,
-    SegmentExtent,
-    Skipped,
-    merge,
-    pass_earlier_segments,
-    resume,
-)
+from scalable.domain.subscriptions.checkpoint import Checkpoint, SegmentExtent, merge
+from scalable.domain.subscriptions.resumption import PrunedExtent, Skipped, pass_earlier_segments, resume
 
 EXTENTS = {1: SegmentExtent(0, 4, True), 2: SegmentExtent(2, 5, False), 3: SegmentExtent(0, 1, False, (1,))}
 PRUNED = {0: PrunedExtent(10, (1, 2))}

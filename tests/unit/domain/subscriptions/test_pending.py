@@ -2,14 +2,8 @@
 
 import pytest
 
-from scalable.domain.subscriptions.pending import (
-    BlockedKeys,
-    Claim,
-    PendingMessages,
-    Record,
-    SyncResponse,
-    Verdict,
-)
+from scalable.domain.subscriptions.pending import BlockedKeys, Claim, Record, SyncResponse
+from scalable.domain.subscriptions.pending_messages import PendingMessages, Verdict
 
 ALICE, BOB = 1, 2
 
