@@ -34,7 +34,7 @@ from scalable.domain.subscriptions.backlog import (
     sum_blockers,
     sum_earlier,
 )
-from scalable.domain.subscriptions.key_ranges import ALL_HASHES, Hashes, KeyRange
+from scalable.domain.subscriptions.key_ranges import Hashes, KeyRange
 from scalable.domain.topics import Layout, Segment
 from scalable.metadata import subscriptions as subscription_metadata
 from scalable.metadata.subscriptions import SubscriptionRecord
@@ -322,15 +322,13 @@ def _find_finished(layout: Layout, segments: Mapping[int, SegmentBacklog]) -> fr
 
 
 def count_backlog(subscription: SubscriptionRecord) -> int:
-    """Count an application's backlog without loading the topic's history. Raises TopicNotFound."""
-    incarnation = subscription.incarnation
-    cursors = get_storage().undrained_backlogs(incarnation=incarnation, subscription=subscription.name)
-    messages = sum(cursor.backlog for cursor in cursors if cursor.hashes == ALL_HASHES)
+    """Count a subscription's backlog without loading the topic's history. Raises TopicNotFound."""
+    incarnation, name = subscription.incarnation, subscription.name
+    messages, other_ids = get_storage().sum_plain_backlog(incarnation=incarnation, subscription=name)
 
-    if divided := [cursor for cursor in cursors if cursor.hashes != ALL_HASHES]:
-        layout = subscription_metadata.read_layout(incarnation, {cursor.segment_id for cursor in divided})
-        messages += count_backlogs(incarnation, layout, divided, Scan()).total()
-    return messages
+    cursors = get_storage().backlogs(incarnation=incarnation, subscription=name, segment_ids=other_ids)
+    layout = subscription_metadata.read_layout(incarnation, other_ids)
+    return messages + count_backlogs(incarnation, layout, cursors, Scan())[name]
 
 
 def count_backlogs(

@@ -159,8 +159,27 @@ CROSS JOIN LATERAL segment_last_batch(l.log_id, at) AS b
 _CURSORS_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_cursor_backlogs(id, NULL) AS found
 """
-_WITHOUT_DRAINED = "WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)"
-_BACKLOGS_OF_TOPICS = f"{_CURSORS_OF_TOPICS} {_WITHOUT_DRAINED}"
+_BACKLOGS_OF_TOPICS = f"""{_CURSORS_OF_TOPICS}
+WHERE cursor_position < log_end OR (first_hash, last_hash) <> (0, 65535)
+"""
+# In an undivided sealed segment that no transaction or targeted message has reached, the backlog follows from
+# the cursor's position alone. Summing those here costs a tenth of `segment_cursor_backlogs`.
+_PLAIN_BACKLOG = """
+SELECT coalesce(sum(plain.backlog), 0)::bigint,
+       coalesce(array_agg(l.segment_id) FILTER (WHERE plain.backlog IS NULL), '{}')
+FROM segment_log l LEFT JOIN LATERAL (
+    SELECT greatest(0, l.end_offset - p.frontier + p.pending) AS backlog FROM segment_position p
+    WHERE l.end_offset IS NOT NULL AND p.cursor_id = (
+        SELECT c.cursor_id FROM segment_cursor c
+        WHERE c.log_id = l.log_id AND c.subscription = %(subscription)s
+          AND c.hash_start = 0 AND c.hash_end = 65535)
+      AND NOT EXISTS (SELECT FROM transaction_participant t WHERE t.log_id = l.log_id)
+      AND NOT EXISTS (SELECT FROM segment_aborted a WHERE a.log_id = l.log_id)
+      AND NOT EXISTS (SELECT FROM segment_target t WHERE t.log_id = l.log_id)
+    ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1
+) AS plain ON true
+WHERE l.incarnation = %(incarnation)s
+"""
 _USAGE_OF_TOPICS = """
 SELECT id, found.* FROM unnest(%(incarnations)s::bigint[]) AS id, segment_usage(id, NULL) AS found
 """
@@ -276,10 +295,11 @@ class StorageStats(PostgresBase):
             rows = lookups.look_up(_OF_SEGMENTS, values | {"ids": sorted(segment_ids), "exact": exact})
         return BACKLOGS.parse(rows)
 
-    def undrained_backlogs(self, *, incarnation: int, subscription: str) -> Sequence[CursorBacklog]:
-        """Return `backlogs` without the undivided segments that are fully acknowledged."""
-        values = {"incarnation": incarnation, "subscription": subscription}
-        return BACKLOGS.parse(prepared.execute(f"{BACKLOGS.statement} {_WITHOUT_DRAINED}", values))
+    def sum_plain_backlog(self, *, incarnation: int, subscription: str) -> tuple[int, list[int]]:
+        """Return the backlog of most sealed segments, and the ids of the segments that need `backlogs`."""
+        parameters = {"incarnation": incarnation, "subscription": subscription}
+        ((messages, other_ids),) = prepared.execute(_PLAIN_BACKLOG, parameters, prepare=False)
+        return messages, other_ids
 
     def usage(self, *, incarnation: int, subscription: str | None = None) -> Sequence[CursorUsage]:
         """Return byte backlogs and claim counts for the same cursors as `backlogs`."""

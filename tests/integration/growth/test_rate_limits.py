@@ -1,5 +1,7 @@
 """The preview of a subscription's rate limit, on old topics."""
 
+from functools import partial
+
 import pytest
 
 from scalable.domain.access import Subject
@@ -23,7 +25,7 @@ def preview(old, subscription):
     return plan_rate_limit(name=old.name, subscription=subscription, messages_per_second=1, subject=subject)
 
 
-def test_preview_loads_only_the_segments_with_its_subscriptions_backlog():
+def test_preview_does_not_load_the_history():
     pair = [make_old_topic("young", segments=30), make_old_topic(segments=300)]
     for old in pair:
         for start in ("earliest", "latest"):
@@ -32,8 +34,8 @@ def test_preview_loads_only_the_segments_with_its_subscriptions_backlog():
         assert preview(old, "earliest").backlog == len(old.records)
         assert preview(old, "latest").backlog == 0
 
-    assert_flat(pair, lambda old: preview(old, "latest"), counts=["statements", "rows", "calls"])
-    assert_flat(pair, lambda old: preview(old, "earliest"), counts=["statements"], rounds=1)
+    for name in ("earliest", "latest"):
+        assert_flat(pair, partial(preview, subscription=name), counts=["statements", "rows", "calls"])
 
 
 def test_preview_ignores_the_other_subscriptions():
