@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import io
+import os
 import signal
+import stat
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
@@ -94,7 +96,8 @@ class Sender:
         """Wrap the input, so that sending continues while a read waits."""
         # A thread that is still waiting at exit must not hold the lock of a buffer, or Python aborts.
         unbuffered = getattr(source, "raw", source)
-        return io.BufferedReader(_CallbackReader(partial(self._read, unbuffered)), READ_BYTES)
+        read = partial(self._read, unbuffered, may_wait=is_live(source))
+        return io.BufferedReader(_CallbackReader(read), READ_BYTES)
 
     def send(self, messages: Iterable[InputMessage]) -> None:
         """Connect, send and flush. Only a failure to connect is raised."""
@@ -136,8 +139,9 @@ class Sender:
             if self.signal_number:
                 break
 
-    def _read(self, source: IO[bytes], size_bytes: int) -> bytes:
-        self._run(self._submit_parsed())
+    def _read(self, source: IO[bytes], size_bytes: int, *, may_wait: bool) -> bytes:
+        if may_wait:  # Otherwise the next lines are already there, and can fill the batch.
+            self._run(self._submit_parsed())
         if self.error or self._input_closed:
             raise _Stopped
 
@@ -246,6 +250,11 @@ class Sender:
         if self._flush_deadline is None:
             self._flush_deadline = time.monotonic() + self._flush_seconds
         self.signal_number = number
+
+
+def is_live(source: IO[bytes]) -> bool:
+    """Return whether a read may wait for more input, as on a pipe or a terminal."""
+    return not stat.S_ISREG(os.fstat(source.fileno()).st_mode)
 
 
 def _to_outgoing(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import os
 import signal
-import stat
 from collections.abc import Callable, Iterable, Iterator
 from typing import IO, Any, Literal
 
@@ -19,7 +18,7 @@ from scalable.cli.params import TIMEOUT, pairs_to_dict, property_option, topic_a
 from scalable.cli.preview import print_preview
 from scalable.cli.resuming import check_resumed
 from scalable.cli.schemas import TargetSchemas
-from scalable.cli.sender import Sender
+from scalable.cli.sender import Sender, is_live
 from scalable.client import AsyncProducer
 from scalable.domain.names import TopicName, is_attached
 from scalable.domain.schemas import Schema
@@ -277,7 +276,7 @@ def _build_options(
             key_field=key_field,
             key_separator=key_separator,
             checks_array_first=True,
-            is_live=source is not None and not stat.S_ISREG(os.fstat(source.fileno()).st_mode),
+            is_live=source is not None and is_live(source),
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import io
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -69,23 +70,25 @@ class Text:
 
     def read_line(self, max_size: int) -> tuple[int, str]:
         """Return the next line or its start, with its number. It is empty at the end of the file."""
-        self._line_count += 1
         try:
             line = self._file.readline(max_size)
         except UnicodeError as error:
-            raise self.refuse(self._line_count, "or a later one is") from error
+            raise self._refuse_undecodable() from error
+
+        self._line_count += 1
         return self._line_count, line.removeprefix("\ufeff") if self._line_count == 1 else line
 
     def read_lines(self) -> Iterator[tuple[int, str]]:
         """Yield the remaining lines with their ends. An oversized one is refused before its end is read."""
-        while True:
-            # The limit leaves room for a byte order mark.
-            number, line = self.read_line(self.max_record_bytes + 2)
-            if not line:
-                return
-            if len(line) > self.max_record_bytes:
-                raise self.refuse_length(number)
-            yield number, line
+        max_bytes = self.max_record_bytes
+        try:
+            for line in iter(partial(self._file.readline, max_bytes + 1), ""):
+                self._line_count += 1
+                if len(line) > max_bytes:
+                    raise self.refuse_length(self._line_count)
+                yield self._line_count, line
+        except UnicodeError as error:
+            raise self._refuse_undecodable() from error
 
     def check(self, number: int, text: str) -> bytes:
         """Return the text as UTF-8. Raises BadInput if the file had bytes that are not valid there."""
@@ -99,6 +102,9 @@ class Text:
 
     def refuse_length(self, number: int) -> BadInput:
         return BadInput(number, f"is longer than {self.max_record_bytes:,} bytes")
+
+    def _refuse_undecodable(self) -> BadInput:
+        return self.refuse(self._line_count + 1, "or a later one is")
 
 
 def _check_mark(head: bytes, encoding: str) -> None:

@@ -99,7 +99,7 @@ class Table:
         # To find the last row, a row would have to wait for the next.
         rows = self._read_values() if self._is_live else refuse_total(self._read_values())
         for line, values in rows:
-            row: dict[str, Any] = dict(zip(columns, values, strict=True))
+            row: dict[str, Any] = dict(zip(columns, values))  # noqa: B905 (`strict` is slow)
             key = None if key_field is None else row[key_field] or None
             for name, convert in converters:
                 row[name] = convert(row[name])
