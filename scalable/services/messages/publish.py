@@ -164,6 +164,8 @@ def _list_message_ids(
     for batch, result in zip(batches, results, strict=True):
         offsets = range(result.base_offset, result.base_offset + batch.header.count)
         stored_ids += zip(repeat(batch.segment_id), offsets)
+    if len(routes) == 1:
+        return stored_ids
 
     message_ids = dict(zip(chain.from_iterable(routes.values()), stored_ids, strict=True))
     return [message_ids[index] for index in range(len(stored_ids))]

@@ -5,6 +5,7 @@ This runs in a `LimitedProcess`, so it must not import Django. The file and the 
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -81,12 +82,17 @@ class _ParentFile:
     def __init__(self, ask: Callable[..., Any]) -> None:
         self._ask = ask
         self._offset = 0
+        self._fetched = io.BytesIO()
 
     def read(self, size_bytes: int) -> bytes:
         extend_call()
-        data: bytes = self._ask("read", self._offset, size_bytes)
-        self._offset += len(data)
-        return data
+        if data := self._fetched.read(size_bytes):
+            return data
+
+        block: bytes = self._ask("read", self._offset, CHUNK_BYTES)
+        self._offset += len(block)
+        self._fetched = io.BytesIO(block)
+        return self._fetched.read(size_bytes)
 
 
 class FileChecker:
