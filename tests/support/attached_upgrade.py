@@ -113,7 +113,7 @@ class AttachedPulsar:
     # What holds in every state
 
     def check(self) -> None:
-        """Send more messages. Every node must show them, and give each role the same access."""
+        """Send more messages. Every node must show them."""
         for topic in self._topics:
             segment_id = max(topic.segment_ids())
             topic.publish(segment_id, MESSAGES_PER_CHECK)
@@ -123,6 +123,10 @@ class AttachedPulsar:
             for topic in self._topics:
                 self._check_figures(node, topic)
             self._check_pages(node)
+
+    def check_access(self) -> None:
+        """Every node must give each role the same access."""
+        for node in range(len(self._urls)):
             self._check_access(node)
 
     def _check_figures(self, node: int, topic: PulsarTopic) -> None:

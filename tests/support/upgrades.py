@@ -5,20 +5,35 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
-from launch.processes.process import ROOT, ProcessSpec
-from launch.services import SERVER
+import pytest
+
+from launch.ports import free_port
+from launch.processes.process import ROOT, LaunchError, ProcessSpec
+from launch.services import SERVER, web_spec, worker_spec
 from tests.support.client import steady_traffic
-from tests.support.client.steady_traffic import SUBSCRIPTIONS, list_keys
+from tests.support.client.steady_traffic import FAILING_SUBSCRIPTIONS, SUBSCRIPTIONS, list_keys
+from tests.support.databases import MigratedSandbox
 from tests.support.waiting import wait_until
+from tools.bench.last_release import check_out
 from tools.sandbox import ProcessFactory, token
 
 STOP_TIMEOUT_SECONDS = 60
 """Long enough for a busy machine, because a process that must be killed counts as a failure."""
+
+
+def check_out_or_skip(commit: str, directory: Path) -> Path:
+    """Put the code of a release into a directory, and return the directory."""
+    try:
+        check_out(commit, directory)
+    except LaunchError:
+        pytest.skip(f"This clone lacks commit {commit}. Run `git fetch --unshallow`.")
+    return directory
 
 
 def with_code(spec: ProcessSpec, directory: Path) -> ProcessSpec:
@@ -42,6 +57,36 @@ def run_command(*arguments: str, directory: Path, environment: Mapping[str, str]
     return result.returncode, result.stdout + result.stderr
 
 
+@contextmanager
+def empty_database(sandbox: MigratedSandbox) -> Iterator[dict[str, str]]:
+    """Create a database without tables. Yield the environment of its processes."""
+    name = f"upgrade_{uuid4().hex}"
+    yield {
+        **sandbox.environment(),
+        "DATABASE_URL": sandbox.create_database(name, template="template1"),
+        "SCALABLE_RETENTION_SECONDS": "86400",
+    }
+    sandbox.drop_database(name)
+
+
+@contextmanager
+def serve(code: Path, sandbox: MigratedSandbox, environment: Mapping[str, str]) -> Iterator[str]:
+    """Migrate the database with the code in a directory, and run a node and a worker. Yield the URL."""
+    # Django's checks demand the console's third-party files, which an old release would have to download.
+    environment = {**environment, "CELERY_SKIP_CHECKS": "true"}
+    status, output = run_command("migrate", "--skip-checks", directory=code, environment=environment)
+    assert status == 0, output
+
+    node = web_spec(port=free_port(), environment=environment)
+    processes = ProcessFactory(sandbox, environment)
+    try:
+        for spec in (node, worker_spec(environment=environment, concurrency=1)):
+            processes.run(with_code(replace(spec, stop_timeout_seconds=STOP_TIMEOUT_SECONDS), code))
+        yield node.environment["SCALABLE_NODE_URL"]
+    finally:
+        processes.stop()
+
+
 class Applications:
     """A process that runs `steady_traffic.py` with the SDK in the directory `sdk`.
 
@@ -58,10 +103,13 @@ class Applications:
         sdk: Path,
         directory: Path,
         interval_seconds: float = 0,
+        dead_letter_topic: str | None = None,
     ) -> None:
         self.name = name
         self.sent: dict[str, list[int]] = defaultdict(list)
-        self.received: dict[str, dict[str, list[int]]] = {kind: defaultdict(list) for kind in SUBSCRIPTIONS}
+        self.received: dict[str, dict[str, list[int]]] = {
+            kind: defaultdict(list) for kind in (*SUBSCRIPTIONS, *FAILING_SUBSCRIPTIONS)
+        }
         self.sources = [self]
         """The applications whose messages arrive in the topic. Add those of the peers."""
 
@@ -71,7 +119,9 @@ class Applications:
         self._journal.touch()
         self._journal_offset = 0
 
-        arguments = (name, topic, str(self._journal), str(interval_seconds), *urls)
+        arguments = [name, topic, str(self._journal), str(interval_seconds), *urls]
+        if dead_letter_topic:
+            arguments.append(f"--dead-letter-topic={dead_letter_topic}")
         spec = ProcessSpec(
             name=f"{name}-applications",
             # Without -P, the program's neighbours would hide modules of the same name.
@@ -100,6 +150,12 @@ class Applications:
         self._process.send_signal(signal.SIGUSR1)
         self._wait_until(lambda: self._are_producers_finished, f"the producers of {self.name} to stop")
 
+    def has_received(self, subscription: str, counts: Mapping[str, int]) -> bool:
+        """Return whether a subscription has the first `counts` messages of each key, in any order."""
+        self._read_journal()
+        received = self.received[subscription]
+        return all(set(received[key]).issuperset(range(count)) for key, count in counts.items())
+
     def finish(self) -> None:
         """Check that every subscription gets all messages, and stop. The producers must have stopped."""
         counts = self.count_sent()
@@ -107,10 +163,8 @@ class Applications:
             self._wait_for_messages(subscription, {key: count - 1 for key, count in counts.items()})
 
         sent = {key: list(range(count)) for key, count in counts.items()}
-        queued = self.received["queue"]
         self._wait_until(
-            lambda: all(set(queued[key]) == set(numbers) for key, numbers in sent.items()),
-            f"the older messages of {self.name}-queue",
+            lambda: self.has_received("queue", counts), f"the older messages of {self.name}-queue"
         )
 
         self._process.stop()
@@ -119,7 +173,7 @@ class Applications:
 
         # This consumer would also get a message that was stored twice.
         assert self.received["single"] == sent
-        for subscription in ("shared", "worker"):
+        for subscription in ("shared", "worker", "group"):
             # Delivery is at least once, and a key that moves to another consumer may repeat messages.
             received = self.received[subscription]
             first_deliveries = {key: list(dict.fromkeys(numbers)) for key, numbers in received.items()}

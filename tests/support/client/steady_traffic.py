@@ -12,6 +12,7 @@ import signal
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
@@ -19,6 +20,7 @@ from typing import Any
 import scalable.client
 from scalable.client import (
     AsyncStreamConsumer,
+    CheckpointConsumer,
     Producer,
     QueueConsumer,
     StreamConsumer,
@@ -27,8 +29,13 @@ from scalable.client import (
 )
 
 KEYS = 8
-SUBSCRIPTIONS = ("single", "shared", "worker", "queue")
+SUBSCRIPTIONS = ("single", "shared", "worker", "group", "queue")
 """Each subscription's name is the name of the program, a hyphen and one of these."""
+FAILING_SUBSCRIPTIONS = ("failing", "failing-elsewhere")
+"""With --dead-letter-topic, these fail on each message of the program's first key, until it is redriven.
+
+The first one has the default dead-letter topic.
+"""
 
 
 def list_keys(name: str) -> list[str]:
@@ -55,7 +62,12 @@ class Traffic:
             _start(self._consume, StreamConsumer, "shared"),
             _start(self._consume, StreamConsumer, "shared"),
             _start(self._consume, QueueConsumer, "queue"),
+            _start(self._read_in_group),
+            _start(self._read_in_group),
         ]
+        if custom_topic := self._options.dead_letter_topic:
+            for subscription, topic in zip(FAILING_SUBSCRIPTIONS, (None, custom_topic), strict=True):
+                consumers.append(_start(self._fail, subscription, topic))
 
         for thread in producers:
             thread.join()
@@ -99,13 +111,33 @@ class Traffic:
 
     def _consume(self, consumer_class: Callable[..., Any], subscription: str) -> None:
         with consumer_class(**self._subscribe(subscription)) as consumer:
-            while not self._consumers_stopping.is_set():
-                try:
-                    message = consumer.receive(timeout_seconds=0.2)
-                except TimeoutError:
-                    continue
+            for message in self._receive(consumer.receive):
                 self._record(subscription, message)
                 consumer.acknowledge(message)
+
+    def _read_in_group(self) -> None:
+        options = self._options
+        with CheckpointConsumer(options.urls, options.topic, group=f"{options.name}-group") as consumer:
+            for batch in self._receive(consumer.receive_batch):
+                for message in batch:
+                    self._record("group", message)
+                consumer.commit(consumer.checkpoint())
+
+    def _fail(self, subscription: str, dead_letter_topic: str | None) -> None:
+        failing_key = list_keys(self._options.name)[0]
+        arguments = self._subscribe(subscription)
+        with QueueConsumer(**arguments, max_deliveries=1, dead_letter_topic=dead_letter_topic) as consumer:
+            for message in self._receive(consumer.receive):
+                if message.key == failing_key and "redrive-of" not in message.properties:
+                    consumer.negative_acknowledge(message, reason="Out of stock")
+                else:
+                    self._record(subscription, message)
+                    consumer.acknowledge(message)
+
+    def _receive(self, receive: Callable[..., Any]) -> Iterator[Any]:
+        while not self._consumers_stopping.is_set():
+            with suppress(TimeoutError):
+                yield receive(timeout_seconds=0.2)
 
     def _subscribe(self, subscription: str) -> dict[str, Any]:
         options = self._options
@@ -135,6 +167,7 @@ def main() -> None:
         parser.add_argument(argument)
     parser.add_argument("interval_seconds", type=float)
     parser.add_argument("urls", nargs="+")
+    parser.add_argument("--dead-letter-topic")
 
     logging.basicConfig(format="%(levelname)s %(name)s: %(message)s")
     threading.excepthook = _exit_with_error

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from launch.processes.process import LaunchError
 from launch.services import worker_spec
 from scalable.client import Admin, QueueConsumer
 from scalable.domain.errors import UpgradeIncomplete
@@ -17,9 +16,9 @@ from scalable.domain.versions import VERSION
 from scalable.services import versions
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic, read_all
-from tests.support.upgrades import Applications, with_code
+from tests.support.upgrades import Applications, check_out_or_skip, with_code
 from tests.support.waiting import wait_until
-from tools.bench.last_release import COMMIT, check_out
+from tools.bench.last_release import COMMIT
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow]
 
@@ -39,12 +38,7 @@ with Producer(topic=sys.argv[1]) as producer:
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("release") / "code"
-    try:
-        check_out(COMMIT, directory)
-    except LaunchError:
-        pytest.skip(f"This clone lacks commit {COMMIT}, the last release. Run `git fetch --unshallow`.")
-    return directory
+    return check_out_or_skip(COMMIT, tmp_path_factory.mktemp("release") / "code")
 
 
 @pytest.fixture

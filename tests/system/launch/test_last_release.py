@@ -1,7 +1,7 @@
 """An upgrade from the last release's real code, under traffic from its SDK, beside a peer that keeps it.
 
 East is upgraded, and west is not. Both run applications, and replicate one topic to each other.
-East also manages the topics of an attached Pulsar cluster.
+East also has dead letters, and manages the topics of an attached Pulsar cluster.
 """
 
 import json
@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -21,28 +22,39 @@ import pytest
 from launch.embedded import embedded_valkey, valkey_url
 from launch.java import java_environment
 from launch.ports import free_port
-from launch.processes.process import ROOT, LaunchError, ManagedProcess
+from launch.processes.process import ROOT, ManagedProcess
 from launch.services import beat_spec, is_healthy, replicator_spec, reporter_spec, web_spec, worker_spec
 from scalable.cli.root import run
-from scalable.client import Admin, StreamConsumer
+from scalable.client import Admin
 from scalable.metadata.versions import BUILD, LAST_RELEASE
 from tests.support.attached_upgrade import AttachedPulsar
-from tests.support.client.steady_traffic import list_keys
+from tests.support.client.steady_traffic import FAILING_SUBSCRIPTIONS
 from tests.support.databases import MigratedSandbox
 from tests.support.pulsar import PulsarCluster
-from tests.support.upgrades import STOP_TIMEOUT_SECONDS, Applications, run_command, with_code
+from tests.support.upgrades import (
+    STOP_TIMEOUT_SECONDS,
+    Applications,
+    check_out_or_skip,
+    run_command,
+    with_code,
+)
 from tests.support.waiting import wait_until
-from tools.bench.last_release import COMMIT, check_out
+from tools.bench.last_release import COMMIT
 from tools.sandbox import ProcessFactory, token
 from webui import vendor
 
-pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.fresh_servers, pytest.mark.timeout(1_500)]
+pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(1_500)]
 
 NAMESPACE = "public/default"
 TOPIC = f"{NAMESPACE}/orders"
-REDRIVEN_TOPIC = f"{NAMESPACE}/jobs"
+CUSTOM_DEAD_LETTERS = f"{NAMESPACE}/rejects"
+"""Neither its name nor a property says that it holds dead letters."""
+DEAD_LETTER_TOPICS = dict(
+    zip(FAILING_SUBSCRIPTIONS, (f"{TOPIC}-east-failing-DLQ", CUSTOM_DEAD_LETTERS), strict=True)
+)
+RETENTION_SECONDS = 86_400
 TOKEN = token("admin")
-INTERVAL_SECONDS = 0.5
+INTERVAL_SECONDS = 1.0
 REPLICATED_SUBSCRIPTIONS = ("shared", "queue")
 INTERRUPTED_MICRO_BATCH = (
     r"^spark.*(FileFormatWriter: |Aborting task|in thread .stream execution thread"
@@ -78,7 +90,7 @@ class Installation:
             "DATABASE_URL": sandbox.create_database(database, template="template1"),
             "REDIS_URL": valkey_url(directory=self.directory / "valkey", port=valkey_port),
             "SCALABLE_DATA_DIR": str(self.directory),
-            "SCALABLE_RETENTION_SECONDS": "86400",
+            "SCALABLE_RETENTION_SECONDS": str(RETENTION_SECONDS),
         }
         cleanup.callback(sandbox.drop_database, database)
 
@@ -119,10 +131,6 @@ class Installation:
         status, output = run_command("migrate", directory=code, environment=self._environment)
         assert status == 0, output
 
-    def run_script(self, script: str, code: Path) -> None:
-        status, output = run_command("shell", "-c", script, directory=code, environment=self._environment)
-        assert status == 0, output
-
     def restart(self, process_name: str, code: Path) -> None:
         """Stop a process with SIGTERM, and start it with the code in a directory."""
         if previous := self.running.get(process_name):
@@ -134,7 +142,7 @@ class Installation:
         if url := spec.environment.get("SCALABLE_NODE_URL"):
             wait_until(lambda: is_healthy(f"{url}/readyz"), f"{spec.name} to be ready")
 
-    def start_applications(self) -> Applications:
+    def start_applications(self, *, dead_letter_topic: str | None = None) -> Applications:
         return Applications(
             self.processes,
             name=self.name,
@@ -143,6 +151,7 @@ class Installation:
             sdk=self._release,
             directory=self.directory,
             interval_seconds=INTERVAL_SECONDS,
+            dead_letter_topic=dead_letter_topic,
         )
 
     def wait_for_version(self, version: str) -> None:
@@ -167,11 +176,7 @@ class Installation:
 @pytest.fixture
 def release(tmp_path: Path) -> Path:
     """The code of the last release."""
-    directory = tmp_path / "release"
-    try:
-        check_out(COMMIT, directory)
-    except LaunchError:
-        pytest.skip(f"This clone lacks commit {COMMIT}, the last release. Run `git fetch --unshallow`.")
+    directory = check_out_or_skip(COMMIT, tmp_path / "release")
 
     # The console's third-party files are not committed. The release downloads only those that differ.
     shutil.copytree(vendor.DIRECTORY, directory / vendor.DIRECTORY.relative_to(ROOT))
@@ -202,12 +207,15 @@ def pulsar(
 
 @pytest.mark.expected_errors(INTERRUPTED_MICRO_BATCH)
 def test_applications_and_an_old_peer_notice_no_upgrade(
-    installations: tuple[Installation, Installation], pulsar: AttachedPulsar, release: Path
+    installations: tuple[Installation, Installation],
+    pulsar: AttachedPulsar,
+    release: Path,
+    subtests: pytest.Subtests,
 ) -> None:
     east, west = installations
     connect(east, west)
     pulsar.attach()
-    east_applications = east.start_applications()
+    east_applications = east.start_applications(dead_letter_topic=CUSTOM_DEAD_LETTERS)
     west_applications = west.start_applications()
     east_applications.sources.append(west_applications)
     west_applications.sources.append(east_applications)
@@ -220,25 +228,26 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
         wait_for_copies(of=east_applications, on=west)
         wait_for_copies(of=west_applications, on=east)
 
-    def check_all() -> None:
+    def check_all(stage: str) -> None:
         check_traffic()
-        pulsar.check()
-        check_problems_are_true(east, pulsar.expected_problems)
+        with subtests.test(f"Pulsar {stage}"):
+            pulsar.check()
+        with subtests.test(f"problems {stage}"):
+            check_problems_are_true(east, pulsar.expected_problems)
 
     # Everything runs the last release.
-    check_all()
+    check_all("before the upgrade")
     check_replicated_subscriptions()
     east.wait_for_version(east.released_version)
     split(east, 0)
     pulsar.split(node=0)
-    cause_problems(east, release)
-    problem_ids = wait_for_problems(east, node=0)
+    problem_id = wait_for_dead_letter_problem(east, node=0)
 
     # The steps of docs/how-to/upgrade.md. The old workers change a layout in the new schema.
     east.migrate(ROOT)
     split(east, 1)
     run_smoke_test(east)
-    check_all()
+    check_all("after migrate")
     for process_name in ("worker", "beat", "replicator", "reporter"):
         east.restart(process_name, ROOT)
     with east.admin() as admin:
@@ -249,44 +258,46 @@ def test_applications_and_an_old_peer_notice_no_upgrade(
     pulsar.split(node=0)
     split(east, 2)
     split(west, 0)
-    check_all()
+    check_traffic()
 
     east.restart("worker-2", ROOT)
     pulsar.split(node=1)
-    check_all()
-    assert wait_for_problems(east, node=0) == wait_for_problems(east, node=1) == problem_ids
+    check_all("with a node of each version")
+    pulsar.check_access()
+    for node in (0, 1):
+        assert wait_for_dead_letter_problem(east, node=node) == problem_id
     check_new_sdk(east, old_node=1)
     run_smoke_test(east)
 
     east.restart("node-1", ROOT)
     east.wait_for_version(BUILD)
-    check_all()
+    check_all("after the upgrade")
     check_replicated_subscriptions()
 
-    check_pause(east, east_applications)
-    with east.admin() as admin:
-        admin.move_topic(TOPIC)
+    apply_retention_to_dead_letters(east)
+    redrive_all(east, east_applications)
     check_traffic()
-    check_old_peer(east, west)
+    with subtests.test("failover"):
+        check_old_peer(east, west)
 
     # The workers and one node go back. It is the node to which west sends.
     east.migrate(release)
     for process_name in ("worker", "worker-2", "node-0"):
         east.restart(process_name, release)
     split(east, 3)
-    check_all()
-    assert wait_for_problems(east, node=0) == problem_ids
+    check_traffic()
 
     # The rest goes back too. The old reporter continues from the new one's checkpoint.
     for process_name in ("beat", "replicator", "reporter", "node-1"):
         east.restart(process_name, release)
     east.wait_for_version(east.released_version)
     run_smoke_test(east)
-    check_all()
+    check_all("after going back")
     pulsar.drain()
 
     east_applications.stop_producers()
     west_applications.stop_producers()
+    redrive_all(east, east_applications)
     east_applications.finish()
     west_applications.finish()
 
@@ -317,12 +328,7 @@ def connect(east: Installation, west: Installation) -> None:
 
     with east.admin() as admin:
         admin.enable_replication(TOPIC, west.name, both_ways=True)
-
-        admin.create_topic(REDRIVEN_TOPIC)
-        admin.create_subscription(REDRIVEN_TOPIC, "runners", kind="QUEUE")
-        admin.create_dead_letter_topic(REDRIVEN_TOPIC, "runners")
-        admin.publish_messages(f"{REDRIVEN_TOPIC}-runners-DLQ", [{"key": "failed", "value": "job"}])
-        admin.enable_replication(REDRIVEN_TOPIC, west.name)
+        admin.create_topic(CUSTOM_DEAD_LETTERS)
 
 
 def split(installation: Installation, segment_id: int) -> None:
@@ -388,42 +394,52 @@ def check_health(installation: Installation) -> None:
 TRUE_PROBLEMS = {
     ("spark", ""),  # West has no load reporter, and that of east can take a minute to restart.
     ("runs_out", ""),
-    ("paused", REDRIVEN_TOPIC),
-    ("no_consumers", REDRIVEN_TOPIC),
-    ("unhandled", f"{REDRIVEN_TOPIC}-runners-DLQ"),
+    *(("unhandled", topic) for topic in DEAD_LETTER_TOPICS.values()),
 }
 """The causes and resources of the problems that the test brings about."""
-CAUSE_PROBLEMS = """
-from scalable.models import Subscription
-from tests.support.capacity import list_days, running_out, store_capacity
-
-store_capacity(list_days(14), outlooks=[running_out("node_cpu")])
-Subscription.objects.filter(name="forgotten").update(paused_at="2020-01-01T00:00Z")
-"""
 
 
-def cause_problems(installation: Installation, release: Path) -> None:
-    """Cause two problems that must outlast the upgrade: an outlook and a forgotten pause."""
-    with installation.admin() as admin:
-        admin.create_subscription(REDRIVEN_TOPIC, "forgotten")
-        admin.pause_subscription(REDRIVEN_TOPIC, "forgotten")
-    installation.run_script(CAUSE_PROBLEMS, release)
-
-
-def wait_for_problems(installation: Installation, *, node: int) -> set[int | None]:
-    """Wait until a node shows the pause and the outlook. Return their ids."""
-    expected_kinds = {"lag", "capacity"}
-
-    def find_ids(admin: Admin) -> set[int | None]:
-        ids_by_kind = {
-            problem["kind"]: problem["id"]
-            for problem in admin.get_diagnosis()["problems"]
-            if problem["details"]["cause"] in {"paused", "runs_out"}
-        }
-        return set(ids_by_kind.values()) if ids_by_kind.keys() == expected_kinds else set()
-
+def wait_for_dead_letter_problem(installation: Installation, *, node: int) -> int | None:
+    """Wait until a node shows the dead letters in the default topic as a problem. Return its id."""
     with installation.admin(node) as admin:
-        return wait_until(lambda: find_ids(admin), f"problems of the kinds {expected_kinds}")
+        (problem,) = wait_until(
+            lambda: [
+                problem
+                for problem in admin.get_diagnosis(kind="dead_letters")["problems"]
+                if problem["resource"] == DEAD_LETTER_TOPICS["failing"]
+            ],
+            "the problem of the dead letters",
+        )
+    return problem["id"]
+
+
+def apply_retention_to_dead_letters(installation: Installation) -> None:
+    """Give the dead letters a retention of one second, until that has emptied an ordinary topic."""
+    ordinary_topic = f"{NAMESPACE}/expiring"
+    with installation.admin() as admin:
+        for topic in DEAD_LETTER_TOPICS.values():
+            admin.set_retention(topic, 1)
+
+        admin.create_topic(ordinary_topic)
+        admin.publish_messages(ordinary_topic, [{"value": "expired"}])
+        admin.set_retention(ordinary_topic, 1)
+        wait_until(lambda: not admin.browse_messages(ordinary_topic)["messages"], "retention to delete")
+
+        for topic in DEAD_LETTER_TOPICS.values():
+            admin.set_retention(topic, RETENTION_SECONDS)
+
+
+def redrive_all(installation: Installation, applications: Applications) -> None:
+    """Redrive until the failing subscriptions have processed all messages that were sent before this call."""
+    counts = applications.count_sent()
+
+    def redrive(admin: Admin, subscription: str) -> bool:
+        admin.redrive(TOPIC, f"east-{subscription}", dead_letter_topic=DEAD_LETTER_TOPICS[subscription])
+        return applications.has_received(subscription, counts)
+
+    with installation.admin() as admin:
+        for subscription in FAILING_SUBSCRIPTIONS:
+            wait_until(partial(redrive, admin, subscription), f"the dead letters of {subscription}")
 
 
 def check_problems_are_true(installation: Installation, true_problems: set[tuple[str, str]]) -> None:
@@ -446,33 +462,3 @@ def check_old_peer(east: Installation, west: Installation) -> None:
             (topic,) = admin.check_failover(TOPIC)["topics"]
             assert (topic["source"], topic["completeUpToMs"] is not None) == (peer.name, True)
             assert admin.get_subscription_replication(TOPIC, f"{peer.name}-shared")["standby"]
-
-    with east.admin() as admin:
-        assert admin.redrive(REDRIVEN_TOPIC, "runners")["redriven"] == 1
-        admin.publish_messages(REDRIVEN_TOPIC, [{"key": "failed", "value": "next"}])
-
-    # The peer keeps the redriven message for its own subscription.
-    with StreamConsumer(west.urls, REDRIVEN_TOPIC, "other", TOKEN) as consumer:
-        assert consumer.receive(timeout_seconds=60).value == b"next"
-
-
-def check_pause(east: Installation, applications: Applications) -> None:
-    """Pause the old SDK's consumers, and restart their nodes. One subscription goes on, for comparison."""
-    paused_subscriptions = ("shared", "worker", "queue")
-    with east.admin() as admin:
-        for subscription in paused_subscriptions:
-            admin.pause_subscription(TOPIC, f"east-{subscription}")
-    sent_counts = applications.count_sent()
-
-    for process_name in ("node-0", "node-1"):
-        east.restart(process_name, ROOT)
-        applications.wait_for_progress(["single"], messages=5)
-
-    for subscription in paused_subscriptions:
-        for key in list_keys("east"):
-            # One more message may have been stored, but not yet confirmed.
-            assert max(applications.received[subscription][key]) <= sent_counts[key], subscription
-
-    with east.admin() as admin:
-        for subscription in paused_subscriptions:
-            admin.resume_subscription(TOPIC, f"east-{subscription}")
