@@ -1,6 +1,6 @@
 """Each role calls every endpoint of the last release's real node, and every endpoint after the upgrade.
 
-The requests have no body, so this finds who gets past the authorization, and what the responses show.
+Most requests are incomplete, so this finds who gets past the authorization, and what the responses show.
 """
 
 import json
@@ -34,6 +34,11 @@ from tests.support.rest.endpoints import ENDPOINTS, _path
 requests = [(name, method, path) for name, (method, path, _) in ENDPOINTS.items()]
 print(json.dumps(requests + [(path, "WEBSOCKET", path) for path in map(_path, endpoints)]))
 """
+ARGUMENTS = {
+    "setRateLimit": {"json": {"messagesPerSecond": 10}},
+    "disconnectConsumer": {"params": {"consumer": "pod", "registeredAtMs": 1_800_000_000_000}},
+}
+"""Only a complete request reaches the check of the subscription's roles."""
 
 NAMESPACE_ADMINS = {"admin", "tenant admin"}
 ADMINS = NAMESPACE_ADMINS | {"topic admin"}
@@ -58,9 +63,8 @@ GAINS = {
     "uploadFile": ADMINS | {"produce"},
     "stopUpload": ADMINS | {"produce"},
     "removeRateLimit": ADMINS,
-    # These two reject the incomplete request before they look whose subscription it is.
-    "setRateLimit": ADMINS | {"consume"},
-    "disconnectConsumer": ADMINS | {"consume"},
+    "setRateLimit": ADMINS,
+    "disconnectConsumer": ADMINS,
     # These lists have only what belongs to the caller.
     "listWebhooks": set(ROLES),
     "listWebhookOrigins": set(ROLES),
@@ -146,7 +150,7 @@ def find_abilities(url, requests):
                         abilities[name].add(role)
                     continue
 
-                response = http.request(method, path, headers=headers)
+                response = http.request(method, path, headers=headers, **ARGUMENTS.get(name, {}))
                 assert response.status_code not in {401, 429, 500}, f"{role}, {name}: {response.text}"
                 if response.status_code != 403:
                     abilities[name].add(role)
