@@ -1,9 +1,12 @@
 from django.db import migrations, models
 
+from scalable.db.operations import AddFieldSeparately
+
 
 class Migration(migrations.Migration):
+    atomic = False
     dependencies = [("scalable", "0143_rate_limits")]
     operations = [
-        migrations.AddField("installation", "checked_since", models.DateTimeField(null=True)),
-        migrations.AddField("topic", "checked_offsets", models.JSONField(null=True)),
+        AddFieldSeparately("installation", "checked_since", models.DateTimeField(null=True)),
+        AddFieldSeparately("topic", "checked_offsets", models.JSONField(null=True)),
     ]

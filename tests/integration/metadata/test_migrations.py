@@ -118,3 +118,15 @@ def test_older_database_is_rejected_without_writes() -> None:
     with CaptureQueriesContext(connection) as queries, pytest.raises(CommandError, match="commit d0def5d7"):
         call_command("migrate", verbosity=0)
     assert {query["sql"].split()[0] for query in queries} == {"SELECT"}
+
+
+@pytest.mark.slow
+def test_migration_that_has_added_some_columns_is_repeated() -> None:
+    catalog = read_catalog()
+    call_command("migrate", "scalable", "0141", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute("ALTER TABLE scalable_namespace ADD consumer_limits jsonb")
+
+    call_command("migrate", verbosity=0)
+
+    assert read_catalog() == catalog
