@@ -111,9 +111,16 @@ def command(
     )
 
 
-def load_command(arguments: Sequence[str]) -> click.Command | None:
-    """Import the command that the arguments name, which `run` would otherwise do."""
-    return next((command.commands[argument] for argument in arguments if argument in COMMANDS), None)
+def load_command(arguments: Sequence[str]) -> list[click.Command]:
+    """Import the command that the arguments name, or those that its help lists, as `run` would."""
+    named: click.Command = command
+    for argument in arguments:
+        if isinstance(named, click.Group):
+            named = named.commands.get(argument, named)
+
+    if isinstance(named, click.Group) and named is not command:
+        return list(named.commands.values())
+    return [named]
 
 
 def run(arguments: Sequence[str]) -> int:
