@@ -27,10 +27,16 @@ IS_SETTLED = """([selector, errors]) => {
   if (!dialog || (errors && dialog.querySelector(errors))) return true;
   return !dialog.querySelector("[type=submit]:disabled, .preview.stale:not(:empty)");
 }"""
+KEEP_TOASTS = """() => {
+  window.expiredToasts = [];
+  const keep = (changes) => window.expiredToasts.push(...changes.flatMap((each) => [...each.removedNodes]));
+  new MutationObserver(keep).observe(document.querySelector("#toasts"), { childList: true });
+}"""
 READ_OUTCOME = """([selector, errors]) => {
   const join = (nodes) => [...nodes].map((node) => node.textContent).join(" ");
   const dialog = document.querySelector(selector);
-  if (!dialog) return `done: ${join(document.querySelectorAll("#toasts .alert"))}`;
+  const toasts = [...(window.expiredToasts ?? []), ...document.querySelectorAll("#toasts .alert")];
+  if (!dialog) return `done: ${join(toasts)}`;
   const text = join(dialog.querySelectorAll(errors));
   return text && `refused: ${text}`;
 }"""
@@ -196,6 +202,7 @@ class Trials:
         await late_tab.open_form(late.opens or form.opens)
         await late_tab.fill_known(form.values, late.values)
         await late_tab.wait_for_preview(may_fail=True)
+        await late_tab.page.evaluate(KEEP_TOASTS)  # Its form may close long before its turn.
 
         await tab.open(form.page)
         await tab.open_form(form.opens)
