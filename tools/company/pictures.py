@@ -46,6 +46,7 @@ def capture_scaling(page: Page, url: str, token: str) -> None:
 
     page.set_viewport_size({"width": WIDTH, "height": HEIGHT})
     page.goto(f"{url}/topics/{plan.ORDERS}?range=15m")
+    page.get_by_role("button", name="Show busiest keys").click()
 
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
