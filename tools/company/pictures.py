@@ -25,6 +25,7 @@ HAS_SCALED = """() =>
   && document.querySelector('.dag-edge')
   && document.querySelector('.sparkline')
   && document.querySelector('.hot-keys')
+  && !document.body.innerText.includes('legacy-export')
   && document.querySelector('#live').dataset.status === 'live'"""
 GUIDE_PAGES = {
     "problems": ("/problems?range=7d", "#problems .problem-group"),
