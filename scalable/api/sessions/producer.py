@@ -55,6 +55,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.producers import DeduplicationExpiry
+from scalable.domain.subscriptions.dead_letters import PRODUCER_PREFIX
 from scalable.domain.usage import LoadSource
 from scalable.node import decoding, fairness, memory
 from scalable.node.appender import BATCH_MEMORY_BYTES, Outcome, PendingAppend, refuse_upload
@@ -244,14 +245,15 @@ class BaseProducerSession(Lifetime):
     async def inspect(self, batches: Sequence[Accepted | Invalid]) -> None:
         """Tell retention if this producer sends dead letters. Call it before the batches are stored.
 
-        Every client has a separate producer for those, so its first batch shows that.
+        Every client has a separate producer for those, so its name or its first batch shows that.
         """
         if self._has_inspected:
             return
 
         if first := next((found.batch for found in batches if isinstance(found, Accepted)), None):
             check = partial(failed_messages.has_failed_message, self.topic, [first.payload])
-            if await decoding.run(check, size_bytes=first.header.uncompressed_bytes):
+            is_announced = self.producer.startswith(PRODUCER_PREFIX)
+            if is_announced or await decoding.run(check, size_bytes=first.header.uncompressed_bytes):
                 await node.call(failed_messages.record, self.incarnation)
             self._has_inspected = True
 

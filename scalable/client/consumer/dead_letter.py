@@ -7,6 +7,7 @@ The *source* is the topic on which a message has failed. The *default* dead-lett
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -41,6 +42,7 @@ from scalable.domain.subscriptions.dead_letters import (
     ORIGINAL_SCHEMA_VERSION,
     ORIGINAL_SUBSCRIPTION,
     ORIGINAL_TOPIC,
+    PRODUCER_PREFIX,
     TOPIC_PROPERTY,
     default_topic,
     is_default_topic,
@@ -295,7 +297,10 @@ class DeadLetterPublisher:
         return await self._start_producer()
 
     async def _start_producer(self) -> AsyncProducer:
-        producer = _DeadLetterProducer(self._url, self.topic, self._token)
+        name = f"{PRODUCER_PREFIX}{uuid.uuid4().hex[:12]}"
+        producer = _DeadLetterProducer(
+            self._url, self.topic, self._token, name=name, deduplication_expiry="close"
+        )
         await producer.start()
         self._versions = {}  # This may be a new topic of the same name.
         return producer

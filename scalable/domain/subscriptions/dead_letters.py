@@ -37,6 +37,8 @@ ORIGIN_PROPERTIES = frozenset(
         *PULSAR_RETRY_PROPERTIES,
     }
 )
+PRODUCER_PREFIX = "dead-letter-producer-"
+"""The SDK's producer of dead letters tells by its name, because a message may have no room for its origin."""
 REDRIVE_OF = "redrive-of"
 """On a redriven copy, the id of the message that failed first."""
 MAX_REASON_CHARACTERS = 1_000

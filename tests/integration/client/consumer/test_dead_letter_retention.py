@@ -9,6 +9,7 @@ from scalable.domain.names import TopicName
 from scalable.models import Topic
 from scalable.services import retention
 from scalable.services.topics.lifecycle import get_topic
+from scalable.wire.records.batch import MAX_PROPERTIES
 from tests.support.classic import connect
 from tests.support.services.aged_topics import set_retention
 from tests.support.waiting import wait_until
@@ -38,18 +39,24 @@ def fail_with_pulsars_client(node, topic, is_stored):
         wait_until(is_stored)
 
 
-@pytest.mark.parametrize("fail", [fail_with_sdk, fail_with_pulsars_client])
-def test_dead_letter_between_ordinary_messages_stays(live_node, admin, topic, fail):
-    def send(name, key):
+NO_ROOM_FOR_ORIGIN = {str(number): "" for number in range(MAX_PROPERTIES)}
+
+
+@pytest.mark.parametrize(
+    ("fail", "properties"),
+    [(fail_with_sdk, {}), (fail_with_sdk, NO_ROOM_FOR_ORIGIN), (fail_with_pulsars_client, {})],
+)
+def test_dead_letter_between_ordinary_messages_stays(live_node, admin, topic, fail, properties):
+    def send(name, key, **options):
         with Producer(live_node.url, name, live_node.admin_token) as producer:
-            producer.send(key, b"job")
+            producer.send(key, b"job", **options)
 
     def list_keys():
         return [message["key"] for message in admin.browse_messages(FAILED)["messages"]]
 
     admin.create_topic(FAILED)
     send(FAILED, "before")
-    send(topic, "poison")
+    send(topic, "poison", properties=properties)
     fail(live_node, topic, lambda: "poison" in list_keys())
     send(FAILED, "after")
 
