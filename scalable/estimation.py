@@ -7,8 +7,6 @@ An *estimate* is a row of 12 numbers: the window rates, the trend's rates and th
 the order of METRICS. A row of NaN means that the load is unknown.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

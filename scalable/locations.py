@@ -4,8 +4,6 @@ Spark opens a location with Hadoop, and Python opens it with PyArrow. Both take 
 credentials from the standard `AWS_` variables. PyArrow is large and optional, so it is imported on first use.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from csp.constants import NONE, SELF
+from django.utils.csp import CSP
 from environs import EnvError, validate
 
 from scalable.db import session_settings
@@ -569,7 +569,7 @@ MIDDLEWARE = [
     "corsheaders.middleware.CorsMiddleware",
     "scalable.api.middleware.compression.CompressionMiddleware",
     "webui.assets.StaticFilesMiddleware",
-    "csp.middleware.CSPMiddleware",
+    "django.middleware.csp.ContentSecurityPolicyMiddleware",
     "scalable.api.middleware.security.SecurityHeadersMiddleware",
     "scalable.api.middleware.security.RequireHostMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -674,18 +674,16 @@ SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz
 # HSTS for subdomains and HSTS preloading are decisions for the domain's owner.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 X_FRAME_OPTIONS = "DENY"
-CONTENT_SECURITY_POLICY = {
-    "DIRECTIVES": {
-        "default-src": [NONE],
-        "script-src": [SELF],
-        "style-src": [SELF],
-        "img-src": [SELF, "data:"],
-        "font-src": [SELF],
-        "connect-src": [SELF],
-        "frame-ancestors": [NONE],
-        "base-uri": [NONE],
-        "form-action": [SELF],
-    },
+SECURE_CSP = {
+    "default-src": [CSP.NONE],
+    "script-src": [CSP.SELF],
+    "style-src": [CSP.SELF],
+    "img-src": [CSP.SELF, "data:"],
+    "font-src": [CSP.SELF],
+    "connect-src": [CSP.SELF],
+    "frame-ancestors": [CSP.NONE],
+    "base-uri": [CSP.NONE],
+    "form-action": [CSP.SELF],
 }
 DATA_UPLOAD_MAX_MEMORY_SIZE = SCALABLE_MAX_FRAME_BYTES
 

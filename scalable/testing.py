@@ -8,8 +8,6 @@ All pytest-xdist workers share one server, and coordinate through three file loc
 * `turn`: lets one worker at a time arrive or leave.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

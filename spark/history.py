@@ -4,8 +4,6 @@ The streaming job writes it and the batch jobs read it. Late samples, restarts a
 can leave several rows for the same minute, so readers apply `deduplicate`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -4,8 +4,6 @@ Each day has a folder. Beside those folders are the topics and the limits as of 
 This module does not import Spark, because the workers use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import date

@@ -3,8 +3,6 @@
 A subprocess exits when its worker dies. A worker that shuts down returns its job to the queue.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging

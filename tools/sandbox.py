@@ -25,7 +25,7 @@ TOKEN_SECRET = "a token secret that only sandboxes know, of more than 32 bytes"
 
 def token(role: str) -> str:
     """Return a bearer token for the role that every sandbox node accepts."""
-    return jwt.encode({"sub": role}, TOKEN_SECRET, algorithm="HS256")
+    return jwt.encode({"sub": role}, jwt.Key.load(TOKEN_SECRET, "HS256"))
 
 
 class Sandbox:

@@ -6,7 +6,6 @@ from itertools import chain
 from typing import Any, Protocol
 from urllib.parse import urlencode
 
-from csp.decorators import csp_update
 from django.conf import settings
 from django.contrib.auth.decorators import login_required
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
@@ -14,6 +13,7 @@ from django.shortcuts import redirect, render
 from django.templatetags.static import static
 from django.urls import reverse
 from django.views.decorators.cache import cache_control
+from django.views.decorators.csp import csp_override
 from lucide import IconDoesNotExist
 from lucide.templatetags.lucide import lucide
 
@@ -44,8 +44,10 @@ def console_csp(view: View) -> View:
     def wrapper(request: HttpRequest, **path: str) -> HttpResponseBase:
         # Some browsers do not match WebSocket URLs against 'self'.
         sockets = f"{'wss' if request.is_secure() else 'ws'}://{request.get_host()}"
-        decorated: View = csp_update({"img-src": ["blob:"], "connect-src": [sockets]})(view)
-        return decorated(request, **path)
+        additions = {"img-src": ["blob:"], "connect-src": [sockets]}
+
+        policy = {name: sources + additions.get(name, []) for name, sources in settings.SECURE_CSP.items()}
+        return csp_override(policy)(view)(request, **path)
 
     return wrapper
 

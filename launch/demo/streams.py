@@ -1,7 +1,5 @@
 """The data sets that the demo publishes."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

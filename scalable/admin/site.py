@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from csp.constants import UNSAFE_EVAL, UNSAFE_INLINE
-from csp.decorators import csp_update
 from django.conf import settings
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import DataError
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
+from django.utils.csp import CSP
+from django.views.decorators.csp import csp_override
 
 from scalable.domain.access import user_role
 from scalable.domain.errors import Forbidden, ReadOnly
@@ -23,7 +23,7 @@ else:
     from unfold.sites import UnfoldAdminSite as AdminSite
 
 SAFE_METHODS = frozenset({"GET", "HEAD"})
-THEME_CSP = {"script-src": [UNSAFE_EVAL], "style-src": [UNSAFE_INLINE]}
+THEME_CSP = {"script-src": [CSP.SELF, CSP.UNSAFE_EVAL], "style-src": [CSP.SELF, CSP.UNSAFE_INLINE]}
 """Unfold evaluates Alpine.js expressions and uses inline styles. Inline scripts stay forbidden."""
 
 
@@ -76,7 +76,7 @@ class SuperuserSite(AdminSite):
 
     def admin_view(self, view: Any, cacheable: bool = False) -> Any:
         """Add the access checks and auditing to an admin view."""
-        guarded_view = csp_update(THEME_CSP)(super().admin_view(view, cacheable))
+        guarded_view = csp_override(settings.SECURE_CSP | THEME_CSP)(super().admin_view(view, cacheable))
 
         def wrapper(request: HttpRequest, *arguments: Any, **path: Any) -> HttpResponseBase:
             if not request.user.is_authenticated:

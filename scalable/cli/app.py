@@ -1,7 +1,5 @@
 """Entry point of the `scalable-topics` console script."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

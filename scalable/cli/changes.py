@@ -1,7 +1,5 @@
 """Show what a list of changes does, and ask before it does harm."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import defaultdict

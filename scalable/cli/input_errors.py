@@ -1,7 +1,5 @@
 """Word the errors in the input of `produce` and `messages import`, with the option that helps."""
 
-from __future__ import annotations
-
 import click
 
 from scalable.cli.exit_codes import USAGE

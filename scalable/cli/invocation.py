@@ -1,7 +1,5 @@
 """Resolve connection settings from options, the environment and the configuration file."""
 
-from __future__ import annotations
-
 import functools
 import os
 import tomllib

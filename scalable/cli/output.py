@@ -1,7 +1,5 @@
 """Print results and errors as text or JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Parameter types, arguments and options shared by the commands."""
 
-from __future__ import annotations
-
 import math
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """Show what `produce --dry-run` would send."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -5,8 +5,6 @@ server returns a producer name's highest id, which thus describes everything tha
 even after retention has deleted the messages.
 """
 
-from __future__ import annotations
-
 import pickle
 import zlib
 from collections.abc import Callable, Iterable, Iterator

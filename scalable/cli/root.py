@@ -1,7 +1,5 @@
 """The root command, its global options and the mapping from errors to exit statuses."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

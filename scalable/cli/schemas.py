@@ -1,7 +1,5 @@
 """Give the input of `produce` and `messages import` the schemas of its topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache, cached_property

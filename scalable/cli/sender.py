@@ -4,8 +4,6 @@ The parsers are synchronous. The event loop runs whenever they have filled a bat
 message is submitted before the command waits for the next line, and a slow server stops the reading.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import os

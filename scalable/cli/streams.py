@@ -1,7 +1,5 @@
 """Write the same bytes on every system, and handle standard streams that are closed or on a full disk."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """Render a topic's segment DAG as a text tree."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import TYPE_CHECKING, Any

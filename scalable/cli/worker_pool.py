@@ -5,8 +5,6 @@ messages however long they take. A closed pipe stops it within the shutdown time
 the pool is killed, so no process is left behind.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """Lifecycle helpers shared by producers, consumers and watches."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 

@@ -1,7 +1,5 @@
 """Run the application's callbacks outside the event loop that all blocking clients share."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """WebSocket connections: handshake, error mapping and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """Bearer tokens: where a client gets them, when it requests a new one, and how it hides them."""
 
-from __future__ import annotations
-
 import os
 import time
 from base64 import urlsafe_b64decode

@@ -1,7 +1,5 @@
 """Errors that originate in the SDK rather than on the server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

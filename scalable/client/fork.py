@@ -1,7 +1,5 @@
 """Keep a forked child away from the sockets, threads and event loops of its parent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -5,8 +5,6 @@ waits for I/O. Forcing the loop into a native thread would not work: it passes r
 gevent patches, and gevent's queues cannot be shared between native threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import selectors

@@ -1,7 +1,5 @@
 """Keep an asyncio client in the event loop that runs its tasks and sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

@@ -8,8 +8,6 @@ see whether it fails again would not do: a serializer that has used up the time 
 one.
 """
 
-from __future__ import annotations
-
 import inspect
 import signal
 from collections.abc import Callable, Iterator

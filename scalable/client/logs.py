@@ -1,7 +1,5 @@
 """Log without waiting for the application, whose log handler may be waiting for a producer."""
 
-from __future__ import annotations
-
 import logging
 
 

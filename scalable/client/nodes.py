@@ -1,7 +1,5 @@
 """Which node a client talks to, and the ways in which that fails. REST and WebSockets share this."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Sequence

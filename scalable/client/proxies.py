@@ -1,7 +1,5 @@
 """Choose the proxy for a node. httpx and websockets would each read the variables by their own rules."""
 
-from __future__ import annotations
-
 import ipaddress
 from urllib.parse import urlsplit
 from urllib.request import getproxies, proxy_bypass

@@ -1,7 +1,5 @@
 """Register schemas, and decode message values with those that their topics store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Convert between application values and the bytes of a message."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Run blocking calls in threads that Python does not wait for at exit."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

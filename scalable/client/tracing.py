@@ -3,8 +3,6 @@
 The SDK never imports OpenTelemetry first. It traces once the application has set a tracer provider.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -4,8 +4,6 @@ By default, uWSGI loads the application in its master, and forks the workers in 
 run, so a worker inherits every lock that a thread of the master held, such as those of `logging`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

@@ -1,7 +1,5 @@
 """Watch a topic's layout or a namespace's topics."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from abc import abstractmethod

@@ -4,8 +4,6 @@ A grant on a tenant applies to all of its namespaces, and a grant on a namespace
 check compares names only, so it never reveals whether a resource exists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

@@ -4,8 +4,6 @@ A *source* is an installation that replicates a topic to this one. It describes 
 says up to which time it has sent everything. Both facts are stored here, so they outlive the source.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime

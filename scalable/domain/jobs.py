@@ -1,7 +1,5 @@
 """Kinds, states and option validation for Spark batch jobs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Key hashing and ranges in a topic's 16-bit hash space."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

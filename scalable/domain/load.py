@@ -1,7 +1,5 @@
 """The load of segments: rates, hot keys, projections and history."""
 
-from __future__ import annotations
-
 import math
 import sys
 from bisect import bisect_left

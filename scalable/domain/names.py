@@ -1,7 +1,5 @@
 """Parse and validate namespace, topic and segment names."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass

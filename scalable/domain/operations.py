@@ -1,7 +1,5 @@
 """The kinds, phases and outcomes of layout operations (PIP-468)."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Literal
 

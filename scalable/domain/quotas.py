@@ -1,7 +1,5 @@
 """Limits on topics and on the database's disk."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from sys import maxsize

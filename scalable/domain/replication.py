@@ -1,7 +1,5 @@
 """The rules of replication between installations. See docs/design/replication.md."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decide when messages and sealed segments may be deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum

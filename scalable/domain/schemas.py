@@ -1,7 +1,5 @@
 """Schemas, which describe the values of a topic's messages. The types are those of Apache Pulsar."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

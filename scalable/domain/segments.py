@@ -1,7 +1,5 @@
 """Segments, their entry buckets and the nodes that serve them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence

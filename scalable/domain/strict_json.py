@@ -4,8 +4,6 @@ Excessive nesting raises a ValueError instead of a RecursionError. Duplicate key
 parsers disagree on which value wins.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

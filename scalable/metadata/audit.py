@@ -1,7 +1,5 @@
 """Queries for the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime

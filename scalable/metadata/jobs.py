@@ -1,7 +1,5 @@
 """Queries for Spark batch jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

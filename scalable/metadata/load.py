@@ -1,7 +1,5 @@
 """Queries for segment loads, their history and the state of the load pipeline."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime

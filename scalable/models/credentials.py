@@ -1,7 +1,5 @@
 """A model field for credentials that the server presents to other systems."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

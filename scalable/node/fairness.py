@@ -12,8 +12,6 @@ behalf code runs. Three mechanisms keep a caller from delaying the others:
 Apart from the context variable, use this module only on the event loop. See docs/design/security.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Iterator

@@ -4,8 +4,6 @@ Every node reports the same cluster metrics, so aggregate them with `max`. Per-t
 busiest topics.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from dataclasses import replace

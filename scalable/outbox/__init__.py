@@ -4,8 +4,6 @@ See docs/how-to/outbox.md. Django imports this package before it can load models
 them when they are called.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """System checks of the databases that hold an outbox. They open no connection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

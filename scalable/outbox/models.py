@@ -1,7 +1,5 @@
 """The outbox's tables, which are in the application's database."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 from uuid import uuid4

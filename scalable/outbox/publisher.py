@@ -1,7 +1,5 @@
 """Move one topic's messages from the outbox to the server, once. See docs/design/queues.md#the-outbox."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Generator, Sequence

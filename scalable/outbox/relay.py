@@ -1,7 +1,5 @@
 """Give each topic with waiting messages its turn."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ A topic's *demand* is the number of fully loaded segments that its traffic amoun
 closest to its split threshold. See docs/design/autoscaling.md#replays-and-advice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple

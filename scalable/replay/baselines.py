@@ -7,8 +7,6 @@ Both get the same samples as the profiles, with the same delay. They average the
 so PIP-483's material-change filter does not apply.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Replay load traces against one or more autoscaling policies."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

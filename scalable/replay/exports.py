@@ -1,7 +1,5 @@
 """Read a time series from a CSV export or a list of numbers."""
 
-from __future__ import annotations
-
 import csv
 import math
 import re

@@ -1,7 +1,5 @@
 """Find the times of the hour or the day at which a topic is overloaded again and again."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Plot the load, capacity, segment count and busiest segment of replays."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the service's `decide` function on simulated load records and rollups."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Replay a policy on one topic's recorded load, with bounds that suit an interactive request."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Simulate the load records and rollups that the service stores."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 

@@ -1,7 +1,5 @@
 """Run a replay and summarize it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import asdict, dataclass, field
 from typing import Any, Protocol

@@ -1,7 +1,5 @@
 """Synthetic load shapes that stress scaling rules. Each returns messages per second for every step."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import numpy as np

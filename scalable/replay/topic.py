@@ -1,7 +1,5 @@
 """The simulated topic and its load."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

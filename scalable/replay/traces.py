@@ -1,7 +1,5 @@
 """The inputs of a replay: its parameters, load traces and key distributions."""
 
-from __future__ import annotations
-
 import csv
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Loads for validating a tuned policy: other periods of the traces, altered traces and synthetic shapes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Record changes and denied requests in the audit log."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

@@ -4,8 +4,6 @@ The database holds the queue, and Celery tasks only wake a worker. If a worker d
 minute, its job restarts from the beginning. Every job must therefore be safe to repeat.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Parse and validate the options of the `scalable-topic` data source. See docs/how-to/spark-connector.md."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

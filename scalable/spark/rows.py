@@ -1,7 +1,5 @@
 """Convert stored batches to Arrow batches, a column at a time."""
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import Iterable, Iterator, Sequence

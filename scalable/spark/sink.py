@@ -17,8 +17,6 @@ instead of the epoch.
 Columns and options are listed in docs/how-to/spark-connector.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import warnings

@@ -1,7 +1,5 @@
 """Sort a partition in bounded memory. Spark cannot do it, because it does not sort streams."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -9,8 +9,6 @@ then have other rows, so the first offset also records its start, as `initial`.
 
 # ruff: noqa: N802 - PySpark names the methods
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Iterator, Mapping, Sequence

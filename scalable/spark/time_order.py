@@ -4,8 +4,6 @@ A row is *due* at the latest event time that its key has had so far. Sorting by 
 of a key, and holds a row back only behind a later event of its own key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 

@@ -3,8 +3,6 @@
 The values live in a context variable. Code that moves work to another thread must copy the context.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ The files are compared before each handshake. With a timer, nodes that trust exa
 file would refuse each other until all timers had fired.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Callable, Hashable

@@ -4,8 +4,6 @@ One scan of the week's plain columns ranks the topics. The executors then read t
 and run `scalable.replay.advice` on them until their time is up. See docs/design/autoscaling.md.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ Spark adds up each topic's weeks and finds each resource's daily peaks. The work
 applies the rules in `scalable.domain.reports.capacity` to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import date, timedelta
 

@@ -4,8 +4,6 @@ The job is safe to kill or rerun. It writes the new files before it deletes the 
 duplicate rows.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import math

@@ -4,8 +4,6 @@ The output has one `scalable.domain.reports.daily.TopicDay` per line, and the ad
 A worker stores both for the console.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

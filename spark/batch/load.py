@@ -1,7 +1,5 @@
 """Measure the recorded rates against each topic's own split thresholds."""
 
-from __future__ import annotations
-
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as sf

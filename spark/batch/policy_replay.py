@@ -4,8 +4,6 @@ The simulation in `scalable.replay` uses the same rate, trend and decision code 
 Topics are replayed in parallel.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

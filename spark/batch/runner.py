@@ -4,8 +4,6 @@ On SIGTERM or SIGINT a job cancels its Spark tasks and exits with status 143, ev
 `--with-parent` it also does so when standard input closes, which means that the parent process died.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json

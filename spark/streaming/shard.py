@@ -3,8 +3,6 @@
 `Shard.advance` depends only on the state and its arguments, so a repeated micro-batch gives the same result.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import dataclass, field

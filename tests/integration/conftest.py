@@ -1,7 +1,5 @@
 """REST fixtures. They import lazily, because Django is not set up when pytest loads this file."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import pytest

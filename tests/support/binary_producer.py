@@ -2,10 +2,10 @@
 
 import zlib
 from collections.abc import Callable, Sequence
+from compression import zstd
 from typing import Any
 
 import cramjam
-import zstandard
 
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.commands import Compression
@@ -17,7 +17,7 @@ COMPRESSORS: dict[int, Callable[[bytes], Any]] = {
     Compression.NONE: bytes,
     Compression.LZ4: lambda plain: cramjam.lz4.compress_block(plain, store_size=False),
     Compression.ZLIB: zlib.compress,
-    Compression.ZSTD: zstandard.compress,
+    Compression.ZSTD: zstd.compress,
     Compression.SNAPPY: cramjam.snappy.compress_raw,
 }
 

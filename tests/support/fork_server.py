@@ -38,7 +38,7 @@ LIBRARIES = (
     *("email.mime.text", "httptools", "jwt", "kombu.transport.redis", "msgspec", "prometheus_client"),
     *("psycopg", "psycopg_pool", "redis.asyncio", "requests", "rest_framework.serializers", "sqlparse"),
     *("uvicorn.main", "uvicorn.protocols.http.httptools_impl", "uvloop", "whitenoise.middleware", "yaml"),
-    *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo", "zstandard"),
+    *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo"),
     *("django.test", "jinja2", "numpy", "websockets.server"),
 )
 PURE = ("scalable.domain", "scalable.wire")

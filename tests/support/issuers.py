@@ -48,4 +48,4 @@ def issuer_token(sub: object = "worker", *, key: str = "issuer", **claims: objec
 def _sign(key: str, claims: dict[str, object]) -> str:
     merged = {"aud": AUDIENCE, "exp": time.time() + 3_600, "jti": f"external-{next(_numbers)}", **claims}
     payload = {name: value for name, value in merged.items() if value is not None}
-    return jwt.encode(payload, private_key(key), "RS256", headers={"kid": key})
+    return jwt.encode(payload, jwt.Key.load(private_key(key), "RS256"), headers={"kid": key})

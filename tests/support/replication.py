@@ -1,7 +1,5 @@
 """Run several installations in the test's process, each on a database of its own."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 from collections.abc import Callable, Iterator

@@ -180,10 +180,8 @@ def application_programs(
 ) -> Path:
     """An application's environment on the newest Python and Django, with what the guide adds to it."""
     python = install_program("python", *NEWEST_PYTHON) / "bin" / "python"
-    # The locked zstandard has no wheel for this Python, and would need a compiler.
-    newer = {"django": NEWEST_DJANGO, "zstandard": "0.26.0"}
-    pins = [each for each in locked_versions() if each.name not in newer]
-    pins += [Requirement(f"{name}=={version}") for name, version in newer.items()]
+    pins = [pin for pin in locked_versions() if pin.name != "django"]
+    pins.append(Requirement(f"django=={NEWEST_DJANGO}"))
     packages = [f"{client_wheel}[django]", "pytest-django", "pytest-xdist"]
     packages += read_guide("pip install", client_wheel, server_wheel)
     return install(tmp_path_factory.mktemp("application"), *packages, pins=pins, python=python)

@@ -5,8 +5,6 @@ of the request and in the audit log. Headers and query strings are never logged,
 secrets.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

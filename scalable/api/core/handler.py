@@ -13,8 +13,6 @@ from io import BytesIO
 from typing import IO, Any
 
 from asgiref.sync import sync_to_async
-from csp.constants import HEADER as CSP_HEADER
-from csp.utils import build_policy
 from django.conf import settings
 from django.core import signals
 from django.core.exceptions import RequestAborted
@@ -24,6 +22,7 @@ from django.core.handlers.exception import convert_exception_to_response
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
 from django.urls import set_script_prefix
+from django.utils.csp import CSP, build_policy
 from django.utils.module_loading import import_string
 
 from scalable.api.core.authentication import API_PREFIXES, has_bearer_token
@@ -52,7 +51,7 @@ SLEEPING_THREADS_PER_TENANT = 128
 BROWSER_MIDDLEWARE = frozenset(
     {
         "webui.assets.StaticFilesMiddleware",
-        "csp.middleware.CSPMiddleware",
+        "django.middleware.csp.ContentSecurityPolicyMiddleware",
         "django.contrib.sessions.middleware.SessionMiddleware",
         "django.middleware.csrf.CsrfViewMiddleware",
         "scalable.api.middleware.login_throttle.LoginThrottleMiddleware",
@@ -73,12 +72,12 @@ class TokenHandler(BaseHandler):
             if path not in BROWSER_MIDDLEWARE:
                 chain = convert_exception_to_response(import_string(path)(chain))
         self._middleware_chain = chain
-        self._policy = build_policy()
+        self._policy = build_policy(settings.SECURE_CSP)
 
     def get_response(self, request: HttpRequest) -> HttpResponseBase:
         response = super().get_response(request)
         # Only pages change the content security policy. Its middleware would build it for every response.
-        response.headers.setdefault(CSP_HEADER, self._policy)
+        response.headers.setdefault(CSP.HEADER_ENFORCE.value, self._policy)
         return response
 
 

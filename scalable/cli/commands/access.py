@@ -1,7 +1,5 @@
 """Commands for tenants, permissions, tokens, users and role mappings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

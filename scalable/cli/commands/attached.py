@@ -1,7 +1,5 @@
 """The `pulsar` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal, TextIO, TypeVar, get_args
 

@@ -1,7 +1,5 @@
 """The `audit` commands."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

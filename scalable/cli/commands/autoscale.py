@@ -1,7 +1,5 @@
 """The `autoscale` commands."""
 
-from __future__ import annotations
-
 import math
 from datetime import datetime
 from functools import partial

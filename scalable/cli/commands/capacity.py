@@ -1,7 +1,5 @@
 """The `reports` commands that read the capacity report."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, get_args
 

@@ -1,7 +1,5 @@
 """The `pulsar classic` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, get_args
 

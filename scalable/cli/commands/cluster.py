@@ -1,7 +1,5 @@
 """Commands for the cluster's health, nodes and periodic tasks."""
 
-from __future__ import annotations
-
 import asyncio
 
 import click

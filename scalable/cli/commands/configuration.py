@@ -1,7 +1,5 @@
 """The `settings` commands, which work for every declared setting."""
 
-from __future__ import annotations
-
 import click
 
 from scalable.cli import changes

@@ -1,7 +1,5 @@
 """The `consume` command."""
 
-from __future__ import annotations
-
 import asyncio
 import stat
 import sys

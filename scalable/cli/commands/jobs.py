@@ -1,7 +1,5 @@
 """The `jobs` commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import date

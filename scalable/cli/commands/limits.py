@@ -1,7 +1,5 @@
 """Commands for the limits of tenants and namespaces."""
 
-from __future__ import annotations
-
 from math import inf
 
 import click

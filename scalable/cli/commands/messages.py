@@ -1,7 +1,5 @@
 """Commands for stored messages and their producers."""
 
-from __future__ import annotations
-
 import csv
 import json
 import stat

@@ -1,7 +1,5 @@
 """The `migrations` commands."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from typing import Any, get_args

@@ -1,7 +1,5 @@
 """The `namespaces` commands."""
 
-from __future__ import annotations
-
 import click
 
 from scalable.cli.changes import disruption_option, review, setting_change

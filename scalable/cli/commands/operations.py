@@ -1,7 +1,5 @@
 """The `operations` commands."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import click

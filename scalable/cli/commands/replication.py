@@ -1,7 +1,5 @@
 """Commands for peers and replication."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The `reports` commands."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Literal, get_args
 

@@ -1,7 +1,5 @@
 """The `schemas` commands."""
 
-from __future__ import annotations
-
 from typing import TextIO, cast
 
 import click

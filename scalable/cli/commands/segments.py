@@ -1,7 +1,5 @@
 """The `segments` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from copy import copy
 from math import ceil

@@ -1,7 +1,5 @@
 """Commands for the settings of topics and namespaces."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Any
 

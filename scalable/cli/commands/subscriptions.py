@@ -1,7 +1,5 @@
 """The `subscriptions` commands."""
 
-from __future__ import annotations
-
 import base64
 import time
 from functools import partial

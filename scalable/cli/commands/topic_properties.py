@@ -1,7 +1,5 @@
 """The `topics properties` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

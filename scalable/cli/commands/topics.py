@@ -1,7 +1,5 @@
 """The `topics` commands."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from datetime import UTC, datetime

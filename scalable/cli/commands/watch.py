@@ -1,7 +1,5 @@
 """The `topics watch` and `namespaces watch` commands."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

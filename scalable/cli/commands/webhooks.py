@@ -1,7 +1,5 @@
 """The `webhooks` commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import TextIO, get_args

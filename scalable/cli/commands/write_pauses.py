@@ -1,7 +1,5 @@
 """The `writes` commands."""
 
-from __future__ import annotations
-
 import time
 
 import click

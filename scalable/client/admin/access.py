@@ -1,7 +1,5 @@
 """Admin operations for permissions, tokens, users and the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import cast
 

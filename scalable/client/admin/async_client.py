@@ -1,7 +1,5 @@
 """The asyncio REST client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial, wraps

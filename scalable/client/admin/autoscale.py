@@ -1,7 +1,5 @@
 """Admin operations for simulations, scaling windows and the scaling activity across topics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

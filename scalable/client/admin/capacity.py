@@ -1,7 +1,5 @@
 """Admin operations for the capacity report."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from scalable.client.admin.http import Json, RestClient, page_items

@@ -1,7 +1,5 @@
 """Admin operations for cluster health, moves of topics and periodic tasks."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from scalable.client.admin.http import RestClient, join_path, page_items, topic_path

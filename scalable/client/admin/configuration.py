@@ -1,7 +1,5 @@
 """Admin operations for any declared setting, and for lists of changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Admin operations for problems, their history, their silences and their thresholds."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from scalable.client.admin.http import Json, RestClient, page_items, scope_path, time_range_params, topic_path

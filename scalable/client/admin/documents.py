@@ -1,7 +1,5 @@
 """Admin operations for a namespace's configuration as one document."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The HTTP transport of `Admin`: failover, idempotent retries and error mapping."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Admin operations for Spark batch jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Literal, cast
 

@@ -1,7 +1,5 @@
 """Admin operations for the limits of tenants and namespaces."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import cast
 

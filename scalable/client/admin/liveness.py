@@ -1,7 +1,5 @@
 """Tell a vanished node from one that is working on a long request."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Callable, Iterator

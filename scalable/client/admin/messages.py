@@ -1,7 +1,5 @@
 """Admin operations that publish, browse, search and trace messages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, cast
 

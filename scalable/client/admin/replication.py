@@ -1,7 +1,5 @@
 """Admin operations for peers and replication."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from scalable.client.admin.http import (

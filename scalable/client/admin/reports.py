@@ -1,7 +1,5 @@
 """Admin operations for the daily reports."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Admin operations for schemas."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import cast
 

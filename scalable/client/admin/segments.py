@@ -1,7 +1,5 @@
 """Admin operations for a topic's layout and its segments."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Admin operations for the settings that a topic inherits from its namespace, and that from the server."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, cast
 

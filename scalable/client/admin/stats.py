@@ -1,7 +1,5 @@
 """Admin operations for stats summaries and their history."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, cast
 

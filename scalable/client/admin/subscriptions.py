@@ -1,7 +1,5 @@
 """Admin operations for subscriptions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, cast

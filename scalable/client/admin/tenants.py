@@ -1,7 +1,5 @@
 """Admin operations for tenants, namespaces and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Literal, cast
 

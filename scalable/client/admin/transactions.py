@@ -1,7 +1,5 @@
 """Admin operations for transactions."""
 
-from __future__ import annotations
-
 from typing import cast
 
 from scalable.client.admin.http import TRANSACTIONS_PATH, RestClient, join_path, page_items

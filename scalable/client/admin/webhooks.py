@@ -1,7 +1,5 @@
 """Admin operations for webhooks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

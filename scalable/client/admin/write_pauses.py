@@ -1,7 +1,5 @@
 """Admin operations that pause and resume the writes to a topic."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import cast
 

@@ -6,8 +6,6 @@ its next messages. Application threads take them and queue their acknowledgement
 Before any task of the consumer continues, the loop withdraws the snapshot and applies what the threads did.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import inspect

@@ -3,8 +3,6 @@
 It runs while any of them is open. It runs no code of the application, which could block it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -4,8 +4,6 @@ A signal handler can raise an exception anywhere in the main thread. That could 
 `concurrent.futures.Future` held and block the event loop, so calls wait on a `SimpleQueue` instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The blocking producer."""
 
-from __future__ import annotations
-
 import _thread
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping

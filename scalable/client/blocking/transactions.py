@@ -1,7 +1,5 @@
 """The blocking transaction client and its transactions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import TracebackType

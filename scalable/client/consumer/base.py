@@ -8,8 +8,6 @@
 * A *worker* (scalable/client/worker) receives from a consumer and runs the application's handler.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import uuid

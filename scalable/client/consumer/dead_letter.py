@@ -4,8 +4,6 @@ The *source* is the topic on which a message has failed. The *default* dead-lett
 `<topic>-<subscription>-DLQ`. See docs/design/queues.md#dead-letters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable, Mapping

@@ -9,8 +9,6 @@ messages. Then all handlers become slow, and two periods later it wants none. It
 buffered messages to the server, so that other workers can have them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 PERIOD_SECONDS = 0.5

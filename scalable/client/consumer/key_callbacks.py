@@ -4,8 +4,6 @@ A *notice* is one call that is due, with its keys. A *source* derives the notice
 changes to the consumer's key ranges (stream/announcer.py). To *revoke* keys is to announce that they leave.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

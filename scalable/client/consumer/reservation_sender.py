@@ -11,8 +11,6 @@ The node answers in order, so the sender does not wait for one response before i
   too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator

@@ -4,8 +4,6 @@ A message stays in the buffer until its schema has arrived. The request therefor
 and an outage does not count as a failed delivery.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -20,8 +20,6 @@ Five rules preserve the order of each key:
 See docs/design/storage.md#producers.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -9,8 +9,6 @@
 See docs/design/storage.md#producers.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections import deque

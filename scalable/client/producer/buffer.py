@@ -10,8 +10,6 @@ receives their results: a future for a single message, and `BatchResults` for a 
 A *rejection* means that the topic takes no messages for now, for example because of a quota.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ A *channel* is one producer's session on such a connection. A *retired* connecti
 gets no new ones. `ConnectionLost` carries a WebSocket close code, of which 1000 is a normal closure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from abc import ABC, abstractmethod

@@ -5,8 +5,6 @@ the result to the call's *handle* (a future or `BatchResults`). The `MessageAccu
 by segment, and the `Sender` sends the batches. See docs/design/storage.md#producers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import uuid

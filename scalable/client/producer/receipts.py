@@ -1,7 +1,5 @@
 """The futures of submitted messages, and the errors in them that the application has not looked at."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict

@@ -12,8 +12,6 @@ session supplies the layout, and takes every segment whose own node is not conne
 See docs/design/storage.md#producers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

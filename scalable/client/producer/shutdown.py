@@ -1,7 +1,5 @@
 """Flush the producers that are still open when the process exits or receives SIGTERM."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import os

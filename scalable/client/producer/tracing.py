@@ -1,7 +1,5 @@
 """The OpenTelemetry span of one call that sends messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ A valid message becomes an `Entry`. Many plain (key, value) pairs of one call be
 cheaper. An *explicit* sequence id is one that the application has set. See `batches.py`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta

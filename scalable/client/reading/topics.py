@@ -1,7 +1,5 @@
 """Find where a query starts and ends in a topic, and check that the topic has kept its unread messages."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Mapping

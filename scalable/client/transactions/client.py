@@ -1,7 +1,5 @@
 """The asyncio transaction client and its transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress

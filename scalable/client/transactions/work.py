@@ -1,7 +1,5 @@
 """Connect a transaction with the producers and consumers that take part in it."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Iterator

@@ -3,8 +3,6 @@
 The SDK does not depend on Django, so this module uses it only if the application has loaded it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from functools import cached_property

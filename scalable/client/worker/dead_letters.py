@@ -1,7 +1,5 @@
 """Store the messages that an ordered worker gives up on."""
 
-from __future__ import annotations
-
 import asyncio
 from time import monotonic
 from typing import Any

@@ -10,8 +10,6 @@ This module has the base of both dispatchers, and the dispatcher for queues (doc
 * A delivery's `incarnation` is the version of the cursor that it came from. A seek starts a new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence

@@ -4,8 +4,6 @@
 and replacing its default executor would miss the others, so this module wraps the method.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Executor, Future

@@ -5,8 +5,6 @@ is *stuck* if it is overdue and cannot be stopped: it runs in a thread, or has o
 docs/design/queues.md#workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

@@ -37,8 +37,6 @@ stores a suspect's start before it calls the handler. One that has a start but n
 that another crash can be counted against it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Hashable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ the whole call would let one slow handler stop all keys. The call therefore leav
 is repeated for that key alone when its handler has ended.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from scalable.client.consumer.key_callbacks import KeyCallback, KeyCallbacks, KeySet, KeySubset

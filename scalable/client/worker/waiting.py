@@ -10,8 +10,6 @@ Two kinds of *pause* enforce the limits (docs/design/ordered-delivery.md#workers
   that they are unfinished, and the consumer *claims* (fetches) them when the key resumes.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Sequence
 from time import monotonic

@@ -5,8 +5,6 @@ thread. Only the end of the process stops it, so several timers here call `_exit
 overlap the retry of its message. See docs/design/queues.md#workers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -6,8 +6,6 @@ early when new connections fail and no existing connection has become available 
 It also sends BEGIN and savepoints together with the next statement. See scalable/db/pipeline.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from time import monotonic
 from typing import Any, Self

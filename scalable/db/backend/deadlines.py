@@ -5,8 +5,6 @@ A long statement is silent too, so a second connection asks the server whether i
 See docs/design/failures.md#deadlines.
 """
 
-from __future__ import annotations
-
 import logging
 import selectors
 import threading

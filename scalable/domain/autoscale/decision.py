@@ -1,7 +1,5 @@
 """The autoscaler's output: actions, the rules that triggered them and the guards that blocked others."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

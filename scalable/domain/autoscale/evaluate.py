@@ -9,8 +9,6 @@ only blocked. Ties go to the lowest segment ID, or for merges to the lowest rang
 PIP-483 takes one action per evaluation. `maxActionsPerTick` allows several, on disjoint segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

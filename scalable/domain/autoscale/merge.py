@@ -8,8 +8,6 @@ depth and the isolation of a dominant key.
 A *run* is a sequence of adjacent segments in range order.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence

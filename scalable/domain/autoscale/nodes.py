@@ -4,8 +4,6 @@ Segments are placed on nodes by the layout alone, so the rule can compute where 
 land. It tries each number of children, and splits only if that spreads the topic onto a node with room.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count

@@ -7,8 +7,6 @@ schedules that the level inherits.
 JSON field names are the attribute names in camelCase.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

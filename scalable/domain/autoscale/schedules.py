@@ -1,7 +1,5 @@
 """Schedules, which raise a topic's minimum segments and consumers in recurring windows or on one date."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The autoscaler's input, and the derived values that its rules share."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ Pass 1). With `entryBucketLane`, a topic that is cold or at `maxSegments` serves
 entry buckets instead (Pulsar 5.0, PIP-486). The rebucket rule never reduces a bucket count.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

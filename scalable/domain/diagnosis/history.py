@@ -1,7 +1,5 @@
 """The problems that have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Problems, their thresholds and the sentences that describe them."""
 
-from __future__ import annotations
-
 import shlex
 from collections import ChainMap
 from collections.abc import Mapping, Sequence

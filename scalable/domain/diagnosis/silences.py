@@ -1,7 +1,5 @@
 """Silences, which keep webhooks from reporting problems."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, replace

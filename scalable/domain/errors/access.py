@@ -1,7 +1,5 @@
 """Errors of authentication, authorization, console users and stored credentials."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import (
     Conflict,
     InvalidRequest,

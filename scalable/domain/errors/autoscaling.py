@@ -1,7 +1,5 @@
 """Errors of autoscaling policies, scaling windows and load reports."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import InvalidRequest, NotFound, PreconditionFailed
 
 

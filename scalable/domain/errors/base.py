@@ -1,7 +1,5 @@
 """The base class of all errors, its JSON form and its categories."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from inspect import get_annotations
 from typing import Any, ClassVar, dataclass_transform

@@ -1,7 +1,5 @@
 """Errors of leases, nodes, topic leadership and database failover."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound, ScalableError, TemporaryFailure
 
 

@@ -1,7 +1,5 @@
 """Errors of a list of changes."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict
 
 

@@ -1,7 +1,5 @@
 """Errors in the frames and the handshake of a connection."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import InvalidRequest, TooLarge
 
 

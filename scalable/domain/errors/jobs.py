@@ -1,7 +1,5 @@
 """Errors of Spark's batch jobs and of periodic tasks."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound, TemporaryFailure
 
 

@@ -1,7 +1,5 @@
 """Errors for work that exceeds a limit, a quota or the disk."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import PreconditionFailed, ScalableError
 
 LIMIT_REMEDY = "Delete what is no longer needed, or ask an operator to raise the limit."

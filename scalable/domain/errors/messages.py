@@ -1,7 +1,5 @@
 """Errors of producers, and of the messages that they store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scalable.domain.errors.base import Conflict, InvalidRequest, NotFound, TemporaryFailure, TooLarge

@@ -1,7 +1,5 @@
 """Errors in the migration of a Pulsar topic."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound, PreconditionFailed
 
 

@@ -1,7 +1,5 @@
 """Errors of Apache Pulsar, as a message store and as an attached cluster."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound, PreconditionFailed, TemporaryFailure
 from scalable.domain.errors.messages import SKIP_CORRUPT_HINT
 

@@ -1,7 +1,5 @@
 """Errors of peers and geo-replication."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import (
     Conflict,
     NotAllowed,

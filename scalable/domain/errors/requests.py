@@ -1,7 +1,5 @@
 """Errors in the form of a request, and in its idempotency key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scalable.domain.errors.base import (

@@ -1,7 +1,5 @@
 """Errors of schemas and typed values."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, InvalidRequest, NotFound, PreconditionFailed, ScalableError
 
 

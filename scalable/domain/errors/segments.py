@@ -1,7 +1,5 @@
 """Errors of segments, and of the operations that split and merge them."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import (
     Conflict,
     InvalidRequest,

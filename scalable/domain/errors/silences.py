@@ -1,7 +1,5 @@
 """Errors of silences."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound
 
 

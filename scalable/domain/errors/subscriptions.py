@@ -1,7 +1,5 @@
 """Errors of subscriptions and their consumers."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, NotFound, ScalableError, TemporaryFailure
 
 ANOTHER_SUBSCRIPTION_HINT = "Another subscription would get its own copy of each message."

@@ -1,7 +1,5 @@
 """Errors of tenants, namespaces and topics."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Errors of uploaded files."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, InvalidRequest, TooLarge
 
 

@@ -1,7 +1,5 @@
 """Errors of webhooks."""
 
-from __future__ import annotations
-
 from scalable.domain.errors.base import Conflict, InvalidRequest, NotFound
 
 

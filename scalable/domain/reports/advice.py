@@ -3,8 +3,6 @@
 `scalable.replay.advice` proposes and replays the changes. See docs/design/autoscaling.md#replays-and-advice.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from datetime import date

@@ -5,8 +5,6 @@ the same weekday a week earlier, and takes the median difference as the growth. 
 difference and, a week later, one negative difference, so the median stays the same.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import date, timedelta

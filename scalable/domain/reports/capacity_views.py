@@ -1,7 +1,5 @@
 """How users see a capacity report: the measures that they sort by, and the sentences about each resource."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from datetime import date, timedelta
 from typing import Literal, get_args

@@ -4,8 +4,6 @@ A segment's *load* is the highest ratio of one of its rates to that rate's split
 segment is overloaded.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

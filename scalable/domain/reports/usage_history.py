@@ -1,7 +1,5 @@
 """The usage that is recorded for the capacity report."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, time, timezone

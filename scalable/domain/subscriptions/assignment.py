@@ -4,8 +4,6 @@ Consumers own *key ranges*: whole segments, or parts of a segment's message keys
 message key, so the parameters named `key` and `keys` are key ranges.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

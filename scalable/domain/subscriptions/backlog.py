@@ -4,8 +4,6 @@ A split or merge seals segments and creates their children. An ordered subscript
 its ancestors are *drained*, which means that nothing in them is left to read. See docs/design/layout.md.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

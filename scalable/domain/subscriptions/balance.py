@@ -19,8 +19,6 @@ divide them. It is `multi_topic` if its consumers also read other topics.
 The parameters named `key` and `keys` are key ranges. The key of a message appears only as its bucket hash.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ or merge has replaced it by its children, so that its end is final. Retention *t
 and *prunes* a whole one. The *members* of a group share its segments, and each has its own checkpoint.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace

@@ -9,8 +9,6 @@ A range of a sealed segment is *drained* when nothing in it is left to read. Unt
 The parameters named `key` and `keys` are key ranges, except in `message_hash`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Container, Iterable, Sequence
 from itertools import pairwise

@@ -17,8 +17,6 @@ This module has the requests between a consumer and the topic's leader. The cons
 `pending_messages.py`, and the leader's in `scalable.services.subscriptions.pending`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal, NamedTuple
 

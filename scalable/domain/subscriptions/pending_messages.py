@@ -19,8 +19,6 @@ while A is still working on offset 0. Changes reach the leader through `start_re
     B: on_response() -> [claim]     B holds 3. Nothing else of alice waits, so she is unblocked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto

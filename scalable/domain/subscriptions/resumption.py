@@ -1,7 +1,5 @@
 """Where a reader resumes from a checkpoint, after retention has deleted some of its messages."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 

@@ -4,12 +4,12 @@ import struct
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
+from compression import zstd
 from contextlib import suppress
 from operator import lt
 from typing import NamedTuple
 
 import cramjam
-import zstandard
 from crc32c import crc32c
 from django.conf import settings
 from google.protobuf.message import DecodeError
@@ -263,7 +263,7 @@ def _decompress(metadata: MessageMetadata, payload: bytes) -> bytes:
     try:
         # One byte more than declared shows that the size is wrong.
         plain = _inflate(codec, payload, size_bytes + 1) if size_bytes else b""
-    except (zlib.error, zstandard.ZstdError, cramjam.DecompressionError) as error:
+    except (zlib.error, zstd.ZstdError, cramjam.DecompressionError) as error:
         raise BatchInvalid(problem=f"it cannot be decompressed: {error}") from error
 
     if len(plain) != size_bytes:
@@ -275,8 +275,8 @@ def _inflate(codec: int, payload: bytes, max_bytes: int) -> bytes:
     if codec == Compression.ZLIB:  # Java does not finish its stream, which `zlib.decompress` would reject.
         return zlib.decompressobj().decompress(payload, max_bytes)
     if codec == Compression.ZSTD:
-        decompressor = zstandard.ZstdDecompressor(max_window_size=MAX_UNCOMPRESSED_BYTES)
-        return decompressor.stream_reader(payload).read(max_bytes)
+        options = {zstd.DecompressionParameter.window_log_max: MAX_UNCOMPRESSED_BYTES.bit_length() - 1}
+        return zstd.ZstdDecompressor(options=options).decompress(payload, max_bytes)
 
     buffer = bytearray(max_bytes)
     if codec == Compression.LZ4:

@@ -281,7 +281,7 @@ def sign(claims: dict[str, Any]) -> str:
     """Return a JWT signed with the installation's secret. A user's token also gets its time of issue."""
     if find_username(str(claims.get("sub"))):
         claims = {"iat": time.time(), **claims}
-    return jwt.encode(claims, settings.SCALABLE_TOKEN_SECRET, algorithm=LOCAL_ALGORITHM)
+    return jwt.encode(claims, jwt.Key.load(settings.SCALABLE_TOKEN_SECRET, LOCAL_ALGORITHM))
 
 
 def mint_token(*, role: str, ttl_seconds: float | None = None, token_id: str = "") -> str:

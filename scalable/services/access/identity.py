@@ -153,15 +153,12 @@ def _is_provider(issuer: object, trust: _Trust) -> bool:
 
 def _verify_local(token: str, trust: _Trust) -> Claims:
     def decode(secret: str) -> dict[str, Any]:
+        key = jwt.Key.load(secret, LOCAL_ALGORITHM)
         try:
-            return jwt.decode(
-                token, secret, [LOCAL_ALGORITHM], {"require": ["sub"]}, leeway=CLOCK_SKEW_SECONDS
-            )
+            return jwt.decode(token, key, options={"require": ["sub"]}, leeway=CLOCK_SKEW_SECONDS)
         except jwt.ExpiredSignatureError:
             # `_check_expiry` refuses the token, and needs its claims to note which one it was.
-            return jwt.decode(
-                token, secret, [LOCAL_ALGORITHM], {"verify_exp": False}, leeway=CLOCK_SKEW_SECONDS
-            )
+            return jwt.decode(token, key, options={"verify_exp": False}, leeway=CLOCK_SKEW_SECONDS)
 
     try:
         payload = decode(trust.secret)
@@ -180,9 +177,8 @@ def _verify_with_public_key(token: str, trust: _Trust) -> Claims:
     """The role claim is the role, unless it names a built-in role or a user. Those need a mapping."""
     payload = jwt.decode(
         token,
-        trust.public_key,
-        [PUBLIC_KEY_ALGORITHM],
-        {"require": ["exp"]},
+        jwt.Key.load(trust.public_key, PUBLIC_KEY_ALGORITHM),
+        options={"require": ["exp"]},
         issuer=settings.SCALABLE_TOKEN_ISSUER or None,
         audience=settings.SCALABLE_TOKEN_AUDIENCE or None,
         leeway=CLOCK_SKEW_SECONDS,
@@ -217,12 +213,13 @@ def _token_claims(
 
 def decode_from_provider(token: str, keys: KeySet, *, issuer: str, audience: str) -> dict[str, Any]:
     """Verify an access token or an ID token. Raises UnknownKeyError or PyJWT's InvalidTokenError."""
-    key = keys.find(jwt.get_unverified_header(token))
+    header = jwt.get_unverified_header(token)
+    key = keys.find(header)
     if key is None:
         raise UnknownKeyError
     return jwt.decode(
         token,
-        key.public_key,
+        jwt.Key.load(key.public_key, header["alg"]),
         key.algorithms,
         {"require": ["exp"]},
         issuer=issuer,

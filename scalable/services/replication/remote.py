@@ -1,7 +1,5 @@
 """Check and configure a peer through its REST API. Call it outside database transactions."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from dataclasses import dataclass, field

@@ -3,15 +3,13 @@
 This runs in a `LimitedProcess`, so it must not import Django. The file and the schemas stay in the parent.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Iterator
+from compression import zstd
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
-import zstandard
 
 from scalable.domain.errors import ValueUnencodable
 from scalable.domain.schemas import Schema
@@ -229,8 +227,8 @@ def _describe(message: InputMessage) -> rest.UploadedMessage:
 
 def _pack(messages: list[CheckedMessage], size_bytes: int) -> Chunk:
     # Each row of a table repeats the header, so the messages can be many times as large as the file.
-    return Chunk(zstandard.compress(msgspec.msgpack.encode(messages), 1), len(messages), size_bytes)
+    return Chunk(zstd.compress(msgspec.msgpack.encode(messages), 1), len(messages), size_bytes)
 
 
 def unpack(packed: bytes) -> list[CheckedMessage]:
-    return msgspec.msgpack.decode(zstandard.decompress(packed), type=list[CheckedMessage])
+    return msgspec.msgpack.decode(zstd.decompress(packed), type=list[CheckedMessage])

@@ -4,8 +4,6 @@ A binary schema reads "3" as a number while it encodes a row. A JSON schema stor
 cells are converted here, by the same rules. A cell that does not fit stays text, for the schema to refuse.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from functools import partial

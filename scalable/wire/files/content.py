@@ -1,7 +1,5 @@
 """Get a file's content: expand gzip, and refuse the other formats that are not text."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Read JSON Lines, JSON documents and the items of JSON arrays."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

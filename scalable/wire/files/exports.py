@@ -1,7 +1,5 @@
 """Recognize and read our own output: exports, and the JSON of `consume` and `messages browse`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Decode a file's content, and split it into lines. The encoding is never guessed."""
 
-from __future__ import annotations
-
 import codecs
 import io
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """What reading a file gives: messages, or an error that says where and why."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Choose a file's format, and read its messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

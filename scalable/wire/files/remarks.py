@@ -4,8 +4,6 @@ They have as many cells as the data, so only their content gives them away. Each
 because an ordinary table can have a customer named Total, or a missing value in its first row.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

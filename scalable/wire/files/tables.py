@@ -4,8 +4,6 @@ The header decides the delimiter, and whether spaces follow it. The first rows o
 `csv.Sniffer` is not used, because its patterns can take minutes on a small file.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

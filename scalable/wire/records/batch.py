@@ -8,6 +8,7 @@ is compressed and checksummed separately and can be decoded on its own.
 import struct
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
+from compression import zstd
 from contextlib import suppress
 from functools import lru_cache
 from io import BytesIO, StringIO
@@ -16,7 +17,6 @@ from operator import is_, itemgetter, lt
 from typing import Any, NoReturn, Protocol, Self, TypeVar
 
 import msgspec
-import zstandard
 from crc32c import crc32c
 
 from scalable.domain.errors import BatchInvalid, TooManyProperties
@@ -497,25 +497,29 @@ def _pack_properties(properties: Mapping[str, str]) -> bytes:
 def compress(plain: bytes, codec: Codec) -> bytes:
     if codec is Codec.NONE:
         return plain
-    return zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL).compress(plain)
+    return zstd.compress(plain, _COMPRESSION_LEVEL)
 
 
 def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
-    if codec is Codec.NONE:
-        plain = stored
-    else:
-        # Check the size declared in the zstd frame first, because the decompressor allocates that much.
-        try:
-            if zstandard.get_frame_parameters(stored).content_size != entry.uncompressed_bytes:
-                raise BatchInvalid(
-                    problem="the declared size of a compressed sub-block does not match the index"
-                )
-            plain = zstandard.ZstdDecompressor().decompress(stored, allow_extra_data=False)
-        except zstandard.ZstdError as error:
-            raise BatchInvalid(problem=f"a sub-block cannot be decompressed: {error}") from error
+    try:
+        plain = stored if codec is Codec.NONE else _decompress_frame(stored, entry.uncompressed_bytes)
+    except zstd.ZstdError as error:
+        raise BatchInvalid(problem=f"a sub-block cannot be decompressed: {error}") from error
 
     if len(plain) != entry.uncompressed_bytes:
         raise BatchInvalid(problem="the size of a sub-block does not match the index")
+    return plain
+
+
+def _decompress_frame(stored: bytes, size_bytes: int) -> bytes:
+    """Unlike `zstd.decompress`, accept only one frame, and allocate no more than the index declares."""
+    if zstd.get_frame_info(stored).decompressed_size != size_bytes:
+        raise BatchInvalid(problem="the declared size of a compressed sub-block does not match the index")
+
+    decompressor = zstd.ZstdDecompressor()
+    plain = decompressor.decompress(stored, max_length=size_bytes + 1)
+    if not decompressor.eof or decompressor.unused_data:
+        raise BatchInvalid(problem="a compressed sub-block is not exactly one frame")
     return plain
 
 

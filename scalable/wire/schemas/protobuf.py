@@ -6,8 +6,6 @@ copies a field's name for each use, and parses the content of each `Any`. So the
 estimated before they run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, MutableSequence
 from contextlib import suppress
 from functools import cache

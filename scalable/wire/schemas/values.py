@@ -4,8 +4,6 @@ Avro and Protobuf need the `schemas` extra. Any producer can write a schema and 
 not cause much work.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import struct

@@ -1,7 +1,5 @@
 """The tokens, permissions, tenants and audit commands."""
 
-from __future__ import annotations
-
 import io
 import json
 import stat

@@ -1,7 +1,5 @@
 """CLI configuration, errors, produce and consume."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

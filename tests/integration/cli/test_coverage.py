@@ -1,7 +1,5 @@
 """Checks across all commands: SDK coverage, defaults and help texts."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Run the examples in the CLI documentation against a real node."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Interrupting `consume` with Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

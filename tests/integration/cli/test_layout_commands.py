@@ -1,7 +1,5 @@
 """Commands for layouts, policies and entire namespaces."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Text rendering of the segment DAG."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

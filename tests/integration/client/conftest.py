@@ -1,7 +1,5 @@
 """Fixtures for SDK tests that run against a live node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

@@ -1,7 +1,5 @@
 """The blocking clients against a live node."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An exception in an application callback stops the client, even if its type is normally retried."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

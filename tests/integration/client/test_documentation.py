@@ -1,7 +1,5 @@
 """Run the examples in the SDK guides and compare their output with the documented output."""
 
-from __future__ import annotations
-
 import io
 import re
 from contextlib import redirect_stdout

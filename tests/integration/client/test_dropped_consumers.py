@@ -1,7 +1,5 @@
 """A blocking consumer that is garbage-collected while it is open."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An asyncio client refuses a second event loop, and stays usable in its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from inspect import isawaitable

@@ -1,7 +1,5 @@
 """Client failover between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

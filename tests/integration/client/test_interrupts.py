@@ -1,7 +1,5 @@
 """An exception at any line of a blocking call, as from Ctrl-C, loses nothing and leaves the client usable."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from functools import partial

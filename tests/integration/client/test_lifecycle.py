@@ -1,7 +1,5 @@
 """Starting and closing clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """What the SDK logs, and log handlers that publish."""
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

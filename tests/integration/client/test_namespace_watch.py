@@ -1,7 +1,5 @@
 """Namespace watch updates and reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Clients respect the limits in the node's `welcome` frame."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Workers on streams: key order, handovers, stuck keys and dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

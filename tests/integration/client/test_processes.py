@@ -1,7 +1,5 @@
 """Clients in processes that fork, exit or receive signals."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """A signal handler's ordinary exception, such as Celery's soft time limit, reaches the caller unchanged."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Clients with a token supplier outlive their tokens."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

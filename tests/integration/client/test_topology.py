@@ -1,7 +1,5 @@
 """Topology updates and watch reconnection."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

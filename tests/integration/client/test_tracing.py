@@ -1,7 +1,5 @@
 """OpenTelemetry's trace context passes from producers to consumers."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Short forms, serializers and null values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

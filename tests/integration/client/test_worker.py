@@ -1,7 +1,5 @@
 """Workers against a live node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -1,7 +1,5 @@
 """A worker's time limit, prefetch and database connections."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The database backend waits for a busy pool but fails fast if the server is down."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

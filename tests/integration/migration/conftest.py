@@ -1,7 +1,5 @@
 """Fixtures for migrations. They import lazily, because Django is not set up when pytest loads this file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

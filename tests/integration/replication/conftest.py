@@ -1,7 +1,5 @@
 """Fixtures for several installations. They import lazily, because Django may not be set up yet."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -248,7 +248,7 @@ def test_trickling_issuer_is_given_up(issuer: ScriptedIssuer, monkeypatch: pytes
 
 
 def test_lifetime_falls_back_to_the_tokens_claim(issuer: ScriptedIssuer) -> None:
-    token = jwt.encode({"exp": round(time.time()) + 3_000}, "k" * 32)
+    token = jwt.encode({"exp": round(time.time()) + 3_000}, jwt.Key.load("k" * 32, "HS256"))
     issuer.answer = (200, json.dumps({"access_token": token}))
 
     assert request_token(issuer).lifetime_ms == pytest.approx(3_000_000, abs=60_000)
@@ -350,7 +350,7 @@ def test_expiring_certificate_and_fixed_token_are_problems(
 ) -> None:
     def sign(hours_left: int) -> str:
         expiry = round(time.time()) + hours_left * 3_600
-        return jwt.encode({"iat": expiry - 100 * 3_600, "exp": expiry}, "k" * 32)
+        return jwt.encode({"iat": expiry - 100 * 3_600, "exp": expiry}, jwt.Key.load("k" * 32, "HS256"))
 
     update(rest, issue(tmp_path) | {"token": sign(50)})
     assert list_causes(pulsar) == []

@@ -1,7 +1,5 @@
 """Consumer changes trigger the autoscaler without Celery beat."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Task behaviour when topics are disabled or the server is read-only."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A batch that the server stores but a client cannot decode."""
 
-from __future__ import annotations
-
 from django.db import connection
 
 BYTES = {"header": "20", "body": "octet_length(payload) - 1"}

@@ -1,7 +1,5 @@
 """A namespace with topics for multi-topic consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A TCP proxy for injecting network faults between a client and a node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable

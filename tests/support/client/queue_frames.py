@@ -1,7 +1,5 @@
 """Feed a queue consumer's receive queue with frames."""
 
-from __future__ import annotations
-
 from scalable.client.consumer.base import Membership
 from scalable.client.consumer.queue.isolation import mark_batches
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue

@@ -1,7 +1,5 @@
 """Read a topic with queue consumers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from scalable.client import Admin, AsyncQueueConsumer, QueueMessage

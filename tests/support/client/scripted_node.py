@@ -1,7 +1,5 @@
 """A WebSocket server whose frames the test writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """An in-memory model of the server's produce path: segments, deduplication and send errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Any
 

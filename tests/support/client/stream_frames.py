@@ -1,7 +1,5 @@
 """Feed a stream consumer's receive queue with frames."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scalable.client.consumer.message import Message

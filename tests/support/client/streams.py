@@ -1,7 +1,5 @@
 """Fill a topic and read it with stream consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

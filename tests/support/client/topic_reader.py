@@ -1,7 +1,5 @@
 """Read a topic through the REST API, independently of the consumers under test."""
 
-from __future__ import annotations
-
 from scalable.client import Admin
 from scalable.wire.records.batch import Record, decode_batch
 from tests.support.values import non_null

@@ -1,7 +1,5 @@
 """A process that consumes with the SDK, and reports to the journal."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import TYPE_CHECKING

@@ -71,7 +71,7 @@ def serve(processes: ProcessFactory, authority: Authority, tmp_path: Path) -> Se
 def test_clients_work_below_the_prefix(serve: Serve, tls: ssl.SSLContext) -> None:
     leader, other = serve("/mq"), serve("/apps/second")
     # An identity provider's token can list hundreds of groups.
-    secret = jwt.encode({"sub": "admin", "groups": ["g" * 36] * 1_000}, TOKEN_SECRET)
+    secret = jwt.encode({"sub": "admin", "groups": ["g" * 36] * 1_000}, jwt.Key.load(TOKEN_SECRET, "HS256"))
     with Admin(other, secret) as admin:
         admin.create_topic(TOPIC)
         make_leader(leader, TOPIC)

@@ -1,7 +1,5 @@
 """Parse the commands in the deployment guide, the systemd units and the container files."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Run the commands of `docs/how-to/deployment.md` with local host names and paths."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Watch a topic's segment DAG in a browser while the demo runs."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """End-to-end tests of `./run demo` with real processes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

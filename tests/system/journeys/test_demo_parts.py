@@ -1,7 +1,5 @@
 """Tests of the demo's data sets, pacing and delivery checks."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

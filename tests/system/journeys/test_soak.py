@@ -1,7 +1,5 @@
 """A short end-to-end run of `./run soak`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The soak test's checks detect planted errors and accept correct histories."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -215,7 +215,7 @@ def test_proxied_nodes_use_public_urls_and_configured_secrets(
     launched.start("--nodes", "2", "--port", str(port), "--url", PUBLIC[0], "--url", PUBLIC[1])
     assert [url.rpartition(":")[2] for url in launched.urls] == [str(port), str(port + 1)]
     assert all(f"{url}/" in launched.output.read_text() for url in PUBLIC)
-    signed = jwt.encode({"sub": "admin"}, keys["SCALABLE_TOKEN_SECRET"], algorithm="HS256")
+    signed = jwt.encode({"sub": "admin"}, jwt.Key.load(keys["SCALABLE_TOKEN_SECRET"], "HS256"))
     bearer = {"Authorization": f"Bearer {signed}"}
     with httpx.Client(base_url=launched.url, trust_env=False, timeout=25) as client:
         assert client.get("/admin/v2/tenants", headers=bearer).status_code == 200  # No HTTPS redirect.

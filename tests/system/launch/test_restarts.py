@@ -1,7 +1,5 @@
 """Acknowledged messages survive restarts of single processes and of the whole instance."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from functools import partial

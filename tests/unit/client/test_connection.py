@@ -1,7 +1,5 @@
 """Service addresses, backoff and connection errors."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle

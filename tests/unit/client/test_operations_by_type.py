@@ -3,8 +3,6 @@
 The `type: ignore` comments check the same statically, because mypy reports unused ones.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scalable.client import (

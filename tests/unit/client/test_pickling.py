@@ -14,7 +14,7 @@ from scalable import client, outbox
 from scalable.client import ScalableError, Serializer
 from scalable.client.serializers import TypedSerializer
 
-ARGUMENTS = {"int": 7, "float | None": 1.5}
+ARGUMENTS = {int: 7, float | None: 1.5}
 """Samples by annotation. Any other parameter gets a string."""
 
 

@@ -1,7 +1,5 @@
 """Requests and WebSockets take the same route for the same proxy variables."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,9 +1,8 @@
 """The blocking and asyncio clients offer the same API."""
 
-from __future__ import annotations
-
 import inspect
 import re
+from annotationlib import Format
 from collections.abc import Callable
 
 import pytest
@@ -27,7 +26,8 @@ def public_members(cls: type) -> dict[str, Callable[..., object]]:
 
 def signature(function: Callable[..., object]) -> str:
     """Format a signature, ignoring the asyncio variants of types."""
-    return re.sub(r"asyncio\.|Async", "", str(inspect.signature(function)))
+    as_written = inspect.signature(function, annotation_format=Format.STRING)
+    return re.sub(r"asyncio\.|Async", "", str(as_written))
 
 
 @pytest.mark.parametrize("name", CLIENTS)

@@ -1,7 +1,5 @@
 """Error handling in the watch base class."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

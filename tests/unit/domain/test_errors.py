@@ -5,7 +5,7 @@ import pickle
 import string
 import subprocess
 import sys
-from inspect import get_annotations
+from annotationlib import Format, get_annotations
 from typing import Any, ClassVar
 
 import pytest
@@ -34,7 +34,9 @@ SAMPLES: dict[str, Any] = {
 
 
 def sample(error_class: type[ScalableError]) -> ScalableError:
-    kinds = {name: kind for base in error_class.__mro__[::-1] for name, kind in get_annotations(base).items()}
+    kinds = {}
+    for base in reversed(error_class.__mro__):
+        kinds |= get_annotations(base, format=Format.STRING)
     return error_class(**{name: SAMPLES[kinds[name]] for name in error_class.field_names()})
 
 

@@ -4,6 +4,7 @@ import copy
 import json
 import pickle
 import struct
+from compression import zstd
 
 import pytest
 import zstandard
@@ -175,16 +176,38 @@ def test_delivery_time_must_be_positive(deliver_at_ms: int) -> None:
         encode_batch([Record("a", b"1")], published_at_ms=0, deliver_at_ms=-1)
 
 
-@pytest.mark.slow
-def test_decompression_bomb_is_rejected_before_decompressing() -> None:
-    bomb = zstandard.ZstdCompressor(level=19).compress(b"\0" * (MAX_UNCOMPRESSED_BYTES * 8))
-    batch = encode_batch([Record("a", b"1")], published_at_ms=0, codec=Codec.ZSTD)
-    header_bytes = bytearray(batch[: decode_header(batch).size])
-    claimed = decode_header(batch).uncompressed_bytes
-    header_bytes[FIXED_BYTES + 8 : FIXED_BYTES + 20] = struct.pack(">III", len(bomb), claimed, crc32c(bomb))
+def replace_block(replace):
+    """Return a compressed batch of one record, with a changed sub-block and checksums that match."""
+    batch = encode_batch([Record("a", b"1" * 999)], published_at_ms=0, codec=Codec.ZSTD)
+    header = decode_header(batch)
+    block = replace(batch[header.size :])
+
+    header_bytes = bytearray(batch[: header.size])
+    index_entry = struct.pack(">III", len(block), header.uncompressed_bytes, crc32c(block))
+    header_bytes[FIXED_BYTES + 8 : FIXED_BYTES + 20] = index_entry
     header_bytes[-4:] = struct.pack(">I", crc32c(bytes(header_bytes[:-4])))
-    with pytest.raises(BatchInvalid, match="declared size"):
-        decode_batch(bytes(header_bytes) + bomb)
+    return bytes(header_bytes) + block
+
+
+@pytest.mark.parametrize(
+    ("replace", "problem"),
+    [
+        pytest.param(lambda _: zstd.compress(bytes(MAX_UNCOMPRESSED_BYTES * 2)), "declared size", id="bomb"),
+        pytest.param(lambda block: block + b"x", "exactly one frame", id="trailing byte"),
+        pytest.param(lambda block: block + zstd.compress(b""), "exactly one frame", id="second frame"),
+        pytest.param(lambda block: block[:-1], "exactly one frame", id="cut off"),
+        pytest.param(lambda _: b"not a frame", "cannot be decompressed", id="no frame"),
+    ],
+)
+def test_compressed_block_must_be_one_frame_of_the_declared_size(replace, problem):
+    with pytest.raises(BatchInvalid, match=problem):
+        decode_batch(replace_block(replace))
+
+
+def test_block_that_the_zstandard_library_compressed_opens():
+    batch = replace_block(lambda block: zstandard.compress(zstandard.decompress(block), 1))
+
+    assert [record.value for record in decode_batch(batch)] == [b"1" * 999]
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,6 @@ Terms (see docs/design/ordered-delivery.md and docs/design/pulsar.md#consumers-o
   *held* if the client has it, and was *set aside* if it must wait instead of being sent.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Sequence

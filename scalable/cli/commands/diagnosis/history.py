@@ -1,7 +1,5 @@
 """The `history` commands."""
 
-from __future__ import annotations
-
 import math
 
 import click

@@ -1,7 +1,5 @@
 """The `silences` commands."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import get_args
 

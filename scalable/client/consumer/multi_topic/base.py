@@ -1,7 +1,5 @@
 """Keep one consumer running for each matching topic in a namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from abc import abstractmethod

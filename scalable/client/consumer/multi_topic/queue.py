@@ -1,7 +1,5 @@
 """A queue consumer for all matching topics in a namespace."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from time import monotonic
 from typing import Unpack

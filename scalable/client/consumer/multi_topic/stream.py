@@ -1,7 +1,5 @@
 """A stream consumer for all matching topics in a namespace."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping
 from itertools import groupby

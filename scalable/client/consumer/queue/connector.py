@@ -1,7 +1,5 @@
 """Open a queue consumer's sockets and send on them. The first socket creates the subscription."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager
 from datetime import datetime

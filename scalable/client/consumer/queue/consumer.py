@@ -12,8 +12,6 @@ The consumer ties together the *receive queue*, which holds all messages and ack
   to one of those nodes (moves.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from time import monotonic

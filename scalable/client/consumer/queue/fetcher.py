@@ -13,8 +13,6 @@ The consumer only changes its state and wakes the send loop. That loop calls the
 return the frames that are due and record them as sent. See docs/design/queues.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

@@ -15,8 +15,6 @@ and acknowledges it. Only when that is stored does it report and receive 2. The 
 2 only. See docs/design/queues.md#poison-messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ gets no more messages, but carries their renewals and negative acknowledgements.
 See docs/design/queues.md#following-the-topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -15,8 +15,6 @@ Example: an acknowledgement timeout of 30 seconds gives a lease of 40. Buffered 
 seconds, and discarded after 20 without a renewal. See docs/design/queues.md.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count, starmap

@@ -11,8 +11,6 @@
 A message usually moves from `buffer` to `running`, `acknowledged` and `sent`. See docs/design/queues.md.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field

@@ -18,8 +18,6 @@ Example: a range is assigned, divided into two parts, and one part is handed ove
 `on_assigned` for the whole range, nothing for the division, and `on_revoked` for that one part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 

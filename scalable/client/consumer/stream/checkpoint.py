@@ -18,8 +18,6 @@ Example: the application receives the last message of sealed segment 0. When it 
 the segment's children.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Collection, Iterable

@@ -18,8 +18,6 @@ the leader's promise that the consumer's ranges are still its own.
 See docs/design/ordered-delivery.md for the details, and for an example that runs through these modules.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

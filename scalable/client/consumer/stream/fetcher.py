@@ -13,8 +13,6 @@ Example: a range is assigned. `wake` makes the send loop attach it with its firs
 takes messages, the range calls `send_now` for more permits, and `send_with_next_acks` for its progress.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

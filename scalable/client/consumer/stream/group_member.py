@@ -36,8 +36,6 @@ Example: a consumer starts, loses its connection to the leader, and closes.
 6. `close` waits for the acknowledgements. `_report` then sends `leave`, and the leader closes the socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from abc import abstractmethod

@@ -24,8 +24,6 @@ They enter the `buffer` in that order, and form two `HeldRange` objects of gener
 `give_back` drops both, and they wait on the server again.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A consumer first connects to its own address. A node that is not the leader *red
 next attempt goes to the leader's URL. If that fails, the consumer asks a node at its own address for a relay.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from scalable.client.connection import Connection, logger, open_connection

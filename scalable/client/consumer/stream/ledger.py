@@ -15,8 +15,6 @@ Example: the range has offsets 0, 2, 3 and 5, and the application acknowledges o
 4). The first of them belongs to another range, and only fills the gap.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque

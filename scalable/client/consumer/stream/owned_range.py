@@ -32,8 +32,6 @@ Invariants:
 * A cumulative acknowledgement leaves out the `undecodable` messages.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence

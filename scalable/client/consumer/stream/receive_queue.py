@@ -40,8 +40,6 @@ Example of a handover: the application is working on offset 0 of a range, and 2,
 5. The application acknowledges 0 as usual. The next `start_sync` reports that, which frees the key.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count, islice

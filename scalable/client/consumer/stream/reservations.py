@@ -29,8 +29,6 @@ cumulatively without one. The range's position stays at 0. A commit moves it to 
 messages are delivered again.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future

@@ -26,8 +26,6 @@ starts. The acknowledgement thus covers 1 and 4, but not 7. Acknowledging 4 name
 5). B had had no turn by then, so neither 0 nor 2 is covered.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import itemgetter
 

@@ -4,8 +4,6 @@ msgspec refuses them unless each value contains a tag. In Avro, the record's nam
 module handles only the types that contain such a union, and leaves their other parts to msgspec.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial

@@ -4,8 +4,6 @@ Some Avro types occupy no bytes, so a short value could expand to billions of ob
 would overflow the stack of fastavro's native code. A first pass therefore checks the value's structure.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable, Sequence
 from sys import maxsize

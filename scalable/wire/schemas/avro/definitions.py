@@ -1,7 +1,5 @@
 """Parse Avro definitions, and derive them from classes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from enum import Enum

@@ -3,8 +3,6 @@
 On its own, fastavro drops unknown fields, and writes numbers that are out of range.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import math

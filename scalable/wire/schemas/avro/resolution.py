@@ -5,8 +5,6 @@ not tell which one that was, and ignores the reader's logical types. It therefor
 in which each branch has one counterpart. One pass over its result then adds defaults and logical types.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from copy import deepcopy

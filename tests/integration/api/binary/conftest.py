@@ -1,7 +1,5 @@
 """Clients of the live node. They import lazily, because Django is not set up when pytest loads this file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 

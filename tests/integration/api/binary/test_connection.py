@@ -36,7 +36,7 @@ def refusal(node: LiveNode, command: commands.Connect) -> str:
 
 
 def test_token_with_many_groups_is_accepted(live_node: LiveNode) -> None:
-    large = jwt.encode({"sub": "admin", "groups": ["g" * 36] * 1_000}, TOKEN_SECRET)
+    large = jwt.encode({"sub": "admin", "groups": ["g" * 36] * 1_000}, jwt.Key.load(TOKEN_SECRET, "HS256"))
 
     with RawClient(live_node.binary_url, None) as client:
         assert client.request(connect_command(large), commands.Connected).server_version

@@ -1,7 +1,5 @@
 """Request ids, log lines and metrics of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

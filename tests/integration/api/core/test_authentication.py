@@ -106,7 +106,7 @@ def _unsigned() -> str:
 def _signed(claims: dict[str, object]) -> str:
     """Sign arbitrary claims, bypassing the validation in `jwt.encode`."""
     payload = json.dumps(claims).encode()
-    return jwt.api_jws.encode(payload, settings.SCALABLE_TOKEN_SECRET, "HS256")
+    return jwt.api_jws.encode(payload, jwt.Key.load(settings.SCALABLE_TOKEN_SECRET, "HS256"))
 
 
 @pytest.mark.parametrize(
@@ -115,11 +115,14 @@ def _signed(claims: dict[str, object]) -> str:
         pytest.param("", id="empty"),
         pytest.param("not a token", id="no-token"),
         pytest.param(_unsigned(), id="unsigned"),
-        pytest.param(jwt.encode({"sub": "admin"}, "k" * 40, "HS256"), id="another-key"),
-        pytest.param(jwt.encode({"sub": "admin"}, "k" * 64, "HS512"), id="another-algorithm"),
-        pytest.param(lambda: jwt.encode({}, settings.SCALABLE_TOKEN_SECRET, "HS256"), id="no-subject"),
+        pytest.param(jwt.encode({"sub": "admin"}, jwt.Key.load("k" * 40, "HS256")), id="another-key"),
+        pytest.param(jwt.encode({"sub": "admin"}, jwt.Key.load("k" * 64, "HS512")), id="another-algorithm"),
         pytest.param(
-            lambda: jwt.encode({"sub": 7}, settings.SCALABLE_TOKEN_SECRET, "HS256"), id="odd-subject"
+            lambda: jwt.encode({}, jwt.Key.load(settings.SCALABLE_TOKEN_SECRET, "HS256")), id="no-subject"
+        ),
+        pytest.param(
+            lambda: jwt.encode({"sub": 7}, jwt.Key.load(settings.SCALABLE_TOKEN_SECRET, "HS256")),
+            id="odd-subject",
         ),
         pytest.param(lambda: mint_token(role="admin", ttl_seconds=-1), id="expired"),
         *(
@@ -177,7 +180,7 @@ def test_token_secret_is_rotated_with_an_overlap(settings: Settings) -> None:
     new = mint_token(role="admin")
     assert authenticate(token=old).superuser
     with pytest.raises(Unauthenticated, match="signature"):
-        authenticate(token=jwt.encode({"sub": "admin"}, "k" * 40, "HS256"))
+        authenticate(token=jwt.encode({"sub": "admin"}, jwt.Key.load("k" * 40, "HS256")))
     settings.SCALABLE_TOKEN_SECRET_FALLBACK = ""
     assert authenticate(token=new).superuser
     with pytest.raises(Unauthenticated, match="signature"):

@@ -1,7 +1,5 @@
 """SCALABLE_TOPICS_ENABLED=false removes the topic endpoints and keeps their data."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -263,7 +263,7 @@ def test_ad_fs_access_token_is_accepted(server: ProviderServer, settings: Settin
     server.discovery["access_token_issuer"] = AD_FS_ISSUER
     settings.SCALABLE_OIDC_USER_CLAIM = "upn"
     claims = {"iss": AD_FS_ISSUER, "aud": AUDIENCE, "exp": 2**32, "upn": "ada@example.com", "groups": "ops"}
-    token = jwt.encode(claims, private_key("provider"), "RS256", headers={"x5t": "provider"})
+    token = jwt.encode(claims, jwt.Key.load(private_key("provider"), "RS256"), headers={"x5t": "provider"})
 
     assert identity.needs_provider_keys(token)
     single_sign_on.provider.wait_for_refresh()

@@ -1,7 +1,5 @@
 """The audit log and read-only mode."""
 
-from __future__ import annotations
-
 import re
 from random import Random
 from typing import Any

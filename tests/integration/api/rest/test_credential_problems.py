@@ -40,7 +40,9 @@ def runs(rest: Rest, monkeypatch: pytest.MonkeyPatch) -> Runs:
 
 def sign(**days_from_now: float) -> str:
     claims = {name: time.time() + days * DAY_SECONDS for name, days in days_from_now.items()}
-    return jwt.encode({"sub": "east-role", **claims}, "the secret of another installation")
+    return jwt.encode(
+        {"sub": "east-role", **claims}, jwt.Key.load("the secret of another installation", "HS256")
+    )
 
 
 def save_peer(token: str, client_certificate: str = "") -> None:

@@ -1,7 +1,5 @@
 """Consumers under rolling deployments, blocking or hung handlers, large messages and silent servers."""
 
-from __future__ import annotations
-
 import time
 from contextlib import AsyncExitStack
 from typing import Any

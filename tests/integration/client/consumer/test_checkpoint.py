@@ -1,7 +1,5 @@
 """The checkpoint consumer against a real node and worker."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

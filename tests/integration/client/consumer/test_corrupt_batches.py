@@ -1,7 +1,5 @@
 """A corrupt stored batch stops consumers until an operator skips it."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

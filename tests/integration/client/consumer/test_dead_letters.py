@@ -1,7 +1,5 @@
 """Dead-letter handling against a live node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from itertools import product

@@ -3,8 +3,6 @@
 The node advertises the proxy's address, so every socket passes through the proxy.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator, Iterable

@@ -3,8 +3,6 @@
 Each consumer prefetches one message, so a single leaked permit stalls the test.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer

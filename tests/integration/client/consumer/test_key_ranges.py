@@ -1,7 +1,5 @@
 """Stream consumers share the keys of a segment."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Multi-topic consumers against a live node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Multi-topic consumers under topic churn, splits and connection resets."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from random import Random

@@ -1,7 +1,5 @@
 """The queue consumer against real nodes and a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Seeking or deleting a subscription while consumers are connected."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import pickle

@@ -1,7 +1,5 @@
 """The initial position of a subscription created by a consumer."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

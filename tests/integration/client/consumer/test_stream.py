@@ -1,7 +1,5 @@
 """The stream consumer against a real node and worker."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Every consumer type acknowledges in transactions. A commit applies, and anything else redelivers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Consumers whose unread messages are trimmed because their subscription does not retain them."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """A producer makes progress under a blocking caller, and never waits forever."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Validation of each argument of `send`."""
 
-from __future__ import annotations
-
 import inspect
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from typing import Any

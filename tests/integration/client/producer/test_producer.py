@@ -1,7 +1,5 @@
 """The producer against a real node and worker."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """Explicit sequence ids, delayed delivery and option validation."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """Concurrent threads share one refresh of the access rules, including its failure."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import TracebackType

@@ -76,7 +76,7 @@ def test_only_the_genuine_token_is_recorded() -> None:
     issued = issue_aged_token(left_seconds=-3_600)
     claims = {"sub": issued.role, "jti": issued.token_id, "exp": 1}
 
-    assert present(jwt.encode(claims, "x" * 32)) == 401
+    assert present(jwt.encode(claims, jwt.Key.load("x" * 32, "HS256"))) == 401
     assert present(authorization.mint_token(role="other", token_id=issued.token_id)) == 200
     assert ServiceToken.objects.filter(last_used_at=None, last_refused_at=None).exists()
 

@@ -1,7 +1,5 @@
 """The topic source against a real node: ordering, checkpoints and read limits."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

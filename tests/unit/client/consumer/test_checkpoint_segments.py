@@ -1,7 +1,5 @@
 """Segment reassignment in the checkpoint consumer, with frames arriving in every order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Errors raised for corrupt batches."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from time import monotonic
 

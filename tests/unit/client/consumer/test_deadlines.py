@@ -1,7 +1,5 @@
 """A queue consumer's extended deadlines and rejection reasons, on a simulated clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from scalable.client.consumer.queue.receive_queue import QueueReceiveQueue

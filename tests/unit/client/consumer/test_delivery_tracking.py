@@ -1,7 +1,5 @@
 """Cumulative acknowledgement tracking and shared prefetch limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

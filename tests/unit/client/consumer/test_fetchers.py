@@ -1,7 +1,5 @@
 """Frames that fetchers send to a scripted node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

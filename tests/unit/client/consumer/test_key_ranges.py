@@ -1,7 +1,5 @@
 """Divisions, acknowledgements and handovers of the key ranges in a receive queue."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Collection
 from random import Random

@@ -1,7 +1,5 @@
 """No message is skipped when a segment moves to another node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Buffering, claims, acknowledgements and permits of the queue consumer."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 import pytest

@@ -3,8 +3,6 @@
 The controller and consume sockets are independent, so a new assignment can overtake these frames.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

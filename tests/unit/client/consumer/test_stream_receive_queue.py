@@ -1,7 +1,5 @@
 """Buffering, assignments and handover of the stream consumer."""
 
-from __future__ import annotations
-
 from scalable.client.consumer.message import Message
 from scalable.client.consumer.stream.checkpoint import CheckpointSegment
 from scalable.client.consumer.stream.owned_range import OwnedRange

@@ -1,7 +1,5 @@
 """A topic's consumers never overlap when it is repeatedly removed and added."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

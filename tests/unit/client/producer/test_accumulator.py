@@ -1,7 +1,5 @@
 """Simulations of the message accumulator against a model server."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Merges are delayed after a split has reverted an earlier merge."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 
