@@ -3,7 +3,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>scalable</groupId>
   <artifactId>scalable-topics-flink</artifactId>
-  <version>0.9.0</version>
+  <version>0.10.0</version>
   <description>A Flink source for Scalable Topics</description>
 
   <properties>

@@ -2,8 +2,8 @@
 
 import re
 
-VERSION = "0.9.0"
-OLDEST_COMPATIBLE_VERSION = "0.8.0"
+VERSION = "0.10.0"
+OLDEST_COMPATIBLE_VERSION = "0.9.0"
 """The oldest release that works with this one: on the same database, as the SDK's server or as a peer."""
 
 

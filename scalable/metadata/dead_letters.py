@@ -79,14 +79,11 @@ def write_progress(incarnation: int, offsets: Mapping[int, int]) -> None:
     Topic.objects.filter(pk=incarnation).update(checked_offsets=offsets)
 
 
-def track_checked_since(*, is_checked: bool) -> datetime:
-    """Record whether all nodes check for failed messages. Return since when they do, or else the present."""
+def get_or_set_checked_since() -> datetime:
+    """Return since when the nodes are known to check for failed messages. The first call starts that time."""
     now = database_now()
     get_installation()
-    if is_checked:
-        Installation.objects.filter(checked_since=None).update(checked_since=now)
-    else:
-        Installation.objects.exclude(checked_since=None).update(checked_since=None)
+    Installation.objects.filter(checked_since=None).update(checked_since=now)
     return Installation.objects.get().checked_since or now
 
 

@@ -12,12 +12,6 @@ from scalable.metadata.configuration import overrides
 from scalable.services import audit
 from scalable.services.quotas import to_json
 from scalable.services.subscriptions import roles
-from scalable.services.versions import require_upgraded
-
-
-def check_supported() -> None:
-    """Raise UpgradeIncomplete beside a process that would ignore the limits, also for expiry."""
-    require_upgraded("0.9.0", feature="A minimum or maximum of consumers")
 
 
 @transaction.atomic

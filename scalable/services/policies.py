@@ -34,7 +34,6 @@ from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.configuration import overrides
 from scalable.metadata.configuration.overrides import Overrides
 from scalable.services import audit, capabilities, limits
-from scalable.services.versions import require_upgraded
 
 # Resolve autoscale policies against the server's defaults
 
@@ -156,15 +155,8 @@ def admit_policy(
     if limited and max_segments > _find_max_segments(stored):
         limits.check_max_segments(scope, max_segments)
     if names_consumers(override):
-        _admit_consumer_windows(scope)
+        capabilities.require(Capability.SCALE_CONSUMERS, Scope(scope.tenant))
     return admit_windows(override, stored=stored.own, max_segments=max_segments)
-
-
-def _admit_consumer_windows(scope: SettingScope) -> None:
-    capabilities.require(Capability.SCALE_CONSUMERS, Scope(scope.tenant))
-
-    # An older process could not read the policy at all.
-    require_upgraded("0.9.0", feature="A scaling window with minConsumers")
 
 
 def _starts_consumers(override: Mapping[str, Any] | None) -> bool:

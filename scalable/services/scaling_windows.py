@@ -125,7 +125,7 @@ def set_window(
     With `replaces` or `create_only`, no other window may have its name.
 
     Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy,
-    PolicyInvalid, AlreadyExists, SubscriptionNotFound or UpgradeIncomplete.
+    PolicyInvalid, AlreadyExists or SubscriptionNotFound.
     """
     if isinstance(scope, TopicName) and schedule.min_consumers:
         incarnation = subscriptions.get_incarnation(scope)

@@ -19,7 +19,6 @@ from scalable.metadata import topics, write_pauses
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit
-from scalable.services.versions import require_upgraded
 from scalable.storage.registry import get_storage
 
 END_ACTOR = "pause-end"
@@ -45,7 +44,7 @@ def pause(
     """Pause the writes of some roles, or of `EVERY_ROLE`. After the commit, no append stores one.
 
     A role that is paused already gets the new end, and keeps its reason unless there is a new one.
-    Raises TopicNotFound, NamespaceProtected, InvalidName, InvalidParameter or UpgradeIncomplete.
+    Raises TopicNotFound, NamespaceProtected, InvalidName or InvalidParameter.
     """
     incarnation = topics.lock_name(name)
     current = {pause.role: pause for pause in write_pauses.list_current(incarnation)}
@@ -114,7 +113,6 @@ def _check(
 
     if until_ms is not None and until_ms <= milliseconds(database_now()):
         raise InvalidParameter(parameter="untilMs", value=until_ms, problem="the end must be in the future")
-    require_upgraded("0.9.0", feature="Pausing writes")
 
 
 def _end(name: TopicName, incarnation: int, pauses: Collection[WritePause], *, actor: str = "") -> None:

@@ -1,5 +1,5 @@
 apiVersion: v2
 name: scalable-topics
 description: Topics that split and merge while producers and consumers run
-version: 0.9.0
-appVersion: 0.9.0
+version: 0.10.0
+appVersion: 0.10.0

@@ -14,7 +14,6 @@ from scalable.domain.errors import (
     SubscriptionForbidden,
     SubscriptionNotFound,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import TopicName
 from scalable.services.controller import disconnections
@@ -34,7 +33,7 @@ class DisconnectQuery(Query):
 @api.post(
     f"{SUBSCRIPTION}/disconnect",
     Permission.CONSUME,
-    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, ConsumerNotFound, UpgradeIncomplete],
+    errors=[TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, ConsumerNotFound],
     audit="subscription.disconnect",
     needs=Capability.DISCONNECT,
 )

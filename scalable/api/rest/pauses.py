@@ -20,7 +20,6 @@ from scalable.domain.errors import (
     SubscriptionNotPausable,
     SubscriptionReserved,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.pauses import Pause, find_warnings
@@ -101,7 +100,7 @@ class RateLimitBody(Body):
 @api.put(
     f"{SUBSCRIPTION}/rateLimit",
     Permission.CONSUME,
-    errors=[*ERRORS, SubscriptionReserved, RateLimitUnconfirmed, UpgradeIncomplete],
+    errors=[*ERRORS, SubscriptionReserved, RateLimitUnconfirmed],
     audit="subscription.rate_limit",
     needs=Capability.LIMIT_RATE,
 )

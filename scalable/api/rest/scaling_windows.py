@@ -12,7 +12,6 @@ from scalable.domain.errors import (
     ScalingWindowNotFound,
     SubscriptionNotFound,
     TopicNotFound,
-    UpgradeIncomplete,
 )
 from scalable.domain.names import SettingScope
 from scalable.services import scaling_windows
@@ -76,7 +75,6 @@ class SetWindowQuery(CreateOnlyQuery):
         MalformedPolicy,
         PolicyInvalid,
         SubscriptionNotFound,
-        UpgradeIncomplete,
     ],
     audit="topic.policy",
     attached=True,

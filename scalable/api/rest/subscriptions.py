@@ -71,7 +71,6 @@ from scalable.domain.errors import (
     TopicNameReserved,
     TopicNotFound,
     UndoUnavailable,
-    UpgradeIncomplete,
     ValueUnencodable,
     WritesPaused,
 )
@@ -117,7 +116,7 @@ from scalable.wire.json_messages import MessageChanges, labels_to_json
 api = Router("Subscriptions")
 
 POSITION_ERRORS = (SegmentNotFound, PositionInvalid, DatabaseRolledBack, SegmentStoreMissing)
-COPY_ERRORS = (PositionNotCopyable, KeyRangesApart, StoredBatchLost, UpgradeIncomplete)
+COPY_ERRORS = (PositionNotCopyable, KeyRangesApart, StoredBatchLost)
 SEEK_ERRORS = (TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch)
 MAX_PEEKED = 100
 SESSION_NAMES: Mapping[SessionState, rest.SessionName] = {

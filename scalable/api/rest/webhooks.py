@@ -18,7 +18,6 @@ from scalable.domain.errors import (
     NamespaceNotFound,
     SecretKeyRequired,
     TenantNotFound,
-    UpgradeIncomplete,
     WebhookConflict,
     WebhookNotFound,
     WebhookOriginNotFound,
@@ -82,7 +81,7 @@ class CreateWebhookBody(Body):
 @api.put(
     WEBHOOK,
     Permission.SUPERUSER,
-    errors=[WebhookConflict, UpgradeIncomplete, *SETTING_ERRORS],
+    errors=[WebhookConflict, *SETTING_ERRORS],
     audit="webhook.create",
     replayable=False,
 )
@@ -214,7 +213,7 @@ class WebhookOriginBody(Body):
     origin: Url
 
 
-@api.post(ORIGINS, Permission.SUPERUSER, errors=[UpgradeIncomplete], audit="webhook.allow_origin")
+@api.post(ORIGINS, Permission.SUPERUSER, audit="webhook.allow_origin")
 def allow_webhook_origin(body: WebhookOriginBody) -> None:
     """Let the webhooks of teams send to an origin."""
     origins.allow_origin(origin=body.origin)

@@ -9,7 +9,7 @@ from scalable.api.rest.common import TOPIC, FilterText, TimeMs
 from scalable.api.rest.router import Router
 from scalable.domain.access import EVERY_ROLE, Permission, Subject
 from scalable.domain.capabilities import Capability
-from scalable.domain.errors import NamespaceProtected, TopicNotFound, UpgradeIncomplete
+from scalable.domain.errors import NamespaceProtected, TopicNotFound
 from scalable.domain.names import TopicName
 from scalable.domain.write_pauses import MAX_REASON_LENGTH, MAX_ROLES, find_warnings
 from scalable.services import write_pauses
@@ -55,7 +55,7 @@ class PauseWritesBody(Body):
 @api.post(
     f"{TOPIC}/pauseWrites",
     Permission.ADMIN,
-    errors=[TopicNotFound, NamespaceProtected, UpgradeIncomplete],
+    errors=[TopicNotFound, NamespaceProtected],
     audit="topic.pause_writes",
     needs=Capability.PAUSE_WRITES,
 )

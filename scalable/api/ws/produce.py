@@ -28,8 +28,6 @@ from scalable.domain.errors import (
     ScalableError,
     TooManyRequests,
     TopicDeleted,
-    TopicLeased,
-    WritesPaused,
 )
 from scalable.domain.names import TopicName
 from scalable.node.limits import RETRY_AFTER_SECONDS
@@ -56,9 +54,6 @@ from scalable.wire.frames import (
     decoder,
 )
 
-UNVERSIONED_SDK = "python"
-"""The `Hello.client` of a producer of version 0.8."""
-
 
 class PublishSocket(DataSocket):
     """Sends the responses to batches in order, with one frame for all receipts of a commit."""
@@ -81,12 +76,6 @@ class PublishSocket(DataSocket):
         )
 
     def reject(self, publish: Publish, error: ScalableError) -> None:
-        body = error.to_json()
-        if isinstance(error, WritesPaused) and self.hello and self.hello.client == UNVERSIONED_SDK:
-            # After an unknown code, that SDK would send the later messages of the batch's keys, and would
-            # not tell an application that ignores its futures. The reason still names the pause.
-            body["code"] = TopicLeased.code
-
         # Responses must stay in order, so the earlier receipts go first.
         self.send_receipts()
         self.push(
@@ -94,7 +83,7 @@ class PublishSocket(DataSocket):
                 request_id=publish.request_id,
                 segment_id=publish.segment_id,
                 producer_id=publish.producer_id,
-                **body,
+                **error.to_json(),
             )
         )
 

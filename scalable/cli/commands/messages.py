@@ -42,7 +42,6 @@ from scalable.cli.params import (
 from scalable.cli.streams import get_file_mode
 from scalable.cli.terminal import escaping
 from scalable.client import Admin
-from scalable.domain.errors import InvalidParameter
 from scalable.domain.names import TopicName
 from scalable.wire import rest
 from scalable.wire.files.exports import CSV_COLUMNS
@@ -75,14 +74,7 @@ class MessageReader:
         """Yield messages until the end is reached and none has arrived for `idle_seconds`."""
         deadline = time.monotonic() + idle_seconds
         while True:
-            try:
-                page = self._fetch(cursor=cursor, **options)
-            except InvalidParameter as error:
-                if error.parameter != "count" or options["count"] <= MAX_PAGE_SIZE:
-                    raise
-                options["count"] = MAX_PAGE_SIZE  # The limit of a node of version 0.8.
-                continue
-
+            page = self._fetch(cursor=cursor, **options)
             cursor = page["cursor"]
             self.tail_cursor = self.tail_cursor or page["tailCursor"]
             for warning in _find_warnings(page):

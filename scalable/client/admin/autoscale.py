@@ -103,7 +103,6 @@ class AutoscaleAdmin(RestClient):
             ScalingWindowEnded: The one-time window lies in the past.
             ScalingWindowNotFound: No window has the id `replaces`.
             SubscriptionNotFound: The topic lacks a subscription of `min_consumers`.
-            UpgradeIncomplete: It has `min_consumers`, and a process of version 0.8 is running.
         """
         opening = {"cron": cron, "startsAt": starts_at}
         body = {

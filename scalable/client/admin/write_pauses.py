@@ -33,7 +33,6 @@ class WritePauseAdmin(RestClient):
             preview: Return the recent writers and the warnings without pausing.
 
         Raises:
-            UpgradeIncomplete: A process of version 0.8 is still running.
         """
         body = {"roles": _list_roles(roles), "untilMs": until_ms, "reason": reason}
         params = {"preview": "true"} if preview else {}

@@ -11,7 +11,6 @@ from scalable.domain.configuration.settings import (
     DELETION_PROTECTION,
     EXCLUSIVE,
     GRANT,
-    MIN_CONSUMERS,
     NEW_SUBSCRIPTION,
     NEW_TOPIC,
     POLICY,
@@ -30,7 +29,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName
 from scalable.metadata import namespaces
 from scalable.metadata.configuration.overrides import Overrides
-from scalable.services import capabilities, consumer_limits, limits, policies, storage
+from scalable.services import capabilities, limits, policies, storage
 from scalable.services.access import authorization, grants
 from scalable.services.attached.policies import authorize_change
 from scalable.services.subscriptions import roles
@@ -94,8 +93,6 @@ def _check_value(
         limits.check_new_topic(change.topic, segments=1, properties=value["properties"])
     elif change.setting is PROPERTIES:
         PROPERTIES.validate(value)  # The server's own properties count too.
-    elif change.setting.column == MIN_CONSUMERS.column:
-        consumer_limits.check_supported()
     elif change.setting is STORAGE_BACKEND:
         storage.validate_backend(scope.tenant, value)
     elif change.setting is DELETION_PROTECTION and value:

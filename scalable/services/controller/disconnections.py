@@ -23,7 +23,6 @@ from scalable.services.controller.sessions import remove_locked
 from scalable.services.subscriptions import roles
 from scalable.services.subscriptions.cursors import lock_cursors, move_cursors
 from scalable.services.subscriptions.type_changes import REVOKE_CLAIMS
-from scalable.services.versions import require_upgraded
 from scalable.storage.registry import get_storage
 from scalable.storage.types import Cursor, SegmentKey
 
@@ -67,7 +66,7 @@ def preview_disconnect(
 ) -> DisconnectPreview:
     """Describe what `disconnect` would do.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, UpgradeIncomplete or
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden or
     ConsumerNotFound.
     """
     record = _find(name, subscription)
@@ -115,7 +114,6 @@ def _check(
     name: TopicName, record: SubscriptionRecord, consumer: str, registered_at_ms: int, subject: Subject
 ) -> None:
     roles.require(subject, name, record)
-    require_upgraded("0.9.0", feature="Disconnecting a consumer")
 
     if record.type is SubscriptionType.QUEUE:
         has_session = presence.has_connection(

@@ -16,14 +16,12 @@ from scalable.metadata import dead_letters, topics
 from scalable.metadata.clock import milliseconds
 from scalable.services.decoding import Scan
 from scalable.services.subscriptions.counting import read_batches
-from scalable.services.versions import list_older_processes
 from scalable.storage.registry import get_storage
 from scalable.storage.types import AppendRequest, SegmentKey
 from scalable.wire.records.batch import decode_columns
 from scalable.wire.records.header import decode_header
 from scalable.wire.records.slices import contains_any
 
-CHECKED_SINCE_VERSION = "0.9.0"
 ORIGIN_NAMES = (ORIGINAL_TOPIC.encode(), PULSAR_TOPIC.encode())
 
 
@@ -67,9 +65,8 @@ def _check_stored(
     incarnation: int, offsets: Mapping[int, range], *, deadline: float
 ) -> dict[int, int] | None:
     """Return the offsets that remain unchecked, or None after finding a failed message."""
-    has_older = bool(list_older_processes(CHECKED_SINCE_VERSION))
     created_at, checked_offsets = dead_letters.read_progress(incarnation)
-    unchecked_until = max(created_at, dead_letters.track_checked_since(is_checked=not has_older))
+    unchecked_until = max(created_at, dead_letters.get_or_set_checked_since())
     unchecked_ends = get_storage().offsets_at(
         incarnation=incarnation, segment_ids=list(offsets), time_ms=milliseconds(unchecked_until) + 1
     )

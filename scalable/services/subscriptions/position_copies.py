@@ -27,7 +27,6 @@ from scalable.services.replication.progress import TopicStreams
 from scalable.services.subscriptions import key_ranges, roles
 from scalable.services.subscriptions.cursors import CopiedPosition
 from scalable.services.subscriptions.lifecycle import describe_clients
-from scalable.services.versions import require_upgraded
 from scalable.storage.registry import get_storage
 from scalable.storage.types import CursorSnapshot
 
@@ -42,7 +41,7 @@ def read_position(
     """Return the position of `source` for `target`. Pass the `kind` of a target that is yet to be created.
 
     This can read messages, so hold no lock. Raises TopicNotFound, InvalidName, InvalidParameter,
-    SubscriptionNotFound, SubscriptionForbidden, UpgradeIncomplete, KeyRangesApart or PositionNotCopyable.
+    SubscriptionNotFound, SubscriptionForbidden, KeyRangesApart or PositionNotCopyable.
     """
     if source == target:
         raise InvalidParameter(parameter="positionOf", value=source, problem="name another subscription")
@@ -50,7 +49,6 @@ def read_position(
     incarnation = subscriptions.get_incarnation(name)
     record = _find(incarnation, source)
     roles.require(subject, name, record)
-    require_upgraded("0.9.0", feature="Copying a subscription's position")
     kind = kind or _find(incarnation, target).type
 
     snapshots = get_storage().read_snapshot(incarnation=incarnation, subscription=source)

@@ -13,7 +13,6 @@ from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.services import audit
 from scalable.services.subscriptions import pauses, roles
-from scalable.services.versions import require_upgraded
 
 
 @transaction.atomic
@@ -46,8 +45,8 @@ def set_limit(
 def check_limit(*, name: TopicName, subscription: str, subject: Subject) -> SubscriptionRecord:
     """Return the subscription if `set_limit` would accept a limit.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionReserved,
-    InvalidParameter or UpgradeIncomplete.
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, SubscriptionReserved or
+    InvalidParameter.
     """
     record = pauses.find(name, subscription)
     roles.require(subject, name, record)
@@ -56,8 +55,6 @@ def check_limit(*, name: TopicName, subscription: str, subject: Subject) -> Subs
 
 
 def _require_limitable(name: TopicName, subscription: SubscriptionRecord) -> None:
-    require_upgraded("0.9.0", feature="A subscription's rate limit")
-
     if subscription.name.startswith(REDRIVE_PREFIX) or name.tenant == SYSTEM_TENANT:
         problem = "it is reserved for the server"
     elif engine := subscriptions.find_job_engine(subscription.subscription_id):

@@ -42,11 +42,9 @@ def create_webhook(*, name: str, **values: Any) -> str:
     """Create a webhook from a `url`, `format`, `scope`, `kinds` and `console_url`. Return its signing secret.
 
     Raises InvalidName, InvalidParameter, TenantNotFound, NamespaceNotFound, WebhookConflict,
-    WebhookOriginRefused, UpgradeIncomplete or SecretKeyRequired.
+    WebhookOriginRefused or SecretKeyRequired.
     """
     owner, _ = split_name(name)
-    if owner:
-        origins.require_support()
     columns = _parse_settings(owner, **values)
     _check_kinds(columns["scope"], columns["kinds"])
 

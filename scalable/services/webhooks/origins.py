@@ -10,7 +10,6 @@ from django.db import transaction
 from scalable.domain.errors import InvalidParameter, WebhookOriginNotFound, WebhookOriginRefused
 from scalable.metadata import webhooks
 from scalable.services import audit
-from scalable.services.versions import require_upgraded
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 MAX_PORT = 65_535
@@ -49,20 +48,14 @@ def require_allowed(url: str) -> str:
     return origin
 
 
-def require_support() -> None:
-    """An older process would take a team's webhook for a superuser's, and would not check its origin."""
-    require_upgraded("0.9.0", feature="A team's webhook")
-
-
 def list_origins() -> list[str]:
     return webhooks.list_origins()
 
 
 @transaction.atomic
 def allow_origin(*, origin: str) -> None:
-    """Add an origin, unless it is allowed already. Raises InvalidParameter or UpgradeIncomplete."""
+    """Add an origin, unless it is allowed already. Raises InvalidParameter."""
     origin = _parse_origin(origin)
-    require_support()
 
     webhooks.lock_creation()
     allowed = webhooks.list_origins()

@@ -123,21 +123,6 @@ def test_consume_acknowledges_only_the_messages_that_it_prints(admin, command, p
     assert sorted(int(json.loads(line)["value"]) for line in printed.splitlines()) == list(range(700))
 
 
-def test_export_continues_with_the_smaller_pages_of_an_older_node(admin, command, produce, monkeypatch):
-    produce("a.txt", "".join(f"{number}\n" for number in range(6_000)), "-k", "k")
-    export = command("messages", "export", "orders").out
-    browse = Admin.browse_messages
-
-    def browse_older_node(self, topic, *, count, **options):
-        # A count beyond this node's limit gets the same error as one beyond 1,000 does there.
-        return browse(self, topic, count=count if count <= 1_000 else 10**6, **options)
-
-    monkeypatch.setattr(Admin, "browse_messages", browse_older_node)
-
-    assert [int(json.loads(line)["value"]) for line in export.splitlines()] == list(range(6_000))
-    assert command("messages", "export", "orders").out == export
-
-
 def test_csv_export_tells_excel_its_encoding(admin, command, produce, tmp_path):
     path = tmp_path / "export.csv"
     command("produce", "orders", "-k", "Zürich", "-m", "a")

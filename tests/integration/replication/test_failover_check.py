@@ -218,7 +218,7 @@ def test_gap_arrives_before_the_completeness_passes_it(
 
 
 @pytest.mark.core
-@pytest.mark.parametrize("announced_version", ["", "0.7.0"])
+@pytest.mark.parametrize("announced_version", ["", "0.8.0"])
 def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
     east: Site, west: Site, link: Link, primary: Admin, announced_version: str
 ) -> None:
@@ -230,11 +230,11 @@ def test_link_keeps_its_backlog_until_an_old_peer_is_upgraded(
 
     (problem,) = list_problems(east)
     (status,) = primary.get_replication()["links"]
-    assert (problem["severity"], "a version before 0.8.0" in problem["summary"]) == ("critical", True)
+    assert (problem["severity"], "a version before 0.9.0" in problem["summary"]) == ("critical", True)
     assert (status["state"], status["backlogMessages"], west.messages()) == ("stopped", 3, [])
 
     with west:
-        Heartbeat.objects.update(version="0.8.0")
+        Heartbeat.objects.update(version="0.9.0")
     link.drain()
     assert (list_problems(east), len(west.messages())) == ([], 3)
 

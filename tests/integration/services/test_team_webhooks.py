@@ -7,9 +7,9 @@ import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
-from scalable.models import AuditEvent, Heartbeat, Problem, Topic, Webhook, WebhookDelivery
+from scalable.models import AuditEvent, Problem, Topic, Webhook, WebhookDelivery
 from scalable.node.cluster_metrics import webhook_metrics
-from scalable.services import audit, cluster
+from scalable.services import audit
 from scalable.services.webhooks import delivery, lifecycle
 from tasks.jobs import send_notifications
 from tests.support.receiver import SECRET_PATH, Receiver, receive_webhooks
@@ -301,12 +301,3 @@ def test_webhooks_without_news_cost_no_statement(receiver):
         create(receiver, f"{SHOP}{number}")
 
     assert count_statements() <= with_one
-
-
-def test_teams_wait_for_the_upgrade(receiver):
-    cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.update(version="0.8.0")
-
-    assert Rest("shop").error("PUT", locate(SHOP), {"url": receiver.url}) == (409, "upgrade_incomplete")
-    assert Rest().error("POST", ORIGINS, {"origin": "https://chat.example"}) == (409, "upgrade_incomplete")
-    create(receiver, "ops", role="admin")

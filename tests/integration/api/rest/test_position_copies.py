@@ -7,8 +7,8 @@ import pytest
 
 from scalable.domain.access import Scope
 from scalable.metadata.topics import TopicRecord
-from scalable.models import AuditEvent, Heartbeat
-from scalable.services import cluster, retention
+from scalable.models import AuditEvent
+from scalable.services import retention
 from scalable.services.access import grants
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.storage.registry import get_storage
@@ -213,16 +213,6 @@ def test_bad_requests_create_nothing(rest, topic):
     assert rest.error("PUT", f"{path}s&initialPosition=latest") == (400, "invalid_parameter")
     assert Rest("other").error("PUT", f"{path}s") == (403, "subscription_forbidden")
     assert [row["name"] for row in rest.json(SUBSCRIPTIONS)["subscriptions"]] == ["s"]
-
-
-def test_copy_and_disconnect_wait_for_the_upgrade(rest, topic):
-    create(topic)
-    cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.update(version="0.8.0")
-
-    assert start_green().json()["code"] == "upgrade_incomplete"
-    disconnect = f"{SUBSCRIPTIONS}/s/disconnect?consumer=a&registeredAtMs=1"
-    assert rest.error("POST", disconnect) == (409, "upgrade_incomplete")
 
 
 def test_subscriptions_without_consumers_can_be_listed(rest, topic):

@@ -10,7 +10,7 @@ from django.db.models import F
 from pytest_django.fixtures import Settings
 
 from scalable.metadata import rate_limits
-from scalable.models import AuditEvent, ClientConnection, Node, RateBooking, Subscription, TopicStats
+from scalable.models import AuditEvent, ClientConnection, RateBooking, Subscription, TopicStats
 from scalable.services.controller.sessions import register_node
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
@@ -85,13 +85,6 @@ def test_job_does_not_take_over_a_limited_subscription(rest):
     assert "remove that limit" in rest.call("PUT", f"{path}/checkpoint", hold).json()["reason"]
     rest.call("DELETE", f"{path}/rateLimit")
     assert rest.call("PUT", f"{path}/checkpoint", hold).status_code == 200
-
-
-def test_limit_waits_for_the_upgrade(rest: Rest) -> None:
-    register_node(node_id=uuid.uuid4(), url="http://old")
-    Node.objects.update(version="0.8.0")
-
-    assert rest.error("PUT", LIMIT, {"messagesPerSecond": 1}) == (409, "upgrade_incomplete")
 
 
 def test_preview_warns_if_messages_would_expire(rest: Rest) -> None:

@@ -9,8 +9,8 @@ from django.db.models import F
 from scalable.domain.stats import Rates, Traffic
 from scalable.domain.usage import BusyTopic, NodeUsage
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import Heartbeat, Node, Subscription, SubscriptionStats, Topic, TopicStats
-from scalable.services import cluster, quotas
+from scalable.models import Node, Subscription, SubscriptionStats, Topic, TopicStats
+from scalable.services import quotas
 from scalable.services.diagnosis import runs
 from scalable.services.stats import collector
 from scalable.storage.registry import get_storage
@@ -311,20 +311,3 @@ def test_window_starts_and_stops_the_consumers_of_an_idle_topic(queue, rest, pat
 )
 def test_window_with_a_slip_is_refused(queue, rest, counts, status):
     assert rest.error("POST", WINDOWS, window_in_an_hour(queue, minConsumers=counts))[0] == status
-
-
-def test_nothing_that_the_last_release_cannot_follow_is_stored_while_it_runs(queue, rest):
-    cluster.record_heartbeat("worker", "old")
-    Heartbeat.objects.update(version="0.8.0")
-    refused = (409, "upgrade_incomplete")
-
-    window = window_in_an_hour(queue, minConsumers={"billing": 8})
-    assert rest.error("POST", WINDOWS, window) == refused
-    policy = {"oneTimeSchedules": [window | {"minConsumers": {}}]}
-    for setting, value in (("autoScalePolicy", policy), ("minConsumers", 0)):
-        assert rest.error("POST", CHANGES, {"changes": [change("orders", setting, value)]}) == refused
-
-    rest.call("POST", WINDOWS, window | {"minConsumers": {}})
-    assert Topic.objects.get(name="orders").auto_scale_policy == {
-        "oneTimeSchedules": [window_in_an_hour(queue)]
-    }

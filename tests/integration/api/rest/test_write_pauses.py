@@ -1,6 +1,5 @@
 """Pausing writes over REST: whom a pause refuses, its end, its preview and its problem."""
 
-import uuid
 from datetime import timedelta
 from typing import Any
 
@@ -12,9 +11,8 @@ from scalable.domain.errors import WritesPaused
 from scalable.domain.identity import RoleMapping
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now, milliseconds
-from scalable.models import AuditEvent, Node, Problem, WritePause
+from scalable.models import AuditEvent, Problem, WritePause
 from scalable.services import write_pauses
-from scalable.services.controller.sessions import register_node
 from scalable.services.diagnosis import runs
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.utils import log_context
@@ -193,13 +191,6 @@ def test_bad_request_pauses_nothing(rest: Rest, body: dict[str, object]) -> None
 def test_producer_cannot_end_its_pause(rest: Rest) -> None:
     pause(rest, roles=["shop"])
     assert Rest("shop").error("POST", f"{ORDERS}/resumeWrites", {}) == (403, "forbidden")
-
-
-def test_pause_waits_for_the_upgrade(rest: Rest) -> None:
-    register_node(node_id=uuid.uuid4(), url="http://old")
-    Node.objects.update(version="0.8.0")
-
-    assert rest.error("POST", f"{ORDERS}/pauseWrites", {}) == (409, "upgrade_incomplete")
 
 
 def test_pause_is_a_problem_only_if_it_is_forgotten(rest: Rest) -> None:

@@ -8,9 +8,8 @@ import pytest
 from scalable.db.prepared import execute
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.metadata.replication.peers import get_installation
-from scalable.metadata.versions import BUILD
-from scalable.models import Heartbeat, Installation, Subscription, Topic
-from scalable.services import cluster, retention
+from scalable.models import Installation, Subscription, Topic
+from scalable.services import retention
 from scalable.services.decoding import Scan
 from scalable.services.quotas import sweep_quotas, trim_acknowledged
 from scalable.services.subscriptions import failed_messages
@@ -145,18 +144,15 @@ def test_sweep_deletes_only_what_it_had_time_to_read(rest, monkeypatch, origin, 
     assert (letters.stored(), 0 in retained_ids(letters.topic)) == (kept, bool(kept))
 
 
-@pytest.mark.parametrize(("version", "kept"), [("0.8.0", "abc"), (BUILD, "")])
-def test_new_messages_are_read_only_beside_the_last_release(rest, version, kept):
+def test_messages_that_a_node_has_checked_are_not_read_again(rest):
     letters = fill_mixed(rest)
     forget_failed_messages()
     long_ago = datetime(2020, 1, 1, tzinfo=UTC)
     Topic.objects.update(created_at=long_ago)
     get_installation()
     Installation.objects.update(checked_since=long_ago)
-    cluster.record_heartbeat("worker", "other")
-    Heartbeat.objects.update(version=version)
 
-    assert letters.after_a_month() == kept
+    assert letters.after_a_month() == ""
 
 
 @pytest.mark.parametrize(("origin", "kept"), [(ORIGIN, "ab"), ({}, "")])

@@ -114,7 +114,7 @@ const windowFields = (entry) => [
     placeholder: "Optional",
     parse: parseMinConsumers,
     help: "By subscription, such as billing=8, audit=2. It raises the suggested consumers.",
-    errorCodes: ["subscription_not_found", "upgrade_incomplete"],
+    errorCodes: ["subscription_not_found"],
   },
 ];
 
