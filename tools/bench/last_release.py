@@ -22,8 +22,8 @@ from tools.sandbox import LiveNode
 
 T = TypeVar("T")
 
-VERSION = "0.8.0"
-COMMIT = "dde87423"
+VERSION = "0.9.0"
+COMMIT = "995a45cc7"
 ROOT = Path(__file__).resolve().parents[2]
 
 

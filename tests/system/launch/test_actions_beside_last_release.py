@@ -1,23 +1,17 @@
-"""The on-call actions, with the last release's real SDK and beside its real worker."""
+"""The on-call actions, with the last release's real SDK."""
 
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from launch.services import worker_spec
-from scalable.client import Admin, QueueConsumer
-from scalable.domain.errors import UpgradeIncomplete
-from scalable.domain.versions import VERSION
-from scalable.services import versions
+from scalable.client import Admin
 from tests.support.processes import LiveNode, ProcessFactory
 from tests.support.topology import make_topic, read_all
-from tests.support.upgrades import Applications, check_out_or_skip, with_code
-from tests.support.waiting import wait_until
+from tests.support.upgrades import Applications, check_out_or_skip
 from tools.bench.last_release import COMMIT
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow]
@@ -86,38 +80,3 @@ def test_old_consumers_lose_nothing_when_they_are_disconnected(
     applications.wait_for_progress(messages=5)
     applications.stop_producers()
     applications.finish()
-
-
-def test_actions_are_refused_until_the_old_worker_has_stopped(
-    live_node: LiveNode,
-    admin: Admin,
-    processes: ProcessFactory,
-    service_environment: dict[str, str],
-    release: Path,
-) -> None:
-    topic = make_topic(segments=1).name
-    namespace = f"{topic.tenant}/{topic.namespace}"
-    admin.allow_webhook_origin(live_node.url)
-    old_worker = processes.run(with_code(worker_spec(environment=service_environment, name="old"), release))
-    wait_until(lambda: versions.list_older_processes(VERSION))
-
-    with QueueConsumer(live_node.url, topic, "blue", live_node.admin_token, name="pod"):
-        (consumer,) = admin.get_subscription(topic, "blue")["consumers"]
-        actions = [
-            partial(admin.pause_writes, topic),
-            partial(admin.set_rate_limit, topic, "blue", 10),
-            partial(
-                admin.disconnect_consumer, topic, "blue", "pod", registered_at_ms=consumer["registeredAtMs"]
-            ),
-            partial(admin.create_subscription, topic, "green", position_of="blue"),
-            partial(admin.copy_position, topic, "green", source="blue"),
-            partial(admin.create_webhook, f"{namespace}/on-call", f"{live_node.url}/hook"),
-        ]
-        for action in actions:
-            with pytest.raises(UpgradeIncomplete, match=r"\(0\.8\.0\)"):
-                action()
-
-        old_worker.stop()
-        wait_until(lambda: not versions.list_older_processes(VERSION))
-        for action in actions:
-            action()

@@ -28,7 +28,7 @@ from tools.sandbox import token
 
 pytestmark = [pytest.mark.nightly, pytest.mark.slow, pytest.mark.timeout(600)]
 
-COMMITS = {"0.3": "d0def5d7", "0.8.0": "dde87423"}
+COMMITS = {"0.3": "d0def5d7", "0.9.0": "995a45cc7"}
 TOKEN = token("admin")
 TIMEOUT_SECONDS = 60
 

@@ -42,35 +42,7 @@ ARGUMENTS = {
 
 NAMESPACE_ADMINS = {"admin", "tenant admin"}
 ADMINS = NAMESPACE_ADMINS | {"topic admin"}
-WEBHOOK_ACTIONS = (
-    "create{}Webhook",
-    "delete{}Webhook",
-    "list{}WebhookDeliveries",
-    "mute{}Webhook",
-    "rotate{}WebhookSecret",
-    "send{}TestNotification",
-    "update{}Webhook",
-)
-GAINS = {
-    **{action.format("Tenant"): {"tenant admin"} for action in WEBHOOK_ACTIONS},
-    **{action.format("Namespace"): NAMESPACE_ADMINS for action in WEBHOOK_ACTIONS},
-    "listNamespaceChanges": NAMESPACE_ADMINS,
-    "discardDeadLetters": ADMINS,
-    "discardSelectedDeadLetters": ADMINS,
-    "pauseWrites": ADMINS,
-    "resumeWrites": ADMINS,
-    "listWritePauses": ADMINS | set(ON_NAMESPACE),
-    "uploadFile": ADMINS | {"produce"},
-    "stopUpload": ADMINS | {"produce"},
-    "removeRateLimit": ADMINS,
-    "setRateLimit": ADMINS,
-    "disconnectConsumer": ADMINS,
-    # These lists have only what belongs to the caller.
-    "listWebhooks": set(ROLES),
-    "listWebhookOrigins": set(ROLES),
-    "listConsumerHours": set(ROLES),
-    "exportConsumerHours": set(ROLES),
-}
+GAINS = {}
 """The roles that can do something new, by endpoint. The changelog must name each."""
 
 

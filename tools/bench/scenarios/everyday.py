@@ -39,21 +39,6 @@ from tools.sandbox import LiveNode
 Costs = dict[str, float]
 """CPU milliseconds by the label of an action."""
 
-TARGETS = {
-    "Start of `--help`": ("<= 0.7", "<= 0.4"),
-    "Start of `topics list`": ("<= 0.7", "<= 0.4"),
-    "`produce --file`": ("<= 0.55", ""),
-    "`consume`": ("<= 0.55", ""),
-    "`messages export`": ("<= 0.7", ""),
-    "`messages import`": ("<= 0.55", ""),
-    "Seek in an old topic": ("<= 0.8", ""),
-    "New subscription of an old topic": ("<= 0.7", ""),
-    "`config apply`": ("<= 0.7", "<= 0.25"),
-    "Deleting a namespace": ("<= 0.7", "<= 0.25"),
-    "REST get": ("<= 0.87", ""),
-    "REST stats": ("<= 0.87", ""),
-}
-"""The required ratio to the last release, and the goal."""
 OLD_TOPIC = TopicName("public", "default", "old")
 TIMEOUT_SECONDS = 600
 
@@ -97,14 +82,12 @@ def _compare_versions(
     part = measure.__name__.removeprefix("measure_")
     before, now = versions.interleave(part, measure, warm_up_rounds=warm_up_rounds)
     for label in now[0]:
-        required, goal = TARGETS[label]
         yield Comparison(
             label=label,
             unit="ms",
             baseline=[costs[label] for costs in before],
             product=[costs[label] for costs in now],
-            required=required,
-            goal=goal,
+            required="<= 1.1",
             sides=(VERSION, "Now"),
         )
 
@@ -320,7 +303,6 @@ def _compare_record(bench: Bench, kind: str, schema: dict[str, Any], value: obje
             unit="µs",
             baseline=partial(measure_us, library, argument),
             product=partial(measure_us, own, argument),
-            required=required,
-            goal=goal,
+            required="<= 1.1",
             sides=("Library alone", "Now"),
         )
