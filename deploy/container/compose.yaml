@@ -25,15 +25,16 @@ x-prepared: &prepared
 
 services:
   database:
-    image: postgres:17
+    image: postgres:18
     restart: unless-stopped
     shm_size: 256mb
     environment: {POSTGRES_USER: topics, POSTGRES_DB: topics, POSTGRES_PASSWORD: "${DATABASE_PASSWORD:?}"}
-    volumes: [database:/var/lib/postgresql/data]
+    # The image refuses to start if the volume has the files of an older major version. The guide moves them.
+    volumes: [database:/var/lib/postgresql]
     # During its first start, a temporary server answers on the Unix socket.
     healthcheck: {test: [CMD, pg_isready, -h, 127.0.0.1, -U, topics], interval: 2s, retries: 30}
   redis:
-    image: valkey/valkey:8
+    image: valkey/valkey:9
     restart: unless-stopped
     command: [valkey-server, --requirepass, "${REDIS_PASSWORD:?}", --save, ""]
   prepare:
