@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from launch.node import install_node
+from launch.node import install_tsc
 from launch.processes.process import ROOT
 from launch.programs import install
 
@@ -82,7 +82,5 @@ def _locate(program: str) -> list[Path]:
     if program == "biome":
         return [install("biome", BIOME_PACKAGE) / "bin/biome"]
     if program == "tsc":
-        prefix = install_node()
-        # The package's own `tsc` script works only in an activated conda environment.
-        return [prefix / "bin/node", prefix / "lib/node_modules/typescript/bin/tsc"]
+        return install_tsc()
     return [Path(sys.executable).parent / program]

@@ -7,14 +7,22 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from launch.processes.process import ROOT
 from launch.programs import MARKER, install, programs_home
 
-NODE_PACKAGES = ("typescript==5.9.3", "nodejs==26.10.0")
+NODE_PACKAGE = "nodejs==26.10.0"
+TYPESCRIPT_LOCK = ROOT / "locks" / "typescript"
 
 
 def install_node() -> Path:
-    """Return the folder of Node.js and TypeScript."""
-    return install("typescript", *NODE_PACKAGES)
+    """Return the folder of Node.js."""
+    return install("nodejs", NODE_PACKAGE)
+
+
+def install_tsc() -> list[Path]:
+    """Return the command that starts TypeScript's compiler."""
+    packages = install_packages("typescript", TYPESCRIPT_LOCK)
+    return [install_node() / "bin/node", packages / "node_modules/.bin/tsc"]
 
 
 def install_packages(name: str, source: Path) -> Path:

@@ -21,7 +21,7 @@ import rattler
 from launch import java
 from launch.check import BIOME_PACKAGE
 from launch.embedded import postgres, pulsar, valkey
-from launch.node import NODE_PACKAGES, install_node
+from launch.node import NODE_PACKAGE, install_node
 from launch.programs import CHANNEL
 from tools.go import GO_PACKAGE
 from tools.interface import OASDIFF
@@ -29,7 +29,8 @@ from tools.lock import BEAM_SOURCE, LOCKS, ROOT, compile_requirements
 from webui import vendor
 
 TIMEOUT_SECONDS = 300
-NPM_PROJECTS = ("locks/openapi-typescript", "tests/support/oidc")
+NPM_PROJECTS = ("locks/openapi-typescript", "locks/typescript", "tests/support/oidc")
+MAVEN_RELEASE = re.compile(r"\d{1,4}([.-]\d+)*")
 POM_NAMESPACE = {"": "http://maven.apache.org/POM/4.0.0"}
 
 
@@ -49,7 +50,7 @@ def list_pins() -> list[Pin]:
     """
     conda_packages = [
         *(postgres.PACKAGE, valkey.PACKAGE, java.PACKAGE),
-        *(BIOME_PACKAGE, GO_PACKAGE, *NODE_PACKAGES),
+        *(BIOME_PACKAGE, GO_PACKAGE, NODE_PACKAGE),
     ]
 
     pins = {
@@ -117,11 +118,16 @@ def _find_on_npm(name: str) -> str:
 
 
 def _find_on_maven(name: str) -> str:
+    """Choose from the list that Maven downloads. Its own RELEASE can be an alpha, or an old dated build."""
     with tempfile.TemporaryDirectory() as directory:
         options = (f"-Dartifact={name}:RELEASE:pom", "-DoutputDirectory=.", "--update-snapshots")
         _run("mvn", "--batch-mode", "--quiet", "dependency:copy", *options, directory=directory)
-        (pom,) = Path(directory).glob("*.pom")
-    return pom.stem.removeprefix(f"{name.partition(':')[2]}-")
+
+    group, artifact = name.split(":")
+    folder = Path.home().joinpath(".m2/repository", *group.split("."), artifact)
+    listings = map(ElementTree.parse, folder.glob("maven-metadata-*.xml"))
+    versions = [element.text or "" for listing in listings for element in listing.iterfind(".//version")]
+    return max(filter(MAVEN_RELEASE.fullmatch, versions), key=rattler.Version)
 
 
 def _find_on_conda_forge(name: str) -> str:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from launch.node import install_node
+from launch.node import install_tsc
 from launch.processes.process import ROOT
 
 CONSOLE = ROOT / "webui"
@@ -16,9 +16,7 @@ MODULES = "static/webui/js/"
 
 
 def main() -> int:
-    prefix = install_node()
-    tsc = [prefix / "bin/node", prefix / "lib/node_modules/typescript/bin/tsc"]
-    command: list[Path | str] = [*tsc, "--project", "tsconfig.strict.json", "--pretty", "false"]
+    command: list[Path | str] = [*install_tsc(), "--project", "tsconfig.strict.json", "--pretty", "false"]
     result = subprocess.run(command, cwd=CONSOLE, stdout=subprocess.PIPE, encoding="utf-8", check=False)
     if result.returncode and not result.stdout:
         return result.returncode

@@ -18,7 +18,7 @@ jobs:
     outputs:
       names: ${{ steps.list.outputs.names }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - id: list
         run: |
           python3 -c 'import json, launch.subjects as s; print("names=" + json.dumps(list(s.SUBJECTS)))' >> "$GITHUB_OUTPUT"
@@ -28,10 +28,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/set-up
       - run: .ci/run default
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: tests-default
@@ -47,10 +47,10 @@ jobs:
       matrix:
         subject: ${{ fromJSON(needs.subjects.outputs.names) }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/set-up
       - run: .ci/run extended ${{ matrix.subject }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: tests-extended-${{ matrix.subject }}
@@ -66,12 +66,12 @@ jobs:
       matrix:
         subject: ${{ fromJSON(needs.subjects.outputs.names) }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # The upgrade test runs the last release, which it takes from the history.
       - uses: ./.github/actions/set-up
       - run: .ci/run nightly ${{ matrix.subject }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: tests-nightly-${{ matrix.subject }}
@@ -89,8 +89,8 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15" # The client needs none of the packages that hold the server back.
       - name: Install the client as a user would, and the pinned version of pytest
@@ -105,7 +105,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: docker build -f deploy/container/Containerfile -t scalable-topics .
       - run: docker run --rm --read-only --tmpfs /tmp scalable-topics scalable-topics-server report_load --help
       - run: docker run --rm scalable-topics python -c "import pulsar"
@@ -114,8 +114,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - run: pipx install pip-audit==2.10.1

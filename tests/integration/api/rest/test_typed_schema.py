@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from jsonschema import Draft202012Validator
 
-from launch.node import install_node, install_packages
+from launch.node import install_node, install_packages, install_tsc
 from scalable.api.rest.openapi import openapi_schema
 from scalable.domain.autoscale.policy import DEFAULTS
 from scalable.models import Topic
@@ -68,15 +68,12 @@ def test_policy_and_watch_match_their_types(rest, orders):
 def test_generated_typescript_client_sets_a_policy(tmp_path):
     node = install_node()
     generator = install_packages("openapi-typescript", LOCK) / "node_modules/.bin/openapi-typescript"
-    compiler = node / "lib/node_modules/typescript/bin/tsc"
     (tmp_path / "openapi.json").write_text(json.dumps(openapi_schema()))
     (tmp_path / "client.ts").write_text(PROGRAM)
 
     for command in (
-        [generator, "openapi.json", "--output", "schema.d.ts"],
-        [compiler, "--strict", "--noEmit", "client.ts"],
+        [node / "bin/node", generator, "openapi.json", "--output", "schema.d.ts"],
+        [*install_tsc(), "--strict", "--noEmit", "client.ts"],
     ):
-        result = subprocess.run(
-            [node / "bin/node", *command], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
+        result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stdout + result.stderr

@@ -15,11 +15,11 @@
  * @property {string} [group] The heading of the fieldset that contains the field.
  * @property {Record<string, string>} [options] Values and labels for "select" and "checkboxes".
  * @property {string[]} [suggestions] Completions for a text input.
- * @property {(value: any, earlierValues: object) => any} [parse] Converts the value, or throws an Error with
+ * @property {(value: any, earlierValues: any) => any} [parse] Converts the value, or throws an Error with
  *   a message for the user.
  * @property {(text: string) => Promise<string>} [resolve] Looks up what the text stands for, which `parse`
  *   then gets instead. It can also throw an Error with a message for the user.
- * @property {(values: object) => boolean} [when] Whether the field applies, given the values of the fields
+ * @property {(values: any) => boolean} [when] Whether the field applies, given the values of the fields
  *   before it.
  * @property {boolean} [keepsSpaces] Keeps the outer spaces of a one-line text, which are otherwise removed.
  * @property {(value: any) => Promise<?string>|?string} [question] Returns why an entered value may be a slip.

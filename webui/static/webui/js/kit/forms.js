@@ -3,27 +3,27 @@
  *
  * @typedef {object} Action
  * @property {string} [submitLabel] Defaults to the title in a dialog.
- * @property {(values: object) => Api.Request} request Also shown as a curl command.
- * @property {(values: object) => (string|number)[]} [cli] The arguments of the equivalent CLI command.
+ * @property {(values: any) => Api.Request} request Also shown as a curl command.
+ * @property {(values: any) => (string|number)[]} [cli] The arguments of the equivalent CLI command.
  * @property {any} [description] Text or nodes above the fields.
  * @property {import("./fields.js").Field[]} [fields]
  * @property {import("./session.js").Permission} [permission] See `button`.
  * @property {?string} [scope]
- * @property {(values: object, reload: () => void) => Promise<any>} [preview] Returns nodes, or null if there
+ * @property {(values: any, reload: () => void) => Promise<any>} [preview] Returns nodes, or null if there
  *   is nothing to show. The form can be submitted once they are shown.
  * @property {boolean} [submitsEarly] Lets the user submit while the preview loads. The request then follows
  *   the preview, unless that needs a confirmation.
- * @property {string|((values: object) => ?string)} [confirmText] Text that the user must type to confirm.
+ * @property {string|((values: any) => ?string)} [confirmText] Text that the user must type to confirm.
  *   Implies `danger`. A function is called after each preview, and returns null if nothing needs confirming.
  * @property {() => boolean} [isRefused] Whether the last preview has shown that the request would fail.
  * @property {boolean} [danger]
- * @property {(values: object) => Promise<any>} [send] Replaces sending `request`, for actions with several
+ * @property {(values: any) => Promise<any>} [send] Replaces sending `request`, for actions with several
  *   requests.
- * @property {(values: object) => boolean} [isUnchanged] If true, nothing is sent, because the request could
+ * @property {(values: any) => boolean} [isUnchanged] If true, nothing is sent, because the request could
  *   only undo someone else's change.
  * @property {any} [buttons] Further buttons, before the submit button.
  * @property {string} [successMessage]
- * @property {(response: any, values: object) => void} [onSuccess] All polls reload afterwards.
+ * @property {(response: any, values: any) => void} [onSuccess] All polls reload afterwards.
  */
 
 import * as api from "./api.js";

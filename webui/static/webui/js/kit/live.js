@@ -49,6 +49,7 @@ export function poll({ load, show, element, dependsOn = [], intervalMs = 5000, o
   const notice = h("div", { class: "notice", role: "status" });
   let timer;
   let latestRequest = 0;
+  /** @type {?number} */
   let loadedAtMs = null;
 
   function setStatus(status, content) {

@@ -54,6 +54,7 @@ export function dragToZoom(element, toTime) {
   const selection = element.appendChild(h("div", { class: "zoom-selection", hidden: true }));
   const position = ({ clientX }) =>
     Math.min(Math.max(clientX - element.getBoundingClientRect().left, 0), element.clientWidth);
+  /** @type {?number} */
   let start = null;
   function cancel() {
     start = null;

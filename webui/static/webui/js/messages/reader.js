@@ -12,11 +12,11 @@ export const FIELD_VALUE_BYTES = 256 * 1024;
 const PREVIEW_BYTES = 4096;
 const MAX_REQUESTS_PER_PAGE = 4;
 
-/** @overload @param {object} query @returns {Promise<Api.MessagePage>} */
-/** @overload @param {object} query @param {"trace"} resource @returns {Promise<Api.KeyTrace>} */
+/** @overload @param {any} query @returns {Promise<Api.MessagePage>} */
+/** @overload @param {any} query @param {"trace"} resource @returns {Promise<Api.KeyTrace>} */
 /**
  * Send one request to "messages" or "trace".
- * @param {object} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
+ * @param {any} query @param {"messages"|"trace"} [resource] @returns {Promise<any>}
  */
 export function read({ maxValueBytes = PREVIEW_BYTES, ...query }, resource = "messages") {
   return whenAdmitted(() => api.get(topic.path(resource), { maxValueBytes, decode: true, ...query }));

@@ -95,8 +95,8 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
 });
 
 /**
- * @param {object} values @param {"redrive"|"redriveByReason"|"redriveSelected"} action
- * @param {{query?: object, body?: object}} parts
+ * @param {any} values @param {"redrive"|"redriveByReason"|"redriveSelected"} action
+ * @param {{query?: any, body?: any}} parts
  * @returns {Api.Request}
  */
 function request(values, action, { query, body }) {

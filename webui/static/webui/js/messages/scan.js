@@ -17,7 +17,7 @@ export class Scan {
 
   /**
    * @param {object} options
-   * @param {(page: {cursor: ?string, count: number}) => Promise<object>} options.read
+   * @param {(page: {cursor: ?string, count: number}) => Promise<any>} options.read
    * @param {number} options.wanted The scan pauses when it has this many messages.
    * @param {?string} [options.cursor]
    * @param {(scan: Scan) => void} options.onChange

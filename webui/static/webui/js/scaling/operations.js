@@ -47,7 +47,7 @@ function statusPill({ outcome, phase, attempts, error }) {
 }
 
 /**
- * @param {object} operation @param {string} label
+ * @param {Api.Operation} operation @param {string} label
  * @param {Partial<import("../kit/forms.js").Action> & {consequence: string, headers?: Record<string, string>,
  *   cliOptions?: string[], disabledReason?: string}} action
  */

@@ -4,7 +4,7 @@
  * @typedef {object} PolicyTarget
  * @property {string} name The full name of the topic or namespace.
  * @property {"scalable/{}/autoScalePolicy"|"namespaces/{}/scalableTopicAutoScalePolicy"} path The REST path of its override.
- * @property {(override: object) => Promise<{policy: object}>} preview Resolves an override to an effective
+ * @property {(override: object) => Promise<{policy: any}>} preview Resolves an override to an effective
  *   policy, or throws ApiError.
  */
 
@@ -46,7 +46,7 @@ const REFRESH_INTERVAL_MS = 10_000;
 /**
  * Mount the form.
  * `onPreview` receives `{saved, override, ...preview}` after each validation, or null if that failed.
- * @param {Element} element @param {PolicyTarget} target @param {(draft: ?object) => void} [onPreview]
+ * @param {Element} element @param {PolicyTarget} target @param {(draft: any) => void} [onPreview]
  * @returns {{focus: (name: string) => Promise<void>, propose: (changes: string[][]) => Promise<void>,
  *   inherit: (name: string) => Promise<void>}}
  */
@@ -148,7 +148,7 @@ export function mountPolicyForm(element, target, onPreview = () => {}) {
       const set = names.filter((name) => name in override).length;
       render(count, set > 0 && `${set} set`);
     }
-    /** @type {{policy?: object, error?: Error}} */
+    /** @type {{policy?: any, error?: Error}} */
     const { error, ...preview } = await target
       .preview(override)
       .catch((error) => ({ error: asPreviewError(error) }));

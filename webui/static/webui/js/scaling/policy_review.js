@@ -17,7 +17,7 @@ const ignoredNote = (reason) =>
  * Compare the draft with the `current` effective policy, including the fields that change through the
  * profile.
  * @param {import("./policy_form.js").PolicyTarget} target
- * @param {{saved: object, override: object, policy?: object}} draft @param {object} current
+ * @param {{saved: any, override: any, policy?: any}} draft @param {any} current
  */
 export function reviewPolicy({ name, path }, { saved, override, policy: proposed }, current) {
   const changed = new Set([

@@ -57,7 +57,7 @@ export function resetFields(starts = RESET_STARTS, initial = "earliest") {
 export const resetTime = (values) => values.earlierMs ?? values.timestamp ?? 0;
 
 /** @param {Api.SubscriptionSummary} subscription @returns {Api.Request} */
-function resetRequest({ topic, name }, values, preview) {
+function resetRequest({ topic, name }, values, preview = undefined) {
   if (values.start === "latest")
     return { method: "POST", path: api.subscriptionPath(topic, name, "skip-all"), query: { preview } };
   const query = { timestamp: resetTime(values), preview };

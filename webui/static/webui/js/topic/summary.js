@@ -11,7 +11,7 @@ const PROBLEM_LIMIT = 20;
 
 /** @param {Promise<import("./dag/view.js").TopologyView>} topology */
 export function mountSummary(topology) {
-  /** @type {object} */
+  /** @type {any} */
   const data = {};
   const update = (name) => (value) => {
     data[name] = value;

@@ -203,7 +203,7 @@ function rebucket(segment) {
  * Open a dialog whose request applies only to the epoch that the user has previewed.
  * @param {string} verb
  * @param {Partial<import("../../kit/forms.js").Action>
- *   & {segment: object, offered?: object[], reopen?: Function, prepare?: Function, change: Function,
+ *   & {segment: any, offered?: any[], reopen?: Function, prepare?: Function, change: Function,
  *   options: Function}} action `reopen` is called if one of the `offered` segments has been sealed.
  */
 function changeLayout(verb, { segment, offered = [], reopen, prepare, change, options, ...action }) {
@@ -211,7 +211,7 @@ function changeLayout(verb, { segment, offered = [], reopen, prepare, change, op
   let wasRejected = false;
   let isSending = false;
   /**
-   * @param {object} values @param {{expectedEpoch: number}|{preview: true}} query
+   * @param {any} values @param {{expectedEpoch: number}|{preview: true}} query
    * @returns {Api.Request}
    */
   const request = (values, query = { expectedEpoch: epoch }) => ({

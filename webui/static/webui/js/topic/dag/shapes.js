@@ -84,7 +84,7 @@ export function drawNode(node, reading, { highlighted, ...attributes }, size) {
   );
 }
 
-/** @param {object} node @param {import("./overlays.js").Reading} reading */
+/** @param {any} node @param {import("./overlays.js").Reading} reading */
 function describe(node, { value, note, brief, isBlocking }) {
   const { kind, members } = node;
   const name = `Segment ${members[0].segmentId}`;
@@ -104,7 +104,7 @@ function describe(node, { value, note, brief, isBlocking }) {
     .join(", ");
 }
 
-/** @param {object} node @param {import("./overlays.js").Reading} reading */
+/** @param {any} node @param {import("./overlays.js").Reading} reading */
 function smallContent(node, { brief, isBlocking }, size) {
   if (node.kind === "folded")
     return [
@@ -155,7 +155,7 @@ function wideContent(node, reading, size) {
 
 const baseline = (size) => size.node / 2 + 4;
 
-/** @param {object} node @param {import("./overlays.js").Reading} reading */
+/** @param {any} node @param {import("./overlays.js").Reading} reading */
 function smallLine({ kind, members }, { isBlocking }, size) {
   const [y, hasRoom] = [baseline(size), size !== SIZES.narrow];
   if (kind === "folded")
