@@ -1,6 +1,6 @@
 """Show what `produce --dry-run` would send."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from scalable.cli.input_errors import InputRefused
@@ -12,34 +12,55 @@ from scalable.wire.json_messages import value_to_json
 SHOWN_MESSAGES = 10
 SHOWN_VALUE_BYTES = 4_096
 
+type FormatValue = Callable[[InputMessage], str | None]
+"""Returns a value as it would be stored and decoded, or None if no schema decodes it."""
 
-def print_preview(output: Output, topic: TopicName, messages: Iterable[InputMessage], *, repeat: int) -> None:
-    """Read the whole input, and print its first messages and their total. Raises InputRefused."""
+
+def print_preview(
+    output: Output,
+    topic: TopicName,
+    messages: Iterable[InputMessage],
+    *,
+    repeat: int,
+    format_value: FormatValue | None,
+) -> None:
+    """Read the input, and print its first messages, the last one and their total. Raises InputRefused."""
     shown: list[dict[str, Any]] = []
+    unshown = None
     total = 0
+
+    def show(message: InputMessage) -> dict[str, Any]:
+        fields = _to_json(message, format_value(message) if format_value else None)
+        if not output.as_json:
+            output.event(fields, _format(fields))
+        return fields
 
     try:
         for message in messages:
             total += repeat
             if len(shown) < SHOWN_MESSAGES:
-                shown.append(_to_json(message))
-                if not output.as_json:
-                    output.event(shown[-1], _format(shown[-1]))
+                shown.append(show(message))
+            else:
+                unshown = message
     except BadInput as error:
         raise InputRefused(error) from error
 
+    last = show(unshown) if unshown else next(reversed(shown), None)
     if output.as_json:
-        output.document({"done": False, "topic": str(topic), "total": total, "messages": shown})
+        output.document(
+            {"done": False, "topic": str(topic), "total": total, "messages": shown, "lastMessage": last}
+        )
     output.note(f"Messages that would be sent to {topic}: {total}")
 
 
-def _to_json(message: InputMessage) -> dict[str, Any]:
+def _to_json(message: InputMessage, decoded: str | None) -> dict[str, Any]:
     record = message.record
+    value = record.value if decoded is None else decoded.encode()
     return {
         "line": message.line,
         "key": record.key,
-        **value_to_json(record.value, max_bytes=SHOWN_VALUE_BYTES),
-        "truncated": len(record.value or b"") > SHOWN_VALUE_BYTES,
+        **value_to_json(value, max_bytes=SHOWN_VALUE_BYTES),
+        "truncated": len(value or b"") > SHOWN_VALUE_BYTES,
         "properties": dict(record.properties),
     }
 

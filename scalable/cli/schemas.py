@@ -8,13 +8,26 @@ from typing import NamedTuple
 from scalable.cli.invocation import Invocation
 from scalable.client import ConnectionLost
 from scalable.client.schemas import copy_history, register_copied_schema
-from scalable.domain.errors import ScalableError, SchemaInvalid, SchemaNotFound, ValueUnencodable
+from scalable.domain.errors import (
+    ScalableError,
+    SchemaInvalid,
+    SchemaNotFound,
+    ValueUndecodable,
+    ValueUnencodable,
+)
 from scalable.domain.names import TopicName
-from scalable.domain.schemas import Schema
+from scalable.domain.schemas import Schema, SchemaType
 from scalable.wire.files.messages import BadInput, InputMessage, SchemaSource
 from scalable.wire.records.batch import Record
+from scalable.wire.records.header import MAX_UNCOMPRESSED_BYTES
 from scalable.wire.rest.schemas import SchemaHistory, SchemaInfo
-from scalable.wire.schemas.values import build_encoder, format_definition, parse_schema, read_schema
+from scalable.wire.schemas.values import (
+    build_encoder,
+    build_formatter,
+    format_definition,
+    parse_schema,
+    read_schema,
+)
 
 
 class ExportedVersion(NamedTuple):
@@ -34,6 +47,8 @@ class TargetSchemas:
         # Both are keyed by a version number of the exported topic.
         self._exported: dict[int, ExportedVersion] = {}
         self._target_versions: dict[int, int] = {}
+
+        self._checked_history: SchemaHistory | None = None
 
         self._get_copy = cache(self._copy)
         self._schemas: dict[int, SchemaInfo] = {}
@@ -84,19 +99,41 @@ class TargetSchemas:
         version = self._latest_version if version is None else version
 
         for message in messages:
+            if source := message.schema_source:
+                self._checked_history = source.history or self._checked_history
             is_typed = message.schema_version is None and not message.is_encoded
             if version is not None and is_typed and message.record.value is not None:
                 self._encode(message, version)
             yield message
+
+    def format_stored(self, message: InputMessage) -> str | None:
+        """Return the value of a message from `check` as its schema would store it, or None if unknown."""
+        if message.record.value is None or (message.is_encoded and message.schema_version is None):
+            return None
+
+        with suppress(SchemaInvalid, SchemaNotFound, ValueUndecodable, ValueUnencodable):
+            schema = self._find_stated(message)
+            if schema is not None and schema.type is not SchemaType.NONE:
+                record = message.record if message.is_encoded else build_encoder(schema)(message.record)
+                return build_formatter(schema, max_bytes=MAX_UNCOMPRESSED_BYTES)(record)
+        return None
+
+    def _find_stated(self, message: InputMessage) -> Schema | None:
+        if message.schema_version is None:
+            return self.find(None)
+
+        for exported in self._checked_history["versions"] if self._checked_history else []:
+            if exported["version"] == message.schema_version:
+                return read_schema(exported)
+        # With a source, the number is that of another topic.
+        return None if message.schema_source else self.find(message.schema_version)
 
     def _encode(self, message: InputMessage, version: int) -> Record:
         try:
             return self._get_encoder(version)(message.record)
         except ValueUnencodable as error:
             problem = f"does not match schema version {version}: {error.problem}"
-            raise BadInput(
-                message.line, f"{problem}. To send it unchanged, pass --raw", message.unit
-            ) from error
+            raise BadInput(message.line, problem, message.unit) from error
 
     def renumber(self, messages: Iterable[InputMessage]) -> Iterator[InputMessage]:
         """Give each exported message the version that its schema has in this topic."""

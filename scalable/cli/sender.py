@@ -95,7 +95,7 @@ class Sender:
         # A thread that is still waiting at exit must not hold the lock of a buffer, or Python aborts.
         unbuffered = getattr(source, "raw", source)
         read = partial(self._read, unbuffered, may_wait=is_live(source))
-        return io.BufferedReader(_CallbackReader(read), READ_BYTES)
+        return io.BufferedReader(_CallbackReader(read, unbuffered), READ_BYTES)
 
     def send(self, messages: Iterable[InputMessage]) -> None:
         """Connect, send and flush. Only a failure to connect is raised."""
@@ -276,11 +276,18 @@ def _to_outgoing(
 
 
 class _CallbackReader(io.RawIOBase):
-    def __init__(self, read: Callable[[int], bytes]) -> None:
+    def __init__(self, read: Callable[[int], bytes], source: IO[bytes]) -> None:
         self._read = read
+        self._source = source
 
     def readable(self) -> bool:
         return True
+
+    def seekable(self) -> bool:
+        return self._source.seekable()
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        return self._source.seek(offset, whence)
 
     def readinto(self, buffer: Any) -> int:
         data = self._read(len(buffer))

@@ -66,5 +66,7 @@ def reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> None:
 
 def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict or raise DuplicateKey. Intended as the `object_pairs_hook` of a JSON parser."""
-    reject_duplicate_keys(pairs)
-    return dict(pairs)
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        reject_duplicate_keys(pairs)
+    return fields

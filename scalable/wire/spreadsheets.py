@@ -6,11 +6,12 @@ from collections.abc import Iterable, Sequence
 from io import StringIO
 
 _FORMULA = re.compile(r"\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n]")
+_NEGATIVE_NUMBER = re.compile(r"-([0-9]++([.,][0-9]++)?|\.[0-9]++)([eE][+-]?[0-9]++)?")
 
 
 def defuse(text: str) -> str:
-    """Keep a spreadsheet from running a user's text as a formula."""
-    return f"'{text}" if _FORMULA.match(text) else text
+    """Keep a spreadsheet from running a user's text as a formula. A negative number is none."""
+    return f"'{text}" if _FORMULA.match(text) and not _NEGATIVE_NUMBER.fullmatch(text) else text
 
 
 def encode_csv(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> bytes:

@@ -41,9 +41,9 @@ def read(case_id, name, content, expected, *, schema=None, **options):
     return FileCase(case_id, name, data, options, expected=expected, schema=schema)
 
 
-def refused(case_id, name, content, line, words, remedy=None, **options):
+def refused(case_id, name, content, line, words, remedy=None, *, schema=None, **options):
     data = content.encode() if isinstance(content, str) else content
-    return FileCase(case_id, name, data, options, refusal=Refusal(line, words, remedy))
+    return FileCase(case_id, name, data, options, refusal=Refusal(line, words, remedy), schema=schema)
 
 
 def as_objects(rows):
@@ -117,7 +117,115 @@ STOCK_SCHEMA = {
     ),
 }
 
+PARCEL = {
+    "type": "record",
+    "name": "Parcel",
+    "fields": [
+        {"name": "id", "type": "long"},
+        {"name": "kg", "type": ["null", "double"], "default": None},
+        {"name": "sent", "type": ["null", {"type": "int", "logicalType": "date"}], "default": None},
+    ],
+}
+
+
+def list_parcel_cases(schema_type):
+    """A JSON schema and Avro must treat these alike. `expected` has the decoded values."""
+    schema = {"type": schema_type, "schema": json.dumps(PARCEL)}
+
+    def weights(case_id, content, *kgs, **options):
+        expected = [(None, compact({"id": 7, "kg": kg, "sent": None})) for kg in kgs]
+        return read(f"{schema_type} {case_id}", "a.csv", content, expected, schema=schema, **options)
+
+    def table(*kgs, delimiter=";", number="7"):
+        rows = [("id", "kg", "sent"), *((number, kg, "") for kg in kgs)]
+        return "".join(delimiter.join(row) + "\n" for row in rows)
+
+    def wrong(case_id, *arguments, **options):
+        return refused(f"{schema_type} {case_id}", "a.csv", *arguments, schema=schema, **options)
+
+    return [
+        weights("decimal commas", table("1.250", "12,50", "-1.234,5"), 1250.0, 12.5, -1234.5),
+        weights("decimal points", table("1.250", "1,250", "0.125"), 1.25, 1250.0, 0.125),
+        weights("late proof", gzip.compress(table(*["1.250"] * 40, "0,5").encode()), *[1250.0] * 40, 0.5),
+        weights("chosen comma", table("1.250", "980"), 1250.0, 980.0, decimal_mark=","),
+        weights("chosen point", table("1.250", number="7.000"), 1.25, decimal_mark="."),
+        weights("comma table", table("1.250", "980", delimiter=","), 1.25, 980.0),
+        weights("thousands commas", table('"1,250"', "9.99", delimiter=","), 1250.0, 9.99),
+        weights("quoted commas", table('"1,250"', delimiter=","), 1.25, decimal_mark=","),
+        weights("other groups", table("1\u202f234,5", "1'234", "\u22122"), 1234.5, 1234.0, -2.0),
+        weights(
+            "typed numbers",
+            table(".25", "-.5", "+1.5", "5.", " ", number=" +007"),
+            0.25,
+            -0.5,
+            1.5,
+            5.0,
+            None,
+        ),
+        weights("no header", "7;12,50;\n7;3;\n", 12.5, 3.0, columns="id, kg, sent"),
+        weights("replaced header", "No.;Weight;Day\n7;2;\n", 2.0, columns="id,kg,sent", header=True),
+        read(
+            f"{schema_type} date",
+            "a.csv",
+            "id,kg,sent\n7,, 2026-03-14\n",
+            [(None, '{"id":7,"kg":null,"sent":"2026-03-14"}')],
+            schema=schema,
+        ),
+        wrong("ambiguous point", table("980", "1.250"), 3, "could mean 1.25 or 1250", "decimal_mark"),
+        wrong("ambiguous comma", table("1,250", delimiter="\t"), 2, "could mean", "decimal_mark"),
+        wrong("ambiguous column", "id\n1.000\n", 2, "could mean 1 or 1000", "decimal_mark"),
+        wrong(
+            "ambiguous integer", table("1", delimiter=",", number="1.000"), 2, "could mean", "decimal_mark"
+        ),
+        wrong("ambiguous quoted comma", table('"1,250"', delimiter=","), 2, "could mean", "decimal_mark"),
+        wrong("comma in a comma table", table('"12,50"', delimiter=","), 2, "decimal point", "decimal_mark"),
+        wrong("two marks", table("1.5", "1.250", "12,50"), 4, "same decimal mark"),
+        wrong("other mark", table("1.5"), 2, "decimal comma", "decimal_mark", decimal_mark=","),
+        wrong("unknown column", "id,Kg\n7,2\n", 1, "'Kg' is not in the schema", "columns"),
+        *(
+            wrong(f"date {cell}", f"id,sent\n7,{cell}\n", 2, "a date, such as 2026-03-14")
+            for cell in ("46095", "20260314", "soon")
+        ),
+    ]
+
+
+HEADLESS = {
+    "figures": "1001,2026-03-01,ada,19.99\n1002,2026-03-02,bob,20.99\n",
+    "one row": "1001,ada\n",
+    "one column": "17\n18\n",
+    "equal cells": "1,1,\n2,3,x\n",
+    "missing value": "NULL,5\n3,6\n",
+    "word among figures": "1,2026-03-01,open\n2,2026-03-02,5\n",
+    "addresses": "ada,ada@example.com\nbob,bob@example.org\n",
+    "timestamps": "ada,2026-03-01T10:00:00Z\nbob,2026-03-02T10:00:00Z\n",
+    "codes": "ORD-9,lamp\nORD-10,desk\n",
+    "decimal commas": "lamp;12,50\ndesk;3,00\n",
+    "years": "country,2025,2026\nDE,1,2\n",
+}
+JOINED = {
+    "byte order marks": f"\ufeff{CLEAN}\ufeff{CLEAN}",
+    "marks and quotes": CLEAN + '\ufeff"customer","item"\n',
+    "other order and case": CLEAN + "Item, Customer\n",
+    "one column": "\ufeffitem\nlamp\nitem\n\ufeffitem\n",
+}
+
 CASES = [
+    *list_parcel_cases("JSON"),
+    *list_parcel_cases("AVRO"),
+    *(
+        refused(f"no header, {form}", "a.csv", text, 1, "like data", "columns")
+        for form, text in HEADLESS.items()
+    ),
+    *(refused(f"joined, {form}", "a.csv", text, 4, "repeats the header") for form, text in JOINED.items()),
+    read("named columns", "a.csv", "\ufeff1,2\n\ufeff3,4\n", as_objects(["12", "34"]), columns="a,b"),
+    read("header of years", "a.csv", "2025,2026\n1,2\n", [(None, '{"2025":"1","2026":"2"}')], header=True),
+    read("years beside a name", "a.csv", "a,1,2\n3,4,5\n", [(None, '{"a":"3","1":"4","2":"5"}')]),
+    refused("too few names", "a.csv", "1,2,3\n", 1, "column names is 2", columns="a,b"),
+    refused("names and a header", "a.csv", "A,B\n1,2\n", 1, "as a header does", "header", columns="a,b"),
+    refused("one column of decimal commas", "a.csv", "Betrag\n1,50\n", 1, "decimal mark", "delimiter"),
+    refused("total with thousands", "a.csv", "a;b\nx;1.001,50\ny;2.002\nSumme;3.003,50\n", 4, "a total"),
+    refused("total of another label", "a.csv", "a;b;c\nx;u;1,50\ny;v;5\nYhteensä;;6,50\n", 4, "a total"),
+    refused("total without a label", "a.csv", "a,b,c\nx,1,u\ny,2,v\nz,4,w\n,7,\n", 5, "a total"),
     *(read(form, *file, ORDERS, key_field="customer") for form, file in SAME_ORDERS.items()),
     *(
         read(encoding, "a.csv", SEMICOLONS.encode(encoding), ORDERS, key_field="customer", encoding=encoding)
@@ -152,8 +260,8 @@ CASES = [
     read(
         "cells of a JSON schema",
         "a.csv",
-        "id,qty,price,sold,left,note\n007,3,9.5,TRUE,,5\n",
-        [("3", '{"id":"007","qty":3,"price":9.5,"sold":true,"left":null,"note":"5"}')],
+        "id,qty,price,sold,left\n007,3,9.5,TRUE,\n",
+        [("3", '{"id":"007","qty":3,"price":9.5,"sold":true,"left":null}')],
         schema=STOCK_SCHEMA,
         key_field="qty",
     ),
@@ -190,6 +298,7 @@ CASES = [
         read(case_id, "a.csv", "a,b\n" + "".join(f"{a},{b}\n" for a, b in rows), as_objects(rows))
         for case_id, rows in {
             "customer named Total": [("x", "1"), ("y", "2"), ("Total", "7")],
+            "sum by coincidence": [("w", "10"), ("x", "20"), ("y", "30"), ("z", "60")],
             "total among the rows": [("x", "1"), ("Total", "1"), ("y", "2"), ("Total", "3")],
             "word in the first row": [("x", "unknown"), ("y", "1"), ("z", "2")],
             "missing values in the first row": [("NA", "NA"), ("1", "2"), ("3", "4")],

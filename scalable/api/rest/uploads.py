@@ -34,13 +34,15 @@ from scalable.domain.errors import (
     UploadStopped,
 )
 from scalable.domain.names import TopicName, validate_part
+from scalable.metadata import uploads
 from scalable.metadata.subscriptions import get_incarnation
 from scalable.metadata.uploads import UploadRecord
 from scalable.node import fairness
 from scalable.node.limits import ROOM_SECONDS, Throttle
-from scalable.services.uploads.attempts import Attempt, find_latest_schema
+from scalable.services.uploads import history
+from scalable.services.uploads.attempts import Attempt, find_schema
 from scalable.services.uploads.checker import CheckedMessage
-from scalable.services.uploads.files import UploadedFile, check_size
+from scalable.services.uploads.files import PARAMETERS, UploadedFile, check_size
 from scalable.services.uploads.schemas import SchemaPlan
 from scalable.utils.threads import ConcurrencyLimit
 from scalable.wire import rest
@@ -62,6 +64,9 @@ ShortText = Annotated[str, Meta(max_length=1_024)]
 class UploadQuery(Query):
     """The suffix of `fileName` selects the default `format`. `firstLine` skips the lines before it.
 
+    `columns` names those of a table without a header, separated by commas. `header` takes the first row as
+    the header, even if it looks like data or `columns` replaces it. `decimalMark` is a point or a comma.
+
     `preview` only checks the file. With the `digest` of a preview, exactly that result is stored, or nothing.
     With `progress`, lines of JSON may precede the result. The status is then 200, even if that is an error.
     """
@@ -70,6 +75,9 @@ class UploadQuery(Query):
     format: rest.UploadFormat | None = None
     encoding: ShortText = ""
     delimiter: ShortText = ""
+    decimal_mark: ShortText = ""
+    columns: Annotated[str, Meta(max_length=8_192)] = ""
+    header: bool = False
     key_field: ShortText = ""
     first_line: Identifier = 1
     preview: bool = False
@@ -110,14 +118,18 @@ def upload_file(
 
     with (
         _running.slot(caller.allocation, refusal),
-        UploadedFile(query.file_name, options, first_line=query.first_line) as file,
+        UploadedFile(_list_parameters(query), options) as file,
     ):
         attempt = None
         if not query.preview:
             attempt = Attempt(name=topic, incarnation=incarnation, upload_id=upload_id, subject=subject)
         file.receive(iter(pacer.transfer.read, b""))
 
-        latest = attempt.find_schema(file) if attempt else find_latest_schema(topic)
+        if attempt:
+            latest = attempt.find_schema(file)
+        else:
+            record = uploads.read(role=subject.role, incarnation=incarnation, upload_id=upload_id)
+            latest = find_schema(topic, record, file)
         version = latest.version if latest else None
         digest = hashlib.sha256(f"{file.digest} {version}".encode()).hexdigest()
         if query.digest not in {"", digest}:
@@ -133,17 +145,28 @@ def upload_file(
             attempt.begin(file, latest, plan)
             _store_rest(topic, subject, attempt, file, pacer)
 
+    earlier = None if attempt else history.find_earlier(role=subject.role, incarnation=incarnation, file=file)
     record = attempt.record if attempt else UploadRecord(total=file.total, next_line=file.first_line)
     return {
         **_serialize_position(record),
         "alreadyStored": already_stored,
         "format": summary.format,
         "delimiter": summary.delimiter,
+        "decimalMark": summary.decimal_mark,
         "keyFields": summary.key_fields,
         "schemaVersion": version,
         "firstMessages": summary.first_messages,
+        "lastMessage": summary.last_message,
         "digest": digest,
+        "earlier": _serialize_earlier(earlier) if earlier else None,
     }
+
+
+@api.get(f"{TOPIC}/uploads", Permission.PRODUCE, errors=[TopicNotFound])
+def list_unfinished_uploads(topic: TopicName, subject: Subject) -> rest.UnfinishedUploads:
+    """List your uploads that have stored only a part of their file."""
+    unfinished = history.list_unfinished(role=subject.role, incarnation=get_incarnation(topic))
+    return {"uploads": [_serialize_stored(upload) for upload in unfinished]}
 
 
 @api.post(
@@ -160,6 +183,38 @@ def _serialize_position(record: UploadRecord) -> rest.UploadPosition:
     return {"stored": record.stored, "total": record.total, "nextLine": record.next_line}
 
 
+def _serialize_stored(upload: history.StoredUpload) -> rest.StoredUpload:
+    return {
+        **_serialize_position(upload.record),
+        "uploadId": upload.upload_id,
+        "startedAtMs": upload.origin.started_at_ms,
+        "sizeBytes": upload.origin.size_bytes,
+        "parameters": upload.origin.parameters,
+    }
+
+
+def _serialize_earlier(earlier: history.EarlierUpload) -> rest.EarlierUpload:
+    return {
+        **_serialize_stored(earlier.upload),
+        "sameFile": earlier.is_same_file,
+        "continuable": earlier.is_continuable,
+    }
+
+
+def _list_parameters(query: UploadQuery) -> rest.UploadParameters:
+    return {
+        "fileName": query.file_name,
+        "format": query.format,
+        "encoding": query.encoding,
+        "delimiter": query.delimiter,
+        "decimalMark": query.decimal_mark,
+        "columns": query.columns,
+        "header": query.header,
+        "keyField": query.key_field,
+        "firstLine": query.first_line,
+    }
+
+
 def _check_id(upload_id: str) -> None:
     if len(validate_part(upload_id, "upload")) > MAX_ID_CHARACTERS:
         problem = f"it can have at most {MAX_ID_CHARACTERS} characters"
@@ -172,11 +227,13 @@ def _read_options(query: UploadQuery) -> ReadOptions:
 
     # One option at a time, so that an error can name its parameter.
     file_format = FileFormat(query.format) if query.format else None
-    options = ReadOptions(format=file_format, key_field=query.key_field or None)
-    for parameter, value in (("encoding", query.encoding), ("delimiter", query.delimiter)):
+    options = ReadOptions(format=file_format, key_field=query.key_field or None, header=query.header)
+    for name in ("encoding", "delimiter", "decimal_mark", "columns"):
+        value: str = getattr(query, name)
         try:
-            options = replace(options, **{parameter: value or None})  # type: ignore[arg-type]
+            options = replace(options, **{name: value or None})  # type: ignore[arg-type]
         except ValueError as error:
+            parameter = PARAMETERS.get(name, name)
             raise InvalidParameter(
                 parameter=parameter, value=value, problem=str(error).rstrip(".")
             ) from error

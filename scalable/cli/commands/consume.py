@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from scalable.cli.commands.messages import WHOLE_VALUE_BYTES, MessageReader, format_message
+from scalable.cli.decoding import MessageDecoder
 from scalable.cli.invocation import MAX_PAGE_SIZE, Invocation, fetch_all
 from scalable.cli.params import (
     DURATION,
@@ -98,6 +99,7 @@ AnyConsumer = (
     default=True,
     help="With --type checkpoint, stop if unread messages were deleted (the default).",
 )
+@click.option("--decode", is_flag=True, help="Print each value as its schema decodes it.")
 @yes_option
 @click.pass_obj
 def consume(
@@ -116,6 +118,7 @@ def consume(
     max_poll_interval: float | None,
     ack: bool | None,
     fail_on_data_loss: bool,
+    decode: bool,
     yes: bool,
 ) -> None:
     """Print and acknowledge messages.
@@ -137,7 +140,7 @@ def consume(
     if subscription is None:
         if topic is None or kind != "stream" or name or isinstance(start, Checkpoint):
             raise click.UsageError("--namespace, --type, --name and checkpoints require --subscription.")
-        count_read = _browse(invocation, topic, start, count=count, idle=idle)
+        count_read = _browse(invocation, topic, start, count=count, idle=idle, decode=decode)
         invocation.output.note(f"Messages consumed: {count_read}")
         return
 
@@ -159,7 +162,7 @@ def consume(
     # This makes the first request, so it comes after all checks of the arguments.
     _confirm_takeover(invocation, topic, str(namespace), subscription, yes=yes)
     count_read = asyncio.run(
-        _read(invocation, consumer, count=count, idle=idle, acknowledge=ack is not False)
+        _read(invocation, consumer, count=count, idle=idle, acknowledge=ack is not False, decode=decode)
     )
     invocation.output.note(f"Messages consumed: {count_read}")
 
@@ -233,7 +236,13 @@ def _find_active_peers(admin: Admin, topic: TopicName | None, namespace: str, su
 
 
 def _browse(
-    invocation: Invocation, topic: TopicName, start: str | int, *, count: int | None, idle: float | None
+    invocation: Invocation,
+    topic: TopicName,
+    start: str | int,
+    *,
+    count: int | None,
+    idle: float | None,
+    decode: bool,
 ) -> int:
     """Print messages without a subscription, and return how many were printed."""
     count_read = 0
@@ -245,6 +254,7 @@ def _browse(
             idle_seconds=inf if idle is None else idle,
             count=min(count or MAX_PAGE_SIZE, MAX_PAGE_SIZE),
             max_value_bytes=WHOLE_VALUE_BYTES,
+            decode=decode,
         )
 
         for message in messages:
@@ -307,11 +317,19 @@ def _namespace_consumer(
 
 
 async def _read(
-    invocation: Invocation, consumer: AnyConsumer, *, count: int | None, idle: float | None, acknowledge: bool
+    invocation: Invocation,
+    consumer: AnyConsumer,
+    *,
+    count: int | None,
+    idle: float | None,
+    acknowledge: bool,
+    decode: bool,
 ) -> int:
     count_read = 0
     batch_size = 1
     write_size = FILE_WRITE_CHARACTERS if stat.S_ISREG(get_file_mode(sys.stdout)) else PIPE_WRITE_CHARACTERS
+    decoder = MessageDecoder(invocation) if decode else None
+    to_json, to_line = partial(_to_json, decoder), partial(_to_line, decoder)
 
     async with consumer:
         _raise_topic_error(consumer, only_final=True)
@@ -333,7 +351,7 @@ async def _read(
                 await _commit(consumer, min(invocation.timeout_seconds, INTERRUPTED_SECONDS))
                 raise
 
-            printed_size = invocation.output.events(messages, _to_json, _to_line)
+            printed_size = invocation.output.events(messages, to_json, to_line)
             if acknowledge and not isinstance(consumer, AsyncCheckpointConsumer):
                 consumer.acknowledge_batch(messages)
             count_read += len(messages)
@@ -376,7 +394,7 @@ def _raise_topic_error(consumer: AnyConsumer, *, only_final: bool = False) -> No
     raise ConnectionLost(1006, f"{topic}: {error}") from error
 
 
-def _to_json(message: Message | QueueMessage) -> dict[str, Any]:
+def _to_json(decoder: MessageDecoder | None, message: Message | QueueMessage) -> dict[str, Any]:
     message_id = message.message_id
     body: dict[str, Any] = {
         "topic": str(message.topic),
@@ -391,10 +409,12 @@ def _to_json(message: Message | QueueMessage) -> dict[str, Any]:
     }
     if isinstance(message, QueueMessage):
         body["deliveries"] = message.deliveries
+    if decoder:
+        body |= decoder.describe(message)
     return body
 
 
-def _to_line(message: Message | QueueMessage) -> str:
+def _to_line(decoder: MessageDecoder | None, message: Message | QueueMessage) -> str:
     message_id = message.message_id
     line = format_message(
         {
@@ -403,6 +423,7 @@ def _to_line(message: Message | QueueMessage) -> str:
             "key": message.key,
             "encrypted": message.encrypted,
             **value_to_json(message.value),
+            **(decoder.describe(message) if decoder else {}),
         }
     )
     return f"{message.topic}\t{line}" if isinstance(message, MULTI_TOPIC_MESSAGES) else line

@@ -24,7 +24,7 @@ MessageT = TypeVar("MessageT")
 MAX_DECODERS = 10_000
 
 
-class _SchemaKey(NamedTuple):
+class SchemaKey(NamedTuple):
     """Identifies the schema of a message.
 
     Attributes:
@@ -39,7 +39,7 @@ class _SchemaKey(NamedTuple):
     stated_in: TopicName | None = None
 
 
-def _find_schema_key(message: Any) -> _SchemaKey:
+def find_schema_key(message: Any) -> SchemaKey:
     """Return which schema describes a message.
 
     That is normally a version in the message's own topic. A dead letter whose schema could not be copied
@@ -51,10 +51,10 @@ def _find_schema_key(message: Any) -> _SchemaKey:
     if dead_letters.ORIGINAL_SCHEMA_VERSION in properties:
         origin = dead_letters.original_topic(properties)
         if origin:
-            return _SchemaKey(
+            return SchemaKey(
                 origin, dead_letters.original_schema_version(properties), consumer, message.topic
             )
-    return _SchemaKey(message.topic, message.schema_version, consumer)
+    return SchemaKey(message.topic, message.schema_version, consumer)
 
 
 class SchemaLoader:
@@ -69,15 +69,15 @@ class SchemaLoader:
         self._serializer = serializer
         self._get_address = get_address
         self._notify = notify
-        self._decoders: dict[_SchemaKey, Decode] = {}
-        self._outdated: set[_SchemaKey] = set()
+        self._decoders: dict[SchemaKey, Decode] = {}
+        self._outdated: set[SchemaKey] = set()
         """The keys whose decoder has refused a message. They are loaded again for the next message."""
         self._task: asyncio.Task[None] | None = None
         self._backoff = Backoff()
 
     def select_ready(self, messages: list[MessageT]) -> list[MessageT]:
         """Return the leading messages whose schemas are loaded, and start to load the first missing one."""
-        for index, schema_key in enumerate(map(_find_schema_key, messages)):
+        for index, schema_key in enumerate(map(find_schema_key, messages)):
             if schema_key not in self._decoders or schema_key in self._outdated:
                 if self._task is None:
                     self._task = asyncio.create_task(self._load(schema_key))
@@ -86,7 +86,7 @@ class SchemaLoader:
 
     def read(self, message: Any) -> Any:
         """Return a message's decoded value."""
-        schema_key = _find_schema_key(message)
+        schema_key = find_schema_key(message)
         decode = self._decoders.get(schema_key)
         if decode is None:  # The event loop may just have evicted it.
             decode = self._fetch(schema_key)
@@ -96,7 +96,7 @@ class SchemaLoader:
         if self._task is not None:
             self._task.cancel()
 
-    async def _load(self, schema_key: _SchemaKey) -> None:
+    async def _load(self, schema_key: SchemaKey) -> None:
         """Try once to load a decoder, and then wake the consumer.
 
         After a failure, `select_ready` starts the next attempt if a message still needs the schema.
@@ -120,7 +120,7 @@ class SchemaLoader:
         self._task = None
         self._notify()
 
-    def _fetch(self, schema_key: _SchemaKey) -> Decode:
+    def _fetch(self, schema_key: SchemaKey) -> Decode:
         """Return the decoder for a schema. If the schema is unusable, the decoder raises the reason."""
         if schema_key.stated_in and not dead_letters.may_follow(schema_key.stated_in, schema_key.topic):
             return partial(_refuse, f"it names a schema of {schema_key.topic}, which is in another namespace")
@@ -150,7 +150,7 @@ class SchemaLoader:
             raise_if_interrupted(error)
             return partial(_refuse, str(error))
 
-    def _refuse_once(self, schema_key: _SchemaKey, problem: str, value: bytes) -> NoReturn:
+    def _refuse_once(self, schema_key: SchemaKey, problem: str, value: bytes) -> NoReturn:
         """Refuse a message, and ask again for the next one, because the version may exist by then."""
         self._outdated.add(schema_key)
         _refuse(problem, value)

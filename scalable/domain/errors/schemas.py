@@ -78,5 +78,5 @@ class ValueUndecodable(InvalidRequest):
 class ValueUnencodable(InvalidRequest):
     code = "value_unencodable"
     message_template = "Cannot encode the value with its schema: {problem}."
-    hint_template = "Correct the value, or send it as raw bytes."
+    hint_template = "Correct the value, so that it fits the schema."
     problem: str

@@ -216,7 +216,13 @@ class Encoder(ExitStack):
         if record.value is not None:
             schema_version = self.find(version)
             if schema_version is not None:
-                record = self._call(record, version, original)
+                try:
+                    record = self._call(record, version, original)
+                except ValueUnencodable as error:
+                    if original is None:
+                        raise
+                    used = f"the copy has the original's schema version, {schema_version.version}"
+                    raise ValueUnencodable(problem=f"{error.problem} ({used})") from error
                 version = schema_version.version
 
         if should_compress and record.value is not None:

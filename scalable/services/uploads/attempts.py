@@ -7,6 +7,7 @@ layout, so a split between two attempts causes no duplicates, even of messages w
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from time import time_ns
 
 from django.db import transaction
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from scalable.domain.errors import SchemaNotFound, TopicDeleted, UploadChanged, 
 from scalable.domain.names import TopicName
 from scalable.domain.schemas import SchemaVersion
 from scalable.metadata import uploads
-from scalable.metadata.uploads import UploadRecord
+from scalable.metadata.uploads import UploadOrigin, UploadRecord
 from scalable.services import idempotency, quotas
 from scalable.services.messages import appends
 from scalable.services.messages.publish import NewMessage, Published, publish
@@ -28,7 +29,12 @@ from scalable.storage.types import AppendRequest, AppendResult
 from scalable.wire.records.header import NO_ATTRIBUTES, BatchAttributes
 
 
-def find_latest_schema(name: TopicName) -> SchemaVersion | None:
+def find_schema(name: TopicName, record: UploadRecord, file: UploadedFile) -> SchemaVersion | None:
+    """Return the version that encodes the values: that of the upload's start, or else the latest."""
+    if record.file_digest == file.digest:
+        version = record.schema_version
+        return None if version is None else registry.get_schema(topic=name, version=version)
+
     with suppress(SchemaNotFound):
         return registry.get_schema(topic=name)
     return None
@@ -49,22 +55,23 @@ class Attempt:
 
     def find_schema(self, file: UploadedFile) -> SchemaVersion | None:
         """Return the version that encodes the values. Raises UploadChanged."""
-        if self.record.file_digest == file.digest:
-            version = self.record.schema_version
-            return None if version is None else registry.get_schema(topic=self._name, version=version)
-
-        if self.record.stored:
+        if self.record.stored and self.record.file_digest != file.digest:
             raise UploadChanged(
                 problem=f"This upload has stored {self.record.stored:,} messages of another file, "
                 f"or with other parameters. It stopped before line {self.record.next_line}"
             )
-        return find_latest_schema(self._name)
+        return find_schema(self._name, self.record, file)
 
     def begin(self, file: UploadedFile, latest: SchemaVersion | None, plan: SchemaPlan) -> None:
         """Record the checked file, and add its schemas. Raises UploadStopped or the registry's errors."""
         if not self.record.stored:
             version = latest.version if latest else None
-            self.record = UploadRecord(file.digest, version, total=file.total, next_line=file.first_line)
+            origin = UploadOrigin(
+                file.content_digest, file.size_bytes, file.parameters, time_ns() // 1_000_000
+            )
+            self.record = UploadRecord(
+                file.digest, version, total=file.total, next_line=file.first_line, origin=origin
+            )
         self._save(self.record)
 
         for schema_id, version in enumerate(plan.register(role=self._subject.role)):

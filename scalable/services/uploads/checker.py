@@ -6,6 +6,7 @@ This runs in a `LimitedProcess`, so it must not import Django. The file and the 
 import io
 from collections.abc import Callable, Iterator
 from compression import zstd
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ import msgspec
 
 from scalable.domain.errors import ValueUnencodable
 from scalable.domain.schemas import Schema
-from scalable.services.messages.decoder import MAX_CACHED_SCHEMAS
+from scalable.services.messages.decoder import MAX_CACHED_SCHEMAS, NOT_ENCODED, DecodedValue, ValueDecoder
 from scalable.utils.limited_process import extend_call
 from scalable.wire import rest
 from scalable.wire.files.content import read_content
@@ -62,8 +63,10 @@ class Summary(NamedTuple):
 
     format: rest.UploadFormat
     delimiter: str | None
+    decimal_mark: str | None
     key_fields: list[str]
     first_messages: list[rest.UploadedMessage]
+    last_message: rest.UploadedMessage
 
 
 class Refusal(NamedTuple):
@@ -92,6 +95,17 @@ class _ParentFile:
         self._fetched = io.BytesIO(block)
         return self._fetched.read(size_bytes)
 
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, position: int) -> int:
+        self._offset = position
+        self._fetched = io.BytesIO()
+        return position
+
+    def tell(self) -> int:
+        return self._offset - len(self._fetched.getvalue()) + self._fetched.tell()
+
 
 class FileChecker:
     """Each call returns the next result. `ask` calls one of the parent's functions by name."""
@@ -107,6 +121,8 @@ class FileChecker:
         self._get_encoder = lru_cache(MAX_CACHED_SCHEMAS)(
             lambda version: build_encoder(self._find_schema(version)[1])
         )
+        self._shown_schema: Schema | DecodedValue = NOT_ENCODED
+        self._decode = ValueDecoder(lambda _: self._shown_schema)
 
     def __call__(self) -> Chunk | Summary | Refusal:
         try:
@@ -126,27 +142,58 @@ class FileChecker:
         first_messages: list[rest.UploadedMessage] = []
         chunk: list[CheckedMessage] = []
         chunk_bytes = 0
+        checked = None
 
         for message in reader:
             if message.schema_source is not None:  # It also applies to the later lines.
                 self._add_source(message)
             if message.line < self._request.first_line:
                 continue
-            if len(first_messages) < FIRST_MESSAGES:
-                _check_key_field(reader.format, options)
-                first_messages.append(_describe(message))
+            if checked is None:
+                _check_options(reader.format, options)
 
             checked = self._check(message)
+            if len(first_messages) < FIRST_MESSAGES:
+                first_messages.append(self._describe(checked, message.schema_version))
+
             chunk.append(checked)
             chunk_bytes += checked.size_bytes
             if len(chunk) == CHUNK_MESSAGES or chunk_bytes >= CHUNK_BYTES:
                 yield _pack(chunk, chunk_bytes)
                 chunk, chunk_bytes = [], 0
 
+        if checked is None:
+            raise BadInput(None, "has no messages to send")
         if chunk:
             yield _pack(chunk, chunk_bytes)
         file_format: rest.UploadFormat = reader.format.value
-        yield Summary(file_format, reader.delimiter, reader.key_fields, first_messages)
+        last_message = self._describe(checked, message.schema_version)
+        yield Summary(
+            file_format,
+            reader.delimiter,
+            reader.decimal_mark,
+            reader.key_fields,
+            first_messages,
+            last_message,
+        )
+
+    def _describe(self, checked: CheckedMessage, version: int | None) -> rest.UploadedMessage:
+        """Decode the stored bytes again, so that the user sees what a consumer gets."""
+        key, value = checked.record.key, checked.record.value
+        text = None
+        if value is not None:
+            extend_call()
+            self._shown_schema = NOT_ENCODED if checked.schema_id is None else self._find_schema(version)[1]
+            text = self._decode(checked.record, (checked.schema_id, None)).text
+            with suppress(UnicodeDecodeError):
+                text = value.decode() if text is None else text
+
+        return {
+            "line": checked.line,
+            "key": key and key[:MAX_SHOWN_CHARACTERS],
+            "value": text and text[:MAX_SHOWN_CHARACTERS],
+            "binary": text is None and value is not None,
+        }
 
     def _note_read(self, read_bytes: int) -> None:
         """A spreadsheet can end with a million empty rows, which complete no chunk."""
@@ -199,30 +246,18 @@ class FileChecker:
             raise _refuse(message, f"does not match the topic's schema: {error.problem}") from error
 
 
-def _check_key_field(file_format: FileFormat, options: ReadOptions) -> None:
+def _check_options(file_format: FileFormat, options: ReadOptions) -> None:
     """The reader would ignore the option, and the messages would lack the keys that the user expects."""
     if options.key_field and file_format in {FileFormat.LINES, FileFormat.MESSAGES}:
         raise BadInput(None, f"is read as {file_format}, which have no key field", remedy=Remedy.FORMAT)
+    if options.has_table_options and file_format is not FileFormat.CSV:
+        raise BadInput(
+            None, f"is read as {file_format}, not as a table", remedy=Remedy.FORMAT, suggestion="csv"
+        )
 
 
 def _refuse(message: InputMessage, problem: str) -> BadInput:
     return BadInput(message.line, problem, message.unit)
-
-
-def _describe(message: InputMessage) -> rest.UploadedMessage:
-    key, value = message.record.key, message.record.value
-    try:
-        text = None if value is None else value.decode()[:MAX_SHOWN_CHARACTERS]
-    except UnicodeDecodeError:
-        text = None
-
-    is_binary = text is None and value is not None
-    return {
-        "line": message.line,
-        "key": key and key[:MAX_SHOWN_CHARACTERS],
-        "value": text,
-        "binary": is_binary,
-    }
 
 
 def _pack(messages: list[CheckedMessage], size_bytes: int) -> Chunk:

@@ -29,6 +29,7 @@ from scalable.services.uploads.checker import (
 from scalable.services.uploads.schemas import SchemaPlan
 from scalable.utils.limited_process import LimitedProcess, LimitExceeded
 from scalable.wire.files.reader import ReadOptions
+from scalable.wire.rest.uploads import UploadParameters
 
 MIB = 1024 * 1024
 MAX_FILE_BYTES = 256 * MIB
@@ -37,6 +38,8 @@ MAX_MESSAGES_BYTES = 16 * MAX_FILE_BYTES
 MAX_PACKED_BYTES = 2 * MAX_FILE_BYTES
 MIN_RECORD_BYTES = 16 * MIB
 """A line of an export has the schemas too, and a value with JSON's escapes."""
+PARAMETERS = {"key_field": "keyField", "decimal_mark": "decimalMark"}
+"""The options whose parameter has another name."""
 
 OnProgress = Callable[[int, float], None]
 """Takes the number of messages so far, and the finished part of the work. It may wait, or raise an error."""
@@ -51,15 +54,19 @@ def check_size(size_bytes: int) -> None:
 class UploadedFile(ExitStack):
     """Call `receive`, then `check`, and then `read_chunks`."""
 
-    def __init__(self, name: str, options: ReadOptions, *, first_line: int) -> None:
+    def __init__(self, parameters: UploadParameters, options: ReadOptions) -> None:
         super().__init__()
-        self._name = name
+        self.parameters = parameters
+        self._name = parameters["fileName"]
         self._options = options
-        self.first_line = first_line
+        self.first_line = parameters["firstLine"]
 
         self._content = self.enter_context(TemporaryFile())  # noqa: SIM115
-        self._size_bytes = 0
-        self._hash = hashlib.sha256(repr((name, options, first_line)).encode())
+        self.size_bytes = 0
+        self._content_hash = hashlib.sha256()
+        self._hash = hashlib.sha256(repr((self._name, options, self.first_line)).encode())
+        if options.has_table_options:
+            self._hash.update(repr((options.decimal_mark, options.columns, options.header)).encode())
 
         self._packed = self.enter_context(TemporaryFile())  # noqa: SIM115
         self._packed_sizes: list[int] = []
@@ -72,13 +79,18 @@ class UploadedFile(ExitStack):
         """Identifies the content, and how it is read."""
         return self._hash.hexdigest()
 
+    @property
+    def content_digest(self) -> str:
+        return self._content_hash.hexdigest()
+
     def receive(self, parts: Iterable[bytes]) -> None:
         """Raises FileTooLarge."""
         for part in parts:
-            self._size_bytes += len(part)
-            check_size(self._size_bytes)
+            self.size_bytes += len(part)
+            check_size(self.size_bytes)
             self._content.write(part)
             self._hash.update(part)
+            self._content_hash.update(part)
         self._content.flush()
 
     def check(
@@ -123,8 +135,6 @@ class UploadedFile(ExitStack):
 
         if isinstance(result, Refusal):
             raise _to_error(result)
-        if not self.total:
-            raise FileInvalid(problem="The file has no messages to send.")
         return result
 
     def _read(self, offset: int, size_bytes: int) -> bytes:
@@ -157,7 +167,7 @@ def _to_error(refusal: Refusal) -> FileInvalid | FileTooLarge:
     if refusal.is_too_large:
         return FileTooLarge(subject="The decompressed file", limit_mib=MAX_FILE_BYTES // MIB)
 
-    parameter = "keyField" if refusal.remedy == "key_field" else refusal.remedy
+    parameter = refusal.remedy and PARAMETERS.get(refusal.remedy, refusal.remedy)
     return FileInvalid(
         problem=refusal.problem, line=refusal.line, parameter=parameter, suggestion=refusal.suggestion
     )

@@ -5,7 +5,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import chain
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 from scalable.wire.files.messages import BadInput, ExpandsTooFar
 
@@ -38,6 +38,19 @@ OTHER_FORMATS = {
 
 class Stream(Protocol):
     def read(self, size: int, /) -> bytes: ...
+
+
+@runtime_checkable
+class SeekableStream(Stream, Protocol):
+    def seekable(self) -> bool: ...
+
+    def seek(self, position: int, /) -> int: ...
+
+    def tell(self) -> int: ...
+
+
+def find_seekable(stream: Stream) -> SeekableStream | None:
+    return stream if isinstance(stream, SeekableStream) and stream.seekable() else None
 
 
 def read_content(

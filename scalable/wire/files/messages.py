@@ -46,9 +46,12 @@ class InputMessage(msgspec.Struct):
 class Remedy(StrEnum):
     """The option with which a refused file may be read."""
 
+    COLUMNS = "columns"
+    DECIMAL_MARK = "decimal_mark"
     DELIMITER = "delimiter"
     ENCODING = "encoding"
     FORMAT = "format"
+    HEADER = "header"
     KEY_FIELD = "key_field"
 
 

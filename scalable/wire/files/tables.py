@@ -1,13 +1,15 @@
 """Read CSV as spreadsheets save it and as people type it. Each row becomes a JSON object.
 
 The header decides the delimiter, and whether spaces follow it. The first rows only confirm that choice.
+In a table without a header, the first row decides.
 `csv.Sniffer` is not used, because its patterns can take minutes on a small file.
 """
 
 import csv
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import closing
 from itertools import chain, compress
 from typing import Any
 
@@ -17,7 +19,8 @@ from scalable.domain.schemas import Schema
 from scalable.wire.files.cells import build_converters
 from scalable.wire.files.lines import Text
 from scalable.wire.files.messages import BadInput, InputMessage, Remedy
-from scalable.wire.files.remarks import Row, refuse_total, refuse_units
+from scalable.wire.files.numbers import BadCell, Notation, parse_number
+from scalable.wire.files.remarks import Row, is_data, refuse_data, refuse_total, refuse_units
 from scalable.wire.records.batch import Record
 
 DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
@@ -30,15 +33,33 @@ _EMPTY_LINE = re.compile(r'(?:[\s,;|]|"")*+')
 _DELIMITER_LINE = re.compile(r'"?sep=([^"\r\n])"?\s*+')  # Excel's way to state the delimiter
 
 type Line = tuple[int, str]
+type Values = Generator[tuple[int, list[str]]]
+"""Each row's line, and a cell for each column."""
 
 
 class Table:
-    """Reads and checks the header when it is created. Raises BadInput."""
+    """Reads and checks the header when it is created. Raises BadInput.
 
-    def __init__(self, text: Text, lines: Iterator[Line], *, delimiter: str | None, is_live: bool) -> None:
+    Args:
+        names: The user's names for the columns. The table then has no header, unless `has_header` is set.
+        has_header: Whether the user says that the first row is the header.
+    """
+
+    def __init__(
+        self,
+        text: Text,
+        lines: Iterator[Line],
+        *,
+        delimiter: str | None,
+        names: Sequence[str] | None,
+        has_header: bool,
+        is_live: bool,
+    ) -> None:
         csv.field_size_limit(2**31 - 1)  # That limit is the whole process's, so `_feed` has its own.
         self._text = text
         self._is_live = is_live
+        self.decimal_mark: str | None = None
+        self._is_headless = names is not None and not has_header
 
         first = _skip_empty(lines)
         if first and (stated := _DELIMITER_LINE.fullmatch(first[1])):
@@ -49,24 +70,41 @@ class Table:
         sample, rest = _take_sample(chain([first] if first else [], lines), 2 if is_live else SAMPLE_LINES)
         if first:
             _check_header_text(text, *first)
-        self.delimiter = delimiter or _choose_delimiter(sample)
+        is_unconfirmed = names is None and not has_header
+        width = None if names is None else len(names)
+        self.delimiter = delimiter or _choose_delimiter(sample, width, refuses_data=is_unconfirmed)
+        first_rows = _split(sample, self.delimiter)
+        if is_unconfirmed:
+            refuse_data(first_rows)
 
         self._is_spaced = _has_spaces(sample, self.delimiter)
         self._row_line = 0  # Where the current row starts, or 0 between rows.
+        self._marked_line = 0  # The latest line that began with a byte order mark, as a joined file does.
         self._rows = self._read_rows(chain(sample, rest))
-        self._header = Row(*next(self._rows, (1, [])))
-        self._lay_out(_split(sample, self.delimiter)[1:])
 
-        if len(self.columns) == 1:
+        if self._is_headless:
+            self._header = Row(first[0] if first else 1, list(names or ()))
+        else:
+            self._header = Row(*next(self._rows, (1, [])))
+            first_rows = first_rows[1:]
+        if names is not None and first:
+            _check_names(
+                names, first_rows[0] if self._is_headless and first_rows else self._header, has_header
+            )
+        self._lay_out(self._header.cells if names is None else names, first_rows)
+
+        if len(self.columns) == 1 and names is None:
             _refuse_title(sample, [delimiter] if delimiter else list(DELIMITERS))
+        # A table of one column has no delimiter that could tell where it was saved.
+        self._assumes_point = self.delimiter == "," and (delimiter == "," or len(self._is_field) > 1)
 
-    def _lay_out(self, first_rows: list[Row]) -> None:
+    def _lay_out(self, header: Sequence[str], first_rows: list[Row]) -> None:
         """Decide which cells of a row are fields, and how many cells a row may have."""
-        line, cells = self._header
-        if len(cells) > MAX_COLUMNS:
+        line = self._header.line
+        if len(header) > MAX_COLUMNS:
             raise BadInput(line, f"has more than {MAX_COLUMNS:,} columns")
 
-        names = [cell.strip() for cell in cells]
+        names = [cell.strip() for cell in header]
         self._is_field = [bool(name) for name in names]
         if first_rows and first_rows[0].cells[0].strip():
             self._is_field[:1] = [True]  # pandas and R give their index no name.
@@ -82,41 +120,72 @@ class Table:
 
         refuse_units([Row(row.line, self._select(row)) for row in first_rows if len(row.cells) == len(names)])
 
-    def read_messages(self, *, key_field: str | None, schema: Schema | None) -> Iterator[InputMessage]:
-        """An empty key cell means no key."""
+    def read_messages(
+        self,
+        *,
+        key_field: str | None,
+        schema: Schema | None,
+        decimal_mark: str | None,
+        read_again: Callable[[], Values] | None,
+    ) -> Iterator[InputMessage]:
+        """An empty key cell means no key. `read_again` gives the rows of a file that can be read twice."""
         columns = self.columns
         if columns and key_field is not None and key_field not in columns:
             problem = f"has no column {key_field!r}. The columns are {', '.join(columns)[:500]}"
             raise BadInput(self._header.line, problem, remedy=Remedy.KEY_FIELD)
 
-        converters = [
-            (name, convert) for name, convert in build_converters(schema).items() if name in columns
-        ]
+        def survey(surveyed: Notation) -> str | None:
+            numbers = {converter.column for converter in converters if converter.reads_numbers}
+            if numbers and read_again:
+                with closing(read_again()) as all_rows:
+                    surveyed.survey(
+                        all_rows, [index for index, name in enumerate(columns) if name in numbers]
+                    )
+            return surveyed.mark
+
+        notation = Notation(
+            decimal_mark, assumes_point=self._assumes_point, find_mark=lambda: survey(Notation())
+        )
         encode = msgspec.json.Encoder().encode
+        line = self._header.line
+        try:
+            converters = build_converters(schema, columns, notation)
+            if notation.mark is None:
+                survey(notation)
+            if any(converter.reads_numbers for converter in converters):
+                self.decimal_mark = notation.mark
 
-        # To find the last row, a row would have to wait for the next.
-        rows = self._read_values() if self._is_live else refuse_total(self._read_values())
-        for line, values in rows:
-            row: dict[str, Any] = dict(zip(columns, values))  # noqa: B905 (`strict` is slow)
-            key = None if key_field is None else row[key_field] or None
-            for name, convert in converters:
-                row[name] = convert(row[name])
-            yield InputMessage(line, Record(key, encode(row)))
+            rows: Iterator[tuple[int, list[str]]] = self.read_values()
+            if not self._is_live:  # To find the last row, a row must wait for the next.
+                rows = refuse_total(rows, notation.possible_marks)
 
-    def _read_values(self) -> Iterator[tuple[int, list[str]]]:
-        """Yield each row's line, and a cell for each column."""
+            for line, values in rows:
+                row: dict[str, Any] = dict(zip(columns, values))  # noqa: B905 (`strict` is slow)
+                key = None if key_field is None else row[key_field] or None
+                for name, convert, _ in converters:
+                    row[name] = convert(row[name])
+                yield InputMessage(line, Record(key, encode(row)))
+        except BadCell as error:
+            raise error.locate(line) from error
+
+    def read_values(self) -> Values:
         plain_width = len(self.columns) if all(self._is_field) else None
-        repeated_header = self._header.cells if len(self.columns) > 1 else None
+        header = _fold(self._header.cells)
+        starts = {"", *header}  # Only a row that starts with one of these can be a header.
 
         for line, cells in self._rows:
-            if cells == repeated_header:
-                raise BadInput(line, "repeats the header")
+            is_header = cells[0].strip().lower() in starts and _fold(cells) == header
+            # In a table of one column, a value can be the same word as the name.
+            if is_header and (len(self.columns) > 1 or line == self._marked_line):
+                raise BadInput(line, "repeats the header. Remove it, or send each of the joined files")
             yield line, cells if len(cells) == plain_width else self._select(Row(line, cells))
 
     def _select(self, row: Row) -> list[str]:
         """Return the cells of the named columns. The others must be empty."""
         width = len(self._is_field)
         if not self._min_cells <= len(row.cells) <= self._max_cells or _count_used(row.cells) > width:
+            if self._is_headless:
+                raise BadInput(row.line, f"has {len(row.cells)} fields, but {width} columns are named")
             problem = f"has {len(row.cells)} fields, but the header on line {self._header.line} has {width}"
             is_near_header = row.line <= self._header.line + 2
             raise BadInput(row.line, f"{problem}. {TITLE_ADVICE}" if is_near_header else problem)
@@ -147,6 +216,9 @@ class Table:
         for number, line in lines:
             if not line.isascii():
                 self._text.check(number, line)
+                if line[0] == "\ufeff" and not self._row_line:
+                    line = line[1:]
+                    self._marked_line = number
 
             if not self._row_line:
                 self._row_line = number
@@ -214,16 +286,40 @@ def _count_used(cells: list[str]) -> int:
     return count
 
 
+def _fold(cells: Sequence[str]) -> list[str]:
+    """Return a header's names, whatever their order, case and padding."""
+    return sorted(name.lower() for name in map(str.strip, cells) if name)
+
+
+def _check_names(names: Sequence[str], first: Row, has_header: bool) -> None:
+    """Refuse the user's names unless they fit the first row."""
+    if not _count_used(first.cells) <= len(names) <= len(first.cells):
+        problem = f"has {len(first.cells)} fields, but the number of column names is {len(names)}"
+        if len(names) == 1:
+            raise BadInput(first.line, f"{problem}. Separate the names by commas", remedy=Remedy.DELIMITER)
+        raise BadInput(first.line, problem)
+
+    repeated = set(_fold(names)) & set(_fold(first.cells))
+    if not has_header and 2 * len(repeated) > len(names):
+        raise BadInput(first.line, "has the names of the columns, as a header does", remedy=Remedy.HEADER)
+
+
 def _check_header_text(text: Text, number: int, line: str) -> None:
     text.check(number, line)
     if "\0" in line:
         raise BadInput(number, "has zero bytes, as UTF-16 text does", remedy=Remedy.ENCODING)
 
 
-def _choose_delimiter(sample: list[Line]) -> str:
-    """Return the one delimiter that splits the header. A table with a single column has commas."""
+def _choose_delimiter(sample: list[Line], width: int | None, *, refuses_data: bool) -> str:
+    """Return the one delimiter that splits the first row, into `width` cells if that is known.
+
+    A table with a single column has commas.
+    """
     tables = {delimiter: _split(sample, delimiter) for delimiter in DELIMITERS}
     candidates = [delimiter for delimiter, rows in tables.items() if rows and len(rows[0].cells) > 1]
+
+    fitting = [delimiter for delimiter in candidates if len(tables[delimiter][0].cells) == width]
+    candidates = fitting or candidates
 
     # A wrong delimiter cuts quoted names apart, or gives rows of other lengths than the header.
     whole = [delimiter for delimiter in candidates if '"' not in "".join(tables[delimiter][0].cells)]
@@ -234,6 +330,8 @@ def _choose_delimiter(sample: list[Line]) -> str:
     candidates = even or candidates
 
     if len(candidates) > 1:
+        if refuses_data and all(is_data(tables[delimiter]) for delimiter in candidates):
+            refuse_data(tables[candidates[0]])
         names = " or by ".join(DELIMITERS[delimiter] for delimiter in candidates)
         raise BadInput(sample[0][0], f"could be separated by {names}", remedy=Remedy.DELIMITER)
     return candidates[0] if candidates else ","
@@ -245,6 +343,14 @@ def _refuse_title(sample: list[Line], delimiters: list[str]) -> None:
         rows = _split(sample, delimiter)
         for line, cells in rows[1:]:
             if sum(bool(cell.strip()) for cell in cells) > 1:
-                problem = f"names one column, but line {line} has {len(cells)}. {TITLE_ADVICE}"
+                problem = f"names one column, but line {line} has {len(cells)}"
+                if delimiter == "," and _has_decimal_commas(rows[1:]):
+                    problem += ". If its comma is a decimal mark, the delimiter is a semicolon"
+                    raise BadInput(rows[0].line, problem, remedy=Remedy.DELIMITER, suggestion=";")
+
                 remedy = None if len(delimiters) == 1 or delimiter == "," else Remedy.DELIMITER
-                raise BadInput(rows[0].line, problem, remedy=remedy)
+                raise BadInput(rows[0].line, f"{problem}. {TITLE_ADVICE}", remedy=remedy)
+
+
+def _has_decimal_commas(rows: list[Row]) -> bool:
+    return all(parse_number(",".join(row.cells).strip(), ",") for row in rows)

@@ -26,7 +26,7 @@ from scalable.domain.schemas import (
     split_pair,
     split_parts,
 )
-from scalable.domain.strict_json import load_json, unique_keys
+from scalable.domain.strict_json import NestedTooDeep, unique_keys
 from scalable.wire.records import reserved
 from scalable.wire.records.batch import Record
 
@@ -299,9 +299,14 @@ def _build_pair_writer(schema: Schema) -> Callable[[Record], Record]:
     return write
 
 
+_EXACT_JSON = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique_keys)
+
+
 def _parse_exactly(text: bytes) -> Any:
     try:
-        return load_json(text.decode(), parse_float=Decimal, object_pairs_hook=unique_keys)
+        return _EXACT_JSON.decode(text.decode())
+    except RecursionError as error:
+        raise ValueError(f"it is not JSON ({NestedTooDeep()})") from error
     except ValueError as error:
         raise ValueError(f"it is not JSON ({error})") from error
 

@@ -1063,11 +1063,11 @@ async def test_upload_and_webhook_of_a_team(trials, closed_url):
         Form(
             f"{CARTS_PAGE}/messages",
             ["Upload file"],
-            {"format": "jsonl", "file": '{"item": "lamp"}\n'},
-            (f"{CARTS}/messages", '^(?!.*"offset":3).*"offset":2'),
-            bad=[({"encoding": "nope"}, ""), ({"firstLine": "0"}, "1"), ({"file": '{"a": 1}\n{\n'}, "2")],
+            {"file": '{"item": "lamp"}\n'},
+            (f"{CARTS}/messages", '^(?!.*"offset":2).*"offset":1'),
+            bad=[({"encoding": "nope"}, ""), ({"firstLine": "0"}, "1"), ({"file": "PK\x03\x04"}, "ZIP")],
             again=Attempt("Sent 1 of 1"),
-            late=Attempt("Sent 1 of 1"),
+            late=Attempt("had been sent before"),
         ),
         Form(
             hooks,

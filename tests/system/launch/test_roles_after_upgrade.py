@@ -42,7 +42,9 @@ ARGUMENTS = {
 
 NAMESPACE_ADMINS = {"admin", "tenant admin"}
 ADMINS = NAMESPACE_ADMINS | {"topic admin"}
-GAINS = {}
+GAINS = {
+    "listUnfinishedUploads": ADMINS | {"produce"},
+}
 """The roles that can do something new, by endpoint. The changelog must name each."""
 
 

@@ -8,13 +8,23 @@ import tracemalloc
 from itertools import chain, islice, repeat
 
 import pytest
+from google.protobuf.descriptor_pb2 import UninterpretedOption
 
 from scalable.domain.errors import ValueUnencodable
 from scalable.wire.files.messages import BadInput, ExpandsTooFar
 from scalable.wire.files.reader import FileReader, ReadOptions
 from scalable.wire.records.batch import Record
-from scalable.wire.schemas.values import build_decoder, build_encoder, parse_schema
-from tests.support.file_cases import CASES, generate_tables
+from scalable.wire.schemas.values import (
+    build_decoder,
+    build_encoder,
+    build_formatter,
+    describe_protobuf,
+    parse_schema,
+)
+from tests.support.file_cases import CASES, PARCEL, generate_tables
+
+DECIMAL = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+DECIMALS = json.dumps({"type": "record", "name": "R", "fields": [{"name": "value", "type": DECIMAL}]})
 
 
 class Pipe:
@@ -27,6 +37,11 @@ class Pipe:
         return next(self.chunks, b"")
 
 
+class SlowFile(io.BytesIO):
+    def read1(self, _size):
+        return self.read(1)
+
+
 def read(stream, name, **options):
     reader = FileReader(stream, name, ReadOptions(**options))
     return [(message.record.key, message.record.value.decode()) for message in reader]
@@ -34,19 +49,26 @@ def read(stream, name, **options):
 
 def read_case(case, stream):
     schema = case.schema and parse_schema(case.schema["type"], case.schema["schema"], {})
-    return read(stream, case.name, schema=schema, **case.options)
+    messages = read(stream, case.name, schema=schema, **case.options)
+    if not schema:
+        return messages
+
+    encode, decode = build_encoder(schema), build_formatter(schema, max_bytes=1_000)
+    return [(key, decode(encode(Record(None, value.encode())))) for key, value in messages]
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.id)
 def test_file_is_read_or_refused(case):
     if case.refusal is None:
         assert read_case(case, io.BytesIO(case.content)) == case.expected
-        assert read_case(case, Pipe(bytes([byte]) for byte in case.content)) == case.expected
+        assert read_case(case, SlowFile(case.content)) == case.expected
         return
 
-    with pytest.raises(BadInput) as refused:
+    with pytest.raises((BadInput, ValueUnencodable)) as refused:
         read_case(case, io.BytesIO(case.content))
     assert case.refusal.words in str(refused.value)
+    if isinstance(refused.value, ValueUnencodable):  # The caller of the reader adds the line.
+        return
     assert (refused.value.line, refused.value.remedy) == (case.refusal.line, case.refusal.remedy)
 
 
@@ -65,6 +87,51 @@ def test_typed_line_does_not_wait_for_the_next(name, typed):
     next(iter(FileReader(pipe, name, ReadOptions(is_live=True))))
 
     assert pipe.read(1) == b"later"
+
+
+@pytest.mark.parametrize("cells", [["1", "1.250"], ["1.5", "12,50"]])
+def test_unclear_numbers_are_refused_before_the_first_message(cells):
+    options = ReadOptions(schema=parse_schema("AVRO", json.dumps(PARCEL), {}))
+    content = "id;kg\n" + "".join(f"7;{cell}\n" for cell in cells)
+
+    with pytest.raises(BadInput, match="Line 3 has the number"):
+        next(iter(FileReader(io.BytesIO(content.encode()), "a.csv", options)))
+
+
+def test_pipe_needs_the_proof_of_its_decimal_mark_first():
+    options = {"schema": parse_schema("JSON", json.dumps(PARCEL), {}), "is_live": True}
+
+    assert read(Pipe([b"id;kg\n7;0,5\n7;1.250\n"]), "a.csv", **options)[1][1] == '{"id":7,"kg":1250.0}'
+    with pytest.raises(BadInput, match="could mean"):
+        read(Pipe([b"id;kg\n7;1.250\n7;0,5\n"]), "a.csv", **options)
+
+
+@pytest.mark.parametrize(
+    ("schema_type", "definition", "stored"),
+    [
+        ("AVRO", '{"type": "map", "values": "double"}', '{"value":1250.5}'),
+        ("JSON", '{"type": "map", "values": "double"}', '{"value":1250.5}'),
+        ("AVRO", DECIMALS, '{"value":"1250.50"}'),
+        ("JSON", DECIMALS, '{"value":"1250.50"}'),
+        ("PROTOBUF_NATIVE", describe_protobuf(UninterpretedOption), '{"double_value":1250.5}'),
+    ],
+    ids=["Avro map", "JSON map", "Avro decimal", "JSON decimal", "Protobuf"],
+)
+def test_decimal_mark_applies_to_every_kind_of_number(schema_type, definition, stored):
+    schema = parse_schema(schema_type, definition, {})
+    content = f"{next(iter(json.loads(stored)))}\n1.250,50\n".encode()
+
+    (message,) = FileReader(io.BytesIO(content), "a.csv", ReadOptions(schema=schema, delimiter=";"))
+
+    decoded = build_formatter(schema, max_bytes=100)(build_encoder(schema)(message.record))
+    assert json.loads(decoded).items() >= json.loads(stored).items()
+
+
+def test_total_of_a_long_table_is_refused():
+    content = "a;b\n" + "x;1.000,25\n" * 2_500 + "Yhteensä;2.500.625,00\n"
+
+    with pytest.raises(BadInput, match="Line 2502 looks like a total"):
+        read(io.BytesIO(content.encode()), "a.csv")
 
 
 def test_rows_before_a_bad_byte_are_read():
@@ -141,7 +208,16 @@ def test_reader_tells_the_format_and_the_key_fields():
     assert (documents.format, documents.key_fields) == ("json", ["a.b", "d"])
 
 
-@pytest.mark.parametrize("options", [{"encoding": "hex"}, {"encoding": "punycode"}, {"delimiter": '"'}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"encoding": "hex"},
+        {"encoding": "punycode"},
+        {"delimiter": '"'},
+        {"columns": "a,,b"},
+        {"columns": "a,a"},
+    ],
+)
 def test_impossible_option_is_refused(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         ReadOptions(**options)
@@ -152,16 +228,16 @@ def test_impossible_option_is_refused(options):
     ["int", "long", "double", "boolean", "string", ["null", "long"], ["null", "string"], ["double", "long"]],
 )
 def test_cells_follow_a_json_schema_as_they_follow_avro(kind):
-    definition = json.dumps({"type": "record", "name": "R", "fields": [{"name": "a", "type": kind}]})
+    fields = [{"name": "a", "type": kind}, {"name": "b", "type": "string"}]
+    definition = json.dumps({"type": "record", "name": "R", "fields": fields})
 
     def store(schema_type, cell):
         schema = parse_schema(schema_type, definition, {})
-        options = ReadOptions(schema=schema)
-        (message,) = FileReader(io.BytesIO(f"b;a\n1;{cell}\n".encode()), "a.csv", options)
-        value = json.dumps({"a": json.loads(message.record.value)["a"]}).encode()
+        options = ReadOptions(schema=schema, delimiter=";")
         try:
-            return repr(build_decoder(schema)(build_encoder(schema)(Record(None, value))))
-        except ValueUnencodable:
+            (message,) = FileReader(io.BytesIO(f"a;b\n{cell};x\n".encode()), "a.csv", options)
+            return repr(build_decoder(schema)(build_encoder(schema)(message.record)))
+        except BadInput, ValueUnencodable:
             return "refused"
 
     for cell in ("3", "-3", "007", "9.5", "9,5", "1e3", "TRUE", "0", "", "null", "x", str(2**40)):

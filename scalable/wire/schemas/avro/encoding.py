@@ -8,7 +8,6 @@ import io
 import math
 import struct
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from enum import Enum, auto
@@ -41,7 +40,7 @@ _PLAIN_TYPES = {"string": str, "boolean": bool, "int": int, "long": int, "double
 _INTEGER_BOUNDS = {"int": 2**31, "long": 2**63}
 _RANKS = {kind: rank for rank, kind in enumerate(_TYPES)}
 """A union takes the branch that changes a value least."""
-_LOGICAL_TYPES: dict[str, Any] = {
+LOGICAL_TYPES: dict[str, Any] = {
     "date": date,
     "uuid": UUID,
     **dict.fromkeys(["time-millis", "time-micros"], Annotated[time, msgspec.Meta(tz=False)]),
@@ -80,7 +79,7 @@ class _Mismatch(ValueError):
 
 
 class AvroEncoder:
-    """Prepares a function for each type of a schema. Both public methods raise ValueError."""
+    """Prepares a function for each type of a schema. The checks and `encode` raise ValueError."""
 
     def __init__(self, definition: str, form: Form) -> None:
         self._definition = Definition(definition)
@@ -96,6 +95,19 @@ class AvroEncoder:
         target = io.BytesIO()
         fastavro.schemaless_writer(target, self._definition.root, self._convert(value))
         return target.getvalue()
+
+    def build_field_check(self, name: str, types: list[Any]) -> Callable[[object], None]:
+        """Return the check of one field, which has any of these types."""
+        convert = self._build(types if len(types) > 1 else types[0])
+
+        def check(value: object) -> None:
+            try:
+                convert(value)
+            except _Mismatch as error:
+                error.path = f".{name}{error.path}"
+                raise
+
+        return check
 
     def _build(self, node: Any) -> Convert:
         kind, node = self._definition.resolve(node)
@@ -182,14 +194,19 @@ class AvroEncoder:
     def _build_scalar(self, kind: str, node: Any) -> Convert:
         plain_type: Any = None if "logicalType" in node else _PLAIN_TYPES.get(kind)
         bound = _INTEGER_BOUNDS.get(kind)
+        takes_fractions = plain_type is float and self._form is not Form.PYTHON
 
         def convert(value: Any) -> object:
             if type(value) is plain_type and (bound is None or -bound <= value < bound):
                 return value
+            if takes_fractions and type(value) is Decimal and math.isfinite(number := float(value)):
+                return number
 
-            with suppress(ValueError, ArithmeticError, msgspec.ValidationError):
+            try:
                 if kind in _TYPES:
                     return self._convert_scalar(value.value if isinstance(value, Enum) else value, kind, node)
+            except ValueError, ArithmeticError, msgspec.ValidationError:
+                pass  # `suppress` is too slow for every cell of a table.
             raise _Mismatch(f"must be {_describe(kind, node)}")
 
         return convert
@@ -204,8 +221,8 @@ class AvroEncoder:
             context = Context(node["precision"], traps=[Inexact, InvalidOperation])
             last_place = Decimal(1).scaleb(-node.get("scale", 0))
             return Decimal(str(value)).quantize(last_place, context=context)
-        if logical_type in _LOGICAL_TYPES and kind != "fixed" and type(value) is not int:
-            return msgspec.convert(value, _LOGICAL_TYPES[logical_type])
+        if logical_type in LOGICAL_TYPES and kind != "fixed" and type(value) is not int:
+            return msgspec.convert(value, LOGICAL_TYPES[logical_type])
 
         # JSON's fractions are parsed as decimals. A decimal from Python must not silently become a float.
         if isinstance(value, Decimal):
@@ -324,6 +341,12 @@ def _describe(kind: str, node: Any) -> str:
         case "decimal":
             return f"a decimal of up to {node['precision']} digits, with {node.get('scale', 0)} places"
         case "timestamp-millis" | "timestamp-micros":
-            return "a timestamp with a time zone"
+            return "a timestamp with a time zone, such as 2026-03-14T09:30:00Z"
+        case "local-timestamp-millis" | "local-timestamp-micros":
+            return "a timestamp without a time zone, such as 2026-03-14T09:30:00"
+        case "date":
+            return "a date, such as 2026-03-14"
+        case "time-millis" | "time-micros":
+            return "a time, such as 09:30:00"
         case name:
             return f"{'an' if name in {'int', 'array'} else 'a'} {name}"

@@ -1,12 +1,14 @@
 """Uploads of files: what is stored, what is refused, and how an interrupted upload continues."""
 
 import gzip
+import hashlib
 import json
 from urllib.parse import urlencode
 
 import pytest
 
 from scalable.domain.errors import DiskFull
+from scalable.models import IdempotentRequest
 from scalable.services import quotas
 from scalable.services.uploads import files
 from scalable.services.uploads.checker import CHUNK_MESSAGES
@@ -46,6 +48,10 @@ def read_numbers(rest):
     return [int(json.loads(message["decoded"] or message["value"])["n"]) for message in read(rest)]
 
 
+def to_parameter(option):
+    return option.replace("_f", "F").replace("_m", "M")
+
+
 def add_schema(rest, definition, kind="AVRO"):
     assert rest.call("POST", f"{SCHEMAS}/schema", {"type": kind, "schema": definition}).status_code == 200
 
@@ -74,7 +80,9 @@ def test_every_file_is_stored_as_expected_or_refused(rest, subtests):
             if case.schema:
                 assert rest.call("POST", f"{SCHEMAS}-{number}/schema", case.schema).status_code == 200
 
-            options = {name.replace("_f", "F"): value for name, value in case.options.items()}
+            options = {
+                to_parameter(name): "true" if value is True else value for name, value in case.options.items()
+            }
             query = urlencode({"fileName": case.name, **options})
             answer = rest.call("PUT", f"{path}/uploads/u?{query}", case.content).json()
 
@@ -82,7 +90,7 @@ def test_every_file_is_stored_as_expected_or_refused(rest, subtests):
                 assert case.refusal.words in answer["reason"]
                 assert answer["fields"]["line"] == case.refusal.line
                 assert answer["fields"]["parameter"] == (
-                    case.refusal.remedy and case.refusal.remedy.replace("_f", "F")
+                    case.refusal.remedy and to_parameter(case.refusal.remedy)
                 )
             elif not case.expected:
                 assert answer["reason"] == "The file has no messages to send."
@@ -90,9 +98,9 @@ def test_every_file_is_stored_as_expected_or_refused(rest, subtests):
                 assert answer.get("stored") == len(case.expected), answer
                 shown = [(message["key"], message["value"]) for message in answer["firstMessages"]]
                 assert shown == [(key, value and value[:1_000]) for key, value in case.expected[:5]]
-                if not case.schema:
-                    stored = [(message["key"], message["value"]) for message in read(rest, path)]
-                    assert stored == case.expected
+                assert answer["lastMessage"]["value"] == case.expected[-1][1][:1_000]
+                stored = [(each["key"], each["decoded"] or each["value"]) for each in read(rest, path)]
+                assert stored == case.expected
     assert read(rest) == []
 
 
@@ -115,7 +123,7 @@ def test_key_field_of_plain_lines_is_refused(rest):
     assert "no key field" in upload(rest, b"id\n1\n", fileName="a.txt", keyField="id").json()["reason"]
 
 
-@pytest.mark.parametrize("parameter", ["encoding", "delimiter", "format"])
+@pytest.mark.parametrize("parameter", ["encoding", "delimiter", "format", "decimalMark"])
 def test_typo_names_its_parameter(rest, parameter):
     assert upload(rest, NUMBERS, **{parameter: "nope"}).json()["fields"]["parameter"] == parameter
 
@@ -153,6 +161,51 @@ def test_refused_upload_continues_after_a_split(rest, fail_second_batch, options
         assert [n for n in numbers if n % 7 == 0] == list(range(0, COUNT, 7))
 
 
+def test_preview_finds_the_upload_to_continue(rest, fail_second_batch):
+    def find(content, client=rest, **query):
+        return upload(client, content, "other", preview="true", **query).json()["earlier"]
+
+    assert find(NUMBERS) is None
+    upload(rest, NUMBERS, keyField="id")
+
+    (listed,) = rest.json(f"{TOPIC}/uploads")["uploads"]
+    assert (listed["uploadId"], listed["stored"], listed["parameters"]["keyField"]) == (
+        "u",
+        CHUNK_MESSAGES,
+        "id",
+    )
+    assert find(NUMBERS, keyField="id") == {**listed, "sameFile": True, "continuable": True}
+    assert find(NUMBERS, keyField="id", header="true") == {**listed, "sameFile": True, "continuable": False}
+    assert find(NUMBERS, fileName="b.csv")["sameFile"]
+    assert find(b"id\nk\n") == {**listed, "sameFile": False, "continuable": False}
+    assert find(b"id\nk\n", fileName="b.csv") is None
+
+    rest.call("POST", f"{TOPIC}/permissions/loader", ["produce"])
+    assert find(NUMBERS, Rest("loader")) is None
+    assert Rest("loader").json(f"{TOPIC}/uploads") == {"uploads": []}
+
+    upload(rest, NUMBERS, keyField="id")
+    finished = find(NUMBERS, keyField="id")
+    assert (finished["stored"], finished["continuable"]) == (COUNT, False)
+    assert rest.json(f"{TOPIC}/uploads") == {"uploads": []}
+
+
+def test_upload_that_the_last_release_has_begun_continues(rest):
+    options = (
+        "ReadOptions(format=None, encoding=None, delimiter=None, key_field=None, key_separator=None, "
+        "schema=None, max_bytes=None, max_record_bytes=67108864, is_live=False, checks_array_first=False)"
+    )
+    content = b"n\n1\n2\n"
+    digest = hashlib.sha256(f"('a.csv', {options}, 1)".encode() + content).hexdigest()
+    rest.call("POST", f"{TOPIC}/uploads/u/stop")
+    body = {"file_digest": digest, "schema_version": None, "stored": 1, "total": 2, "next_line": 3}
+    IdempotentRequest.objects.filter(key__startswith="upload").update(body=json.dumps(body))
+
+    assert upload(rest, content, preview="true").json()["earlier"] is None
+    assert upload(rest, content).json()["alreadyStored"] == 1
+    assert read_numbers(rest) == [2]
+
+
 def test_edited_file_does_not_continue_an_upload(rest, fail_second_batch):
     upload(rest, NUMBERS)
     edited = NUMBERS.replace(b"k0", b"k9")
@@ -160,6 +213,8 @@ def test_edited_file_does_not_continue_an_upload(rest, fail_second_batch):
 
     position = rest.call("POST", f"{TOPIC}/uploads/u/stop").json()
     assert upload(rest, edited, "rest", firstLine=position["nextLine"]).json()["stored"] == 100
+    assert not upload(rest, NUMBERS, preview="true").json()["earlier"]["continuable"]
+    assert rest.json(f"{TOPIC}/uploads") == {"uploads": []}
     assert sorted(read_numbers(rest)) == list(range(COUNT))
 
 
@@ -168,7 +223,8 @@ def test_rest_is_encoded_like_the_start_although_the_schema_has_changed(rest, fa
     upload(rest, NUMBERS)
     rest.call("PUT", f"{TOPIC}/schemaCompatibilityStrategy", "ALWAYS_COMPATIBLE")
     add_schema(rest, json.dumps(record("Order", total="long")))
-    assert upload(rest, NUMBERS).json()["stored"] == COUNT
+    digest = upload(rest, NUMBERS, preview="true").json()["digest"]
+    assert upload(rest, NUMBERS, digest=digest).json()["stored"] == COUNT
     assert {message["schemaVersion"] for message in read(rest)} == {0}
 
 
@@ -238,7 +294,8 @@ def test_refused_export_leaves_no_schema(rest):
     export = json.dumps({**message, "schemaHistory": history}).encode() + b"\n"
 
     assert upload(rest, export + b"{nope}", fileName="a.jsonl").json()["fields"]["line"] == 2
-    assert upload(rest, export, fileName="a.jsonl", preview="true").json()["format"] == "messages"
+    preview = upload(rest, export, fileName="a.jsonl", preview="true").json()
+    assert (preview["format"], preview["lastMessage"]["value"]) == ("messages", '{"id":"k","n":1}')
     assert rest.json(f"{SCHEMAS}/history")["versions"] == []
 
     assert rest.call("POST", f"{TOPIC}/permissions/loader", ["produce"]).status_code == 204

@@ -47,6 +47,7 @@ pip install "/path/to/scalable-topics${isTyped ? "[schemas]" : ""}"    # a check
 ${setUp()}
 ${CHOOSE_SUBSCRIPTION}`;
   const cliValue = isTyped ? "YOUR_VALUE" : "Hello from the CLI";
+  const decode = isTyped ? ["--decode"] : [];
   const browse = ["messages", "browse", topic, "--newest", "-n", 10];
 
   return {
@@ -55,8 +56,8 @@ ${CHOOSE_SUBSCRIPTION}`;
     cli: {
       "Set up": install,
       Produce: api.cliCommand(["produce", topic, "--key", "customer-1", "--message", cliValue]),
-      Consume: `${api.cliCommand(["consume", topic, "-n", 1, "--ack"])} -s "$SUBSCRIPTION"`,
-      "Read without a subscription": api.cliCommand(isTyped ? [...browse, "--decode"] : browse),
+      Consume: `${api.cliCommand(["consume", topic, "-n", 1, "--ack", ...decode])} -s "$SUBSCRIPTION"`,
+      "Read without a subscription": api.cliCommand([...browse, ...decode]),
     },
     curl: {
       "Set up": setUp(),

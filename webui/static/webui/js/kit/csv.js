@@ -1,15 +1,12 @@
 /** Write CSV files that are safe to open in a spreadsheet. */
 
 const FORMULA = /^(\s*[=+\-@\uff1d\uff0b\uff0d\uff20]|[\t\r\n])/;
-
-/** A number as it is written in JSON, which a `Number` could round. */
-export class ExactNumber extends String {}
+const NEGATIVE_NUMBER = /^-(\d+([.,]\d+)?|\.\d+)(e[+-]?\d+)?$/i;
 
 /** Quote a cell, and keep a spreadsheet from running untrusted text as a formula. */
 function csvCell(value) {
   const text = String(value ?? "");
-  const isNumber = typeof value === "number" || value instanceof ExactNumber;
-  const guard = !isNumber && FORMULA.test(text) ? "'" : "";
+  const guard = FORMULA.test(text) && !NEGATIVE_NUMBER.test(text) ? "'" : "";
   return `"${guard}${text.replaceAll('"', '""')}"`;
 }
 

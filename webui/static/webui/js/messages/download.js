@@ -1,6 +1,6 @@
 /** The Download dialog, which saves the messages that match the filters as JSON Lines or CSV. */
 
-import { actionDialog, api, csvHead, csvLine, download, ExactNumber, format, toast } from "../kit/index.js";
+import { actionDialog, api, csvHead, csvLine, download, format, toast } from "../kit/index.js";
 import { topic } from "../topic/store.js";
 import { columnName, isProperty, readCell } from "./columns.js";
 import { addProgress } from "./progress.js";
@@ -29,8 +29,7 @@ const FORMATS = {
 const csvHeading = (column) => `${isProperty(column) ? "properties" : "value"}.${columnName(column)}`;
 
 /** @param {import("./columns.js").Cell} cell */
-const csvValue = ({ text, isNumber, problem }) =>
-  problem ? "(unknown)" : isNumber ? new ExactNumber(text) : text;
+const csvValue = ({ text, problem }) => (problem ? "(unknown)" : text);
 
 /** @param {Api.BrowsedMessage} message @param {string[]} columns */
 function messageLine(message, columns) {
@@ -79,7 +78,10 @@ export function openDownload(filters, cliFilters, columns) {
         type: "select",
         options: { jsonl: "JSON Lines", csv: "CSV" },
         value: columns.length > 0 ? "csv" : "jsonl",
-        help: columns.length > 0 && "CSV also has the list's columns, which the CLI does not add.",
+        help: [
+          "Only JSON Lines can be uploaded again. CSV is for a spreadsheet.",
+          columns.length > 0 && " It also has the list's columns, which the CLI does not add.",
+        ],
       },
       {
         name: "limit",

@@ -50,13 +50,13 @@ export function valueBytes(message) {
 }
 
 /** One line of text. Null and empty text get a label, which no content can imitate. */
-export function textPreview(text, nullLabel = "null") {
+export function textPreview(text, nullLabel = "null", maxCharacters = PREVIEW_CHARACTERS) {
   if (!text) return pill(text === null ? nullLabel : "empty");
   return h(
     "bdi",
     { class: "mono" },
-    visible(text.slice(0, PREVIEW_CHARACTERS)),
-    text.length > PREVIEW_CHARACTERS && "…",
+    visible(text.slice(0, maxCharacters)),
+    text.length > maxCharacters && "…",
   );
 }
 

@@ -11,6 +11,7 @@ import { findOrigin, openRedrive } from "../messages/redrive.js";
 import { watchSealedFilter } from "../messages/sealed_filter.js";
 import { openSkipCorrupt } from "../messages/skip.js";
 import { mountTrace, startTrace, stopTrace } from "../messages/trace.js";
+import { showUnfinished } from "../messages/unfinished_uploads.js";
 import { openUpload } from "../messages/upload.js";
 import { topic } from "./store.js";
 
@@ -49,13 +50,22 @@ async function redriveAll() {
   openRedrive(findOrigin(messages), showNewest);
 }
 
+const showUploads = () => showUnfinished(byId("unfinished-uploads"), upload);
+
+function upload() {
+  openUpload(() => {
+    showNewest();
+    showUploads();
+  });
+}
+
 render(
   byId("message-tools"),
   button("Upload file", {
     icon: "upload",
     permission: "produce",
     needs: "produceBatches",
-    onclick: () => openUpload(showNewest),
+    onclick: upload,
   }),
   menu("Repair", [
     button("Redrive dead letters", {
@@ -84,12 +94,13 @@ render(
 mountList();
 mountTrace();
 showView();
+showUploads();
 watchSealedFilter(byId("list-view"));
 params.subscribe(["view"], showView);
 showSelectedMessage(reload);
 params.subscribe(["message"], () => showSelectedMessage(reload));
 if (supports("produce")) onAction("produce", () => openProduce(showNewest));
-if (supports("produceBatches")) onAction("upload", () => openUpload(showNewest));
+if (supports("produceBatches")) onAction("upload", upload);
 if (supports("redrive"))
   onAction("redrive", () => (params.get("subscription") ? openRedrive(null, showNewest) : redriveAll()));
 topic.gone.then(stop);
