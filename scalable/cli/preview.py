@@ -26,7 +26,7 @@ def print_preview(
 ) -> None:
     """Read the input, and print its first messages, the last one and their total. Raises InputRefused."""
     shown: list[dict[str, Any]] = []
-    unshown = None
+    unshown: InputMessage | None = None
     total = 0
 
     def show(message: InputMessage) -> dict[str, Any]:

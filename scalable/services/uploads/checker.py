@@ -142,7 +142,7 @@ class FileChecker:
         first_messages: list[rest.UploadedMessage] = []
         chunk: list[CheckedMessage] = []
         chunk_bytes = 0
-        checked = None
+        checked: CheckedMessage | None = None
 
         for message in reader:
             if message.schema_source is not None:  # It also applies to the later lines.
@@ -180,7 +180,7 @@ class FileChecker:
     def _describe(self, checked: CheckedMessage, version: int | None) -> rest.UploadedMessage:
         """Decode the stored bytes again, so that the user sees what a consumer gets."""
         key, value = checked.record.key, checked.record.value
-        text = None
+        text: str | None = None
         if value is not None:
             extend_call()
             self._shown_schema = NOT_ENCODED if checked.schema_id is None else self._find_schema(version)[1]

@@ -40,6 +40,12 @@ MIN_RECORD_BYTES = 16 * MIB
 """A line of an export has the schemas too, and a value with JSON's escapes."""
 PARAMETERS = {"key_field": "keyField", "decimal_mark": "decimalMark"}
 """The options whose parameter has another name."""
+ADVICE = {
+    "columns": "Name the columns with the parameter columns. If the first row is a header, pass header=true.",
+    "decimalMark": "Choose the decimal mark with the parameter decimalMark, which is a point or a comma.",
+    "delimiter": "Choose the delimiter with the parameter delimiter.",
+    "header": "If the first row is a header, pass header=true.",
+}
 
 OnProgress = Callable[[int, float], None]
 """Takes the number of messages so far, and the finished part of the work. It may wait, or raise an error."""
@@ -168,6 +174,9 @@ def _to_error(refusal: Refusal) -> FileInvalid | FileTooLarge:
         return FileTooLarge(subject="The decompressed file", limit_mib=MAX_FILE_BYTES // MIB)
 
     parameter = refusal.remedy and PARAMETERS.get(refusal.remedy, refusal.remedy)
-    return FileInvalid(
+    error = FileInvalid(
         problem=refusal.problem, line=refusal.line, parameter=parameter, suggestion=refusal.suggestion
     )
+    if parameter and parameter in ADVICE:
+        error.hint = f"{ADVICE[parameter]} This request stored nothing."
+    return error

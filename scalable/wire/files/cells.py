@@ -115,7 +115,9 @@ def _find_types(definition: Definition, columns: Sequence[str]) -> dict[str, lis
 
 
 def _list_branches(node: Any) -> list[Any]:
-    return node if isinstance(node, list) else [node]
+    if isinstance(node, list):
+        return [branch for member in node for branch in _list_branches(member)]
+    return [node]
 
 
 def _has_own_notation(kind: str, node: Any) -> bool:
@@ -157,19 +159,7 @@ def _build_for_json(
                 check(text)
             except ValueError as error:
                 raise BadCell(f"does not match the topic's schema: {error}") from error
-        if text in symbols:
-            return text
-
-        for python_type in types:
-            if python_type is int and "." in text and is_unclear_integer(text):
-                continue
-            try:
-                value: object = msgspec.convert(text, python_type, strict=False)
-            except msgspec.ValidationError:
-                continue
-            if not isinstance(value, float) or math.isfinite(value):
-                return value
-        return text
+        return text if text in symbols else _convert(types, text)
 
     def convert_directly(cell: str) -> object:
         """Most fields have one type, which most cells fit."""
@@ -182,3 +172,16 @@ def _build_for_json(
         return convert
     decode: Callable[[str], object] = msgspec.json.Decoder(types[0]).decode
     return convert_directly
+
+
+def _convert(types: list[type], text: str) -> object:
+    for python_type in types:
+        if python_type is int and is_unclear_integer(text):
+            continue
+        try:
+            value: object = msgspec.convert(text, python_type, strict=False)
+        except msgspec.ValidationError:
+            continue
+        if not isinstance(value, float) or math.isfinite(value):
+            return value
+    return text

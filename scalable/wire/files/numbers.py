@@ -119,7 +119,7 @@ class Notation:
 
     def survey(self, rows: Iterable[tuple[int, list[str]]], columns: Sequence[int]) -> None:
         """Let all numbers decide. Raises BadInput if they prove both marks, or need one and prove none."""
-        doubt = None
+        doubt: BadInput | None = None
         line = 0
         # A malformed row is refused in its turn, after the rows before it.
         try:

@@ -52,7 +52,8 @@ def is_data(first_rows: Sequence[Row]) -> bool:
     if rest and not below:
         return False
 
-    values, names = [], []
+    values: list[str] = []
+    names: list[str] = []
     for column in zip(top, *below, strict=False):
         first, *others = (cell.strip()[:MAX_VALUE_CHARACTERS] for cell in column)
         others = [cell for cell in others if cell.lower() not in MISSING_VALUES]
@@ -144,12 +145,17 @@ class _ColumnSum:
         self.index = max(numbers, default=len(first_cells) - 1)
         self.waiting: list[str] = []
         self.count = 0
+        """The cells other than zero. Counting stops once there are enough for any rule."""
         self._sums = dict.fromkeys(marks, 0.0)
 
     def add_waiting(self) -> None:
-        parts = {mark: add_up(self.waiting, mark) for mark in self._sums}
+        if "".join(self.waiting).isdigit():  # Either mark gives the same sum.
+            parts = dict.fromkeys(self._sums, add_up(self.waiting, "."))
+        else:
+            parts = {mark: add_up(self.waiting, mark) for mark in self._sums}
         self._sums = {mark: self._sums[mark] + part for mark, part in parts.items() if part is not None}
-        self.count += len(self.waiting) - self.waiting.count("") - self.waiting.count("0")
+        if self.count <= MIN_COMPARED_ROWS:
+            self.count += len(self.waiting) - self.waiting.count("") - self.waiting.count("0")
         self.waiting.clear()
 
     def find_in(self, cells: list[str]) -> float | None:

@@ -67,7 +67,9 @@ class Table:
             first = _skip_empty(lines)
 
         # On a pipe, the first row must be sent without a wait for others.
-        sample, rest = _take_sample(chain([first] if first else [], lines), 2 if is_live else SAMPLE_LINES)
+        live_lines = 1 if self._is_headless else 2
+        sample_lines = live_lines if is_live else SAMPLE_LINES
+        sample, rest = _take_sample(chain([first] if first else [], lines), sample_lines)
         if first:
             _check_header_text(text, *first)
         is_unconfirmed = names is None and not has_header
@@ -88,9 +90,8 @@ class Table:
             self._header = Row(*next(self._rows, (1, [])))
             first_rows = first_rows[1:]
         if names is not None and first:
-            _check_names(
-                names, first_rows[0] if self._is_headless and first_rows else self._header, has_header
-            )
+            first_row = first_rows[0] if self._is_headless and first_rows else self._header
+            _check_names(names, first_row, has_header)
         self._lay_out(self._header.cells if names is None else names, first_rows)
 
         if len(self.columns) == 1 and names is None:
@@ -134,13 +135,12 @@ class Table:
             problem = f"has no column {key_field!r}. The columns are {', '.join(columns)[:500]}"
             raise BadInput(self._header.line, problem, remedy=Remedy.KEY_FIELD)
 
+        number_columns: list[int] = []
+
         def survey(surveyed: Notation) -> str | None:
-            numbers = {converter.column for converter in converters if converter.reads_numbers}
-            if numbers and read_again:
+            if number_columns and read_again:
                 with closing(read_again()) as all_rows:
-                    surveyed.survey(
-                        all_rows, [index for index, name in enumerate(columns) if name in numbers]
-                    )
+                    surveyed.survey(all_rows, number_columns)
             return surveyed.mark
 
         notation = Notation(
@@ -150,10 +150,10 @@ class Table:
         line = self._header.line
         try:
             converters = build_converters(schema, columns, notation)
-            if notation.mark is None:
-                survey(notation)
-            if any(converter.reads_numbers for converter in converters):
-                self.decimal_mark = notation.mark
+            numbers = {converter.column for converter in converters if converter.reads_numbers}
+            number_columns.extend(index for index, name in enumerate(columns) if name in numbers)
+            if number_columns:
+                self.decimal_mark = notation.mark or survey(notation)
 
             rows: Iterator[tuple[int, list[str]]] = self.read_values()
             if not self._is_live:  # To find the last row, a row must wait for the next.
@@ -162,8 +162,9 @@ class Table:
             for line, values in rows:
                 row: dict[str, Any] = dict(zip(columns, values))  # noqa: B905 (`strict` is slow)
                 key = None if key_field is None else row[key_field] or None
-                for name, convert, _ in converters:
-                    row[name] = convert(row[name])
+                if converters:
+                    for name, convert, _ in converters:
+                        row[name] = convert(row[name])
                 yield InputMessage(line, Record(key, encode(row)))
         except BadCell as error:
             raise error.locate(line) from error
@@ -213,6 +214,7 @@ class Table:
     def _feed(self, lines: Iterator[Line]) -> Iterator[str]:
         """Pass on the lines, and note where each row starts. Quoted cells can span lines."""
         row_size = 0
+        max_bytes = self._text.max_record_bytes
         for number, line in lines:
             if not line.isascii():
                 self._text.check(number, line)
@@ -220,12 +222,13 @@ class Table:
                     line = line[1:]
                     self._marked_line = number
 
-            if not self._row_line:
+            if self._row_line:
+                row_size += len(line)
+            else:
                 self._row_line = number
-                row_size = 0
-            row_size += len(line)
-            if row_size > self._text.max_record_bytes:
-                problem = f"begins a row of more than {self._text.max_record_bytes:,} bytes"
+                row_size = len(line)
+            if row_size > max_bytes:
+                problem = f"begins a row of more than {max_bytes:,} bytes"
                 raise BadInput(self._row_line, f"{problem}. Look for a quote that is not closed")
             yield line
 

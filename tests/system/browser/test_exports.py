@@ -59,6 +59,7 @@ async def download(console: Console, path: Path) -> Path:
     await console.open_topic("orders", "messages")
     await page.get_by_role("button", name="Download results").click()
     await page.get_by_label("Format").select_option(path.suffix.removeprefix("."))
+    await console.screenshot("download")
     async with page.expect_download() as started:
         await page.get_by_role("button", name="Download", exact=True).click()
     await (await started.value).save_as(path)

@@ -134,6 +134,14 @@ def test_total_of_a_long_table_is_refused():
         read(io.BytesIO(content.encode()), "a.csv")
 
 
+def test_first_row_without_a_header_does_not_wait():
+    pipe = Pipe([b"1,2\r\n", b"later"])
+
+    next(iter(FileReader(pipe, "a.csv", ReadOptions(is_live=True, columns="a,b"))))
+
+    assert pipe.read(1) == b"later"
+
+
 def test_rows_before_a_bad_byte_are_read():
     messages = iter(FileReader(io.BytesIO(b"a,b\n1,2\n\xff,3\n"), "a.csv", ReadOptions()))
 

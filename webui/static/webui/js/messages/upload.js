@@ -109,6 +109,9 @@ export function openUpload(onSent, cancelledFile) {
   const keyField = getControl("keyField");
   const showProgress = addProgress(dialog);
 
+  // A long preview must not push the confirmation, an error, the progress or the buttons out of view.
+  const footer = form.querySelectorAll(":scope > :is(.preview + .contents, .notice, .form-buttons)");
+  form.append(h("div", { class: "stack upload-footer" }, [...footer]));
   form.prepend(reminders);
   dialog.addEventListener("close", cancel);
   dialog.addEventListener("cancel", (event) => {
