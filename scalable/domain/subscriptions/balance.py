@@ -156,6 +156,18 @@ MAX_STRAGGLING_HASHES = KEYSPACE_SIZE // 16
 """A segment with no more than these unfinished probably waits for a few hot keys, where nobody can help."""
 
 
+class _Snapshot(NamedTuple):
+    """The assignment at the start of a rebalance. `held` has the sorted ranges whose owners are members."""
+
+    owners: Mapping[KeyRange, str]
+    next_owners: Mapping[KeyRange, str]
+    held: Sequence[KeyRange]
+
+    def was_held(self, key_range: KeyRange) -> bool:
+        """Return whether a member owned any of a range's hashes. The range may have been divided since."""
+        return bool(find_overlapping(self.held, key_range))
+
+
 @dataclass(kw_only=True)
 class AssignmentPlan:
     """A subscription's key ranges and their owners, which the methods change in place.
@@ -342,18 +354,7 @@ class AssignmentPlan:
         segments are then spread by count, whereas divided ones move only if they have no owner. Finally,
         ranges are divided for the consumers that are still without any.
         """
-        # The steps below compare with the owners as they were before this call.
-        owners = {
-            key_range: ownership.owner
-            for key_range, ownership in self.owned.items()
-            if ownership.owner is not None
-        }
-        next_owners = {
-            key_range: ownership.next_owner
-            for key_range, ownership in self.owned.items()
-            if ownership.next_owner
-        }
-        already_owned = sorted(key_range for key_range, name in owners.items() if name in self.consumers)
+        before = self._take_snapshot()
 
         self._cancel_impossible_handovers()
         if self.shares_segments:
@@ -362,13 +363,7 @@ class AssignmentPlan:
         readable = self.list_readable()
         self._remove_unreadable_owners(readable)
 
-        # A disconnected consumer keeps its ranges, and a range that waits for a rejoin gets no owner.
-        disconnected = self.consumers.difference(self.connected)
-        movable = [
-            key_range
-            for key_range in readable
-            if self.owned[key_range].owner not in disconnected and self.owned[key_range].target != NOBODY
-        ]
+        movable = self._list_movable(readable)
         if not self.connected:
             self.owned |= {key_range: self.owned[key_range].vacated() for key_range in movable}
             return
@@ -377,25 +372,54 @@ class AssignmentPlan:
         # in load. Leave those counts alone while every range has an owner and every consumer has a range.
         is_settled = self.shares_segments and self._is_fully_assigned(movable)
         if all(key_range.is_whole for key_range in readable) and not is_settled:
-            self._balance_counts(movable, owners, next_owners)
+            self._balance_counts(movable, before)
         else:
             self._assign_unowned(movable)
 
-        # Divide ranges for the consumers that have none. There is no need if they probably have work in other
-        # topics, or if a rejoin is about to make a range available.
-        is_rejoining = any(self.owned[key_range].target == NOBODY for key_range in readable)
-        if self.shares_segments and not self.multi_topic and not is_rejoining:
-            # Sealed ranges go first, because their children wait. But one that already had an owner may be
-            # about to drain. Only the balancer, which follows the cursors, can tell.
-            sealed = [key_range for key_range in movable if self.is_sealed(key_range)]
-            newly_readable = [
-                key_range for key_range in sealed if not find_overlapping(already_owned, key_range)
-            ]
-            self._share_with_idle(newly_readable if sealed else movable)
+        self._divide_for_idle(readable, movable, before)
+        self._complete_needless_handovers(before)
 
+    def _take_snapshot(self) -> _Snapshot:
+        owners = {}
+        next_owners = {}
         for key_range, ownership in self.owned.items():
-            # An owner that this call has only just chosen has nothing to finish, so hand over at once.
-            if ownership.next_owner and not find_overlapping(already_owned, key_range):
+            if ownership.owner is not None:
+                owners[key_range] = ownership.owner
+            if ownership.next_owner:
+                next_owners[key_range] = ownership.next_owner
+
+        held = sorted(key_range for key_range, name in owners.items() if name in self.consumers)
+        return _Snapshot(owners, next_owners, held)
+
+    def _list_movable(self, readable: Iterable[KeyRange]) -> list[KeyRange]:
+        """A disconnected consumer keeps its ranges, and a range that waits for a rejoin gets no owner."""
+        disconnected = self.consumers.difference(self.connected)
+        return [
+            key_range
+            for key_range in readable
+            if self.owned[key_range].owner not in disconnected and self.owned[key_range].target != NOBODY
+        ]
+
+    def _divide_for_idle(
+        self, readable: Iterable[KeyRange], movable: Sequence[KeyRange], before: _Snapshot
+    ) -> None:
+        """Divide ranges for the consumers that have none."""
+        # There is no need if they probably have work in other topics, or if a rejoin is about to make a range
+        # available.
+        is_rejoining = any(self.owned[key_range].target == NOBODY for key_range in readable)
+        if not self.shares_segments or self.multi_topic or is_rejoining:
+            return
+
+        # Sealed ranges go first, because their children wait. But one that already had an owner may be about
+        # to drain. Only the balancer, which follows the cursors, can tell.
+        sealed = [key_range for key_range in movable if self.is_sealed(key_range)]
+        newly_readable = [key_range for key_range in sealed if not before.was_held(key_range)]
+        self._share_with_idle(newly_readable if sealed else movable)
+
+    def _complete_needless_handovers(self, before: _Snapshot) -> None:
+        """An owner that this rebalance has only just chosen has nothing to finish, so hand over at once."""
+        for key_range, ownership in self.owned.items():
+            if ownership.next_owner and not before.was_held(key_range):
                 self.owned[key_range] = ownership.restarted()
 
     def _is_fully_assigned(self, ranges: Collection[KeyRange]) -> bool:
@@ -482,19 +506,17 @@ class AssignmentPlan:
                 proposals.append(proposal)
         return proposals
 
-    def _balance_counts(
-        self, ranges: Sequence[KeyRange], owners: Mapping[KeyRange, str], next_owners: Mapping[KeyRange, str]
-    ) -> None:
+    def _balance_counts(self, ranges: Sequence[KeyRange], before: _Snapshot) -> None:
         """Give all consumers about as many whole segments. Prefer a segment's next owner, or its parent's."""
-        current_owners = dict(owners)
+        current_owners = dict(before.owners)
         if self.multi_topic:
             # A handover may even out the consumers' totals across topics, although it gains nothing in this
             # one. Count it as done, so that `assign` does not cancel it.
             current_owners |= {
-                key_range: name for key_range, name in next_owners.items() if name in self.connected
+                key_range: name for key_range, name in before.next_owners.items() if name in self.connected
             }
 
-        preferred_owners = parent_owners(self.layout, ranges, owners) | dict(next_owners)
+        preferred_owners = parent_owners(self.layout, ranges, before.owners) | dict(before.next_owners)
         for key_range, target in assign(ranges, self.connected, current_owners, preferred_owners).items():
             self.move(key_range, target)
 
