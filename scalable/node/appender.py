@@ -24,9 +24,10 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from enum import StrEnum, auto
 from math import inf
 from time import monotonic
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, OperationalError
@@ -127,21 +128,30 @@ class PendingAppend:
             logger.exception("Could not report the outcome of an append to %s", self.name)
 
 
-class LaneKey(NamedTuple):
-    """Identifies a lane by what it does.
+class LaneKind(StrEnum):
+    MAIN = auto()
+    ADMISSION = auto()
+    LOCK = auto()
+    REJECTION = auto()
 
-    Attributes:
-        wait: How long the statement waits for a locked log. None for a rejection lane, which stores nothing.
-        unmeasured: For an admission lane, the incarnation of the topic whose quotas it measures.
-        allocation: The tenant of a lock or rejection lane. Those can be slow, so each tenant has its own.
+    @property
+    def lock_wait(self) -> LockWait:
+        """How long the lane's statement waits for a locked log."""
+        return "briefly" if self is LaneKind.LOCK else "never"
+
+
+class LaneKey(NamedTuple):
+    """Identifies a lane by what it does, and for whom.
+
+    The `scope` of an admission lane is the incarnation of the topic whose quotas it measures. That of a lock
+    or rejection lane is a tenant's allocation: those lanes can be slow, so each tenant has its own.
     """
 
-    wait: LockWait | None
-    unmeasured: int | None = None
-    allocation: TenantAllocation | None = None
+    kind: LaneKind
+    scope: int | TenantAllocation | Literal["node"]
 
 
-MAIN_LANE = LaneKey("never")
+MAIN_LANE = LaneKey(LaneKind.MAIN, "node")
 
 
 class _DirectConnection(NamedTuple):
@@ -230,7 +240,7 @@ class Appender:
             elif backend:
                 self._enqueue(MAIN_LANE, pending)
             else:
-                self._enqueue(LaneKey("never", unmeasured=incarnation), pending)
+                self._enqueue(LaneKey(LaneKind.ADMISSION, incarnation), pending)
 
     def append_from_thread(self, name: TopicName, request: AppendRequest) -> list[AppendResult]:
         """Store a request and block until it has committed. The caller must not be in a transaction.
@@ -281,41 +291,47 @@ class Appender:
 
     async def _write(self, key: LaneKey, group: list[PendingAppend]) -> float:
         """Store a lane's group, and return the seconds for which the lane must then pause."""
-        if key.wait == "briefly":
+        if key.kind is LaneKind.LOCK:
             random.shuffle(group)  # Only the first request waits, so each must get its turn.
 
         started_at = monotonic()
-        outcomes = await self._store(key, group)
+        if key.kind is LaneKind.REJECTION:
+            outcomes = await self._explain(group)
+        else:
+            outcomes = await self._store(key.kind, group)
         if key == MAIN_LANE:  # The executor charges for the other lanes.
             lanes.charge(group, monotonic() - started_at)
         self._finish(key, group, outcomes)
 
         # A statement skips a producer whose row is locked. Without a pause, the lock lane would spin on it.
-        is_stuck = key.wait == "briefly" and all(isinstance(outcome, LogLocked) for outcome in outcomes)
+        is_stuck = key.kind is LaneKind.LOCK and all(isinstance(outcome, LogLocked) for outcome in outcomes)
         return LOCK_RETRY_SECONDS if is_stuck else 0
 
-    async def _store(self, key: LaneKey, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
+    async def _store(self, kind: LaneKind, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
         """Run a lane's statement for a group. Return an outcome per request, in order, instead of raising."""
         requests = [pending.request for pending in group]
+        GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
+        sampler.work.add_append_group()
+
         try:
-            if key.wait is None:  # A rejection lane
-                rejections = [pending.rejection for pending in group if pending.rejection]
-                return await self._call(appends.explain, rejections)
-
-            GROUP_BATCHES.observe(sum([len(request.batches) for request in requests]))
-            sampler.work.add_append_group()
-
             with GROUP_SECONDS.time():
-                if key == MAIN_LANE and self._direct and self._direct.database.check():
+                if kind is LaneKind.MAIN and self._direct and self._direct.database.check():
                     return await self._direct.appends.append_group(requests)
-                if key.unmeasured is None:
-                    return await self._call(appends.append_group, requests, wait=key.wait)
-                return await self._call(
-                    appends.admit_and_append_group, group[0].name, requests, wait=key.wait
-                )
+                if kind is LaneKind.ADMISSION:
+                    name = group[0].name
+                    return await self._call(appends.admit_and_append_group, name, requests, wait="never")
+                return await self._call(appends.append_group, requests, wait=kind.lock_wait)
         except Exception as error:
-            if key.wait and disk.detect_full(error):
-                return await self._reject_for_disk(requests, key.wait)
+            if disk.detect_full(error):
+                return await self._reject_for_disk(requests, kind.lock_wait)
+            return [error] * len(group)
+
+    async def _explain(self, group: Sequence[PendingAppend]) -> Sequence[Outcome]:
+        """Return the error of each request in a rejection lane."""
+        rejections = [pending.rejection for pending in group if pending.rejection]
+        try:
+            return await self._call(appends.explain, rejections)
+        except Exception as error:
             return [error] * len(group)
 
     async def _reject_for_disk(self, requests: Sequence[AppendRequest], wait: LockWait) -> Sequence[Outcome]:
@@ -329,19 +345,19 @@ class Appender:
     def _finish(self, key: LaneKey, group: Sequence[PendingAppend], outcomes: Sequence[Outcome]) -> None:
         """Report the outcomes that are final, and pass the other requests to the lane that they need next."""
         for pending, outcome in zip(group, outcomes, strict=True):
-            if isinstance(outcome, list) or key.wait is None:
+            if isinstance(outcome, list) or key.kind is LaneKind.REJECTION:
                 pending.finish(outcome)
             elif isinstance(outcome, LogLocked):
                 self._wait_for_lock(pending)
             elif isinstance(outcome, Refusal):
                 # The error needs further statements. Nothing was stored, so a lock lane can start again.
-                self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
+                self._enqueue(LaneKey(LaneKind.LOCK, pending.caller.allocation), pending)
             elif isinstance(outcome, appends.AdmissionDeferred):
                 # Earlier requests of the group have used up the measured space, so the lane measures again.
                 self._enqueue(key, pending)
             elif isinstance(outcome, appends.Unexplained):
                 pending.rejection = appends.Rejection(pending.name, pending.request.incarnation, outcome)
-                self._enqueue(LaneKey(None, allocation=pending.caller.allocation), pending)
+                self._enqueue(LaneKey(LaneKind.REJECTION, pending.caller.allocation), pending)
             elif isinstance(outcome, appends.UploadRequired):
                 self._start_upload(pending)
             else:
@@ -359,7 +375,7 @@ class Appender:
             pending.lock_deadline = monotonic() + timeout_seconds
 
         if monotonic() < pending.lock_deadline:
-            self._enqueue(LaneKey("briefly", allocation=pending.caller.allocation), pending)
+            self._enqueue(LaneKey(LaneKind.LOCK, pending.caller.allocation), pending)
         else:
             pending.finish(
                 OperationalError(f"An append to {pending.name} was blocked beyond the lock timeout.")
