@@ -43,11 +43,11 @@ See docs/design/ordered-delivery.md#reading.
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from copy import copy
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import islice
 from sys import maxsize
+from typing import NamedTuple
 
 from scalable.api.sessions.base import StreamSink
 from scalable.api.sessions.stream.acks import OwnershipVerifier
@@ -88,8 +88,17 @@ SHARE_PAUSES = 8
 SKIPPED_SECONDS = 1.0
 """How often readers report the offsets that they have skipped."""
 
-Sources = dict[SegmentReader, Iterable[StoredBatch]]
-"""The batches that each reader of a round may take."""
+
+class _Jump(NamedTuple):
+    """Passes the batches of other key ranges. With `has_found`, the batch at `offset` is for the range."""
+
+    offset: int
+    has_found: bool
+
+
+Step = StoredBatch | _Jump
+Sources = dict[SegmentReader, Iterable[Step]]
+"""The steps that each reader of a round may take."""
 
 
 class _Round:
@@ -261,7 +270,7 @@ class Dispatcher:
                 # The subscription is replicated, so other installations acknowledge messages too.
                 sources = await self._filter(readers, pages)
             else:
-                sources = {reader: self._next_batches(reader, pages.get(reader)) for reader in readers}
+                sources = {reader: self._find_steps(reader, pages.get(reader)) for reader in readers}
 
             this_round = self._deliver_round(sources, pages)
             if this_round.oversized:
@@ -357,8 +366,8 @@ class Dispatcher:
 
         if reader.active and read.page is not None:
             reader.on_shared_page(read.page, read.started_at)
-            # This moves the reader to its first batch. If the page has none, the reader needs no round.
-            next(self._cached_batches(reader), None)
+            # If the page has no batch for the reader, the reader needs no round.
+            self._jump_to_first_batch(reader, page=None)
 
         self._finish_round(reader)
 
@@ -539,17 +548,15 @@ class Dispatcher:
         The reader stays before the first of those batches, but does move past the batches of other key ranges
         that precede it.
         """
-        next(self._next_batches(reader, page), None)
+        self._jump_to_first_batch(reader, page)
 
-        # Finding the later batches moves a reader too, so a copy does that.
-        scout = copy(reader)
+        next_batches = (step for step in self._find_steps(reader, page) if not isinstance(step, _Jump))
         max_batches = max(1, min(reader.permits, room_batches))
         batches = []
-        for batch in islice(self._next_batches(scout, page), max_batches):
+        for batch in islice(next_batches, max_batches):
             batches.append(batch)
-            scout.move_to(batch.base_offset + batch.count)
             room_bytes -= len(batch.payload)
-            if room_bytes <= 0 or scout.offset - reader.offset >= reader.wanted_offsets:
+            if room_bytes <= 0 or batch.base_offset + batch.count - reader.offset >= reader.wanted_offsets:
                 break
         return tuple(batches)
 
@@ -560,7 +567,7 @@ class Dispatcher:
         """
         this_round = _Round(self.window, self.stages)
         served_readers = []
-        for reader, batches in sources.items():
+        for reader, steps in sources.items():
             if this_round.is_full:
                 break
 
@@ -569,7 +576,7 @@ class Dispatcher:
             if not reader.active or needs_database:
                 continue
 
-            batch_count = self._take_batches(reader, batches, this_round)
+            batch_count = self._take_batches(reader, steps, this_round)
             # These counters are only for the metrics.
             if page is None:
                 tail_cache.hits += batch_count
@@ -609,48 +616,60 @@ class Dispatcher:
         for reader in served_readers:
             self._finish_round(reader)
 
-    def _cached_batches(self, reader: SegmentReader) -> Iterator[StoredBatch]:
-        """Yield a reader's next batches from the tail cache, and move it past those of other key ranges.
-
-        The caller must move the reader past each batch before it asks for the next, or the loop would not
-        advance. A *stretch* is the cache's index of consecutive batches by the hashes of their keys. With a
-        stretch, the reader jumps from each batch that has its keys to the next.
-        """
-        while batch := self._get_cached(reader):
-            stretch = None if reader.is_whole else tail_cache.get_stretch(self._incarnation, *reader.place)
-            if stretch is None:
-                yield batch
-                continue
-
-            # The stretch can grow while the caller has a batch. `find` does not see the new batches, so the
-            # reader may move only to the end that the stretch has now.
-            stretch_end = stretch.end_offset
-            for base_offset in stretch.find(reader.key.hashes, reader.offset):
-                reader.move_to(base_offset)
-                # This lets `must_select` avoid decoding a batch of one record.
-                reader.found_offset = base_offset
-                batch = self._get_cached(reader)
-                if batch is None:  # It was evicted.
-                    return
-                yield batch
-            reader.move_to(stretch_end)
-
-    def _next_batches(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[StoredBatch]:
-        """Yield a reader's next batches, from the tail cache and then from the page that was read for it.
+    def _find_steps(self, reader: SegmentReader, page: ReadResult | None) -> Iterator[Step]:
+        """Yield a reader's next steps, from the tail cache and then from its page. This moves no reader.
 
         The reader of a whole segment needs only the page. Any other reader starts with the cache even if it
         has a page, because the cache's stretches let it pass the batches of other key ranges unexamined.
         """
+        offset = reader.offset
         if page is None or not reader.is_whole:
-            yield from self._cached_batches(reader)
+            offset = yield from self._find_cached_steps(reader)
 
         if page is not None:
             for batch in page.batches:
-                if batch.base_offset + batch.count > reader.offset:
+                if batch.base_offset + batch.count > offset:
                     yield batch
 
-    def _take_batches(self, reader: SegmentReader, batches: Iterable[StoredBatch], this_round: _Round) -> int:
-        """Add a reader's batches to the round while the round has room and the reader has permits.
+    def _find_cached_steps(self, reader: SegmentReader) -> Generator[Step, None, int]:
+        """Yield a reader's next steps from the tail cache, and return the offset at which they end.
+
+        A *stretch* is the cache's index of consecutive batches by the hashes of their keys. With a stretch,
+        the reader jumps from each batch that has its keys to the next.
+        """
+        segment_id, hashes = reader.key
+        offset = reader.offset
+        while batch := tail_cache.get(self._incarnation, segment_id, offset):
+            stretch = (
+                None if reader.is_whole else tail_cache.get_stretch(self._incarnation, segment_id, offset)
+            )
+            if stretch is None:
+                yield batch
+                offset += batch.count
+                continue
+
+            # The stretch can grow while the caller has a batch. `find` does not see the new batches, so the
+            # reader may jump only to the end that the stretch has now.
+            stretch_end = stretch.end_offset
+            for base_offset in stretch.find(hashes, offset):
+                yield _Jump(base_offset, has_found=True)
+                batch = tail_cache.get(self._incarnation, segment_id, base_offset)
+                if batch is None:  # It was evicted.
+                    return base_offset
+                yield batch
+
+            yield _Jump(stretch_end, has_found=False)
+            offset = stretch_end
+        return offset
+
+    def _jump_to_first_batch(self, reader: SegmentReader, page: ReadResult | None) -> None:
+        for step in self._find_steps(reader, page):
+            if not isinstance(step, _Jump):
+                return
+            reader.jump_to(step.offset, has_found=step.has_found)
+
+    def _take_batches(self, reader: SegmentReader, steps: Iterable[Step], this_round: _Round) -> int:
+        """Move a reader along its steps while the round has room and the reader has permits.
 
         Return how many batches were examined, including those with nothing to deliver.
         """
@@ -661,42 +680,49 @@ class Dispatcher:
             return 0
 
         scanned_before = this_round.scanned_batches
-        for batch in batches:
-            batch_end = batch.base_offset + batch.count
-            if batch_end > reader.known_until:
-                # The reader has loaded the acknowledged offsets only up to `known_until`.
-                self._restart(reader)
-                break
-            this_round.scanned_batches += 1
-
-            # A dead letter that is published again has a `target`: the only subscription that may get it.
-            is_for_another_subscription = batch.target is not None and self.stages.excludes(batch)
-            if is_for_another_subscription:
-                reader.pass_as_aborted(batch_end)
-                if this_round.is_full:
-                    break
+        for step in steps:
+            if isinstance(step, _Jump):
+                reader.jump_to(step.offset, has_found=step.has_found)
                 continue
 
-            selection = None
-            max_records = self._limit_records(batch, this_round)
-            if max_records or reader.must_select(batch):
-                if is_oversized(batch):
-                    this_round.oversized = reader, batch
-                    break
-
-                this_round.budget.charge(batch.payload)
-                try:
-                    selection = reader.select(batch, max_records)
-                except KeysHidden:
-                    # The batch is encrypted, so its records cannot be divided among key ranges.
-                    self._postpone_until_whole(reader)
-                    break
-
-            self._add_batch(reader, batch, selection, this_round)
-            has_rest_of_batch = reader.offset < batch_end  # The selection did not fit in one delivery.
-            if reader.permits <= 0 or has_rest_of_batch or this_round.is_full:
+            may_continue = self._take_batch(reader, step, this_round)
+            if not may_continue or this_round.is_full:
                 break
         return this_round.scanned_batches - scanned_before
+
+    def _take_batch(self, reader: SegmentReader, batch: StoredBatch, this_round: _Round) -> bool:
+        """Add a reader's part of a batch to the round. Return whether the reader can take the next batch."""
+        batch_end = batch.base_offset + batch.count
+        if batch_end > reader.known_until:
+            # The reader has loaded the acknowledged offsets only up to `known_until`.
+            self._restart(reader)
+            return False
+        this_round.scanned_batches += 1
+
+        # A dead letter that is published again has a `target`: the only subscription that may get it.
+        is_for_another_subscription = batch.target is not None and self.stages.excludes(batch)
+        if is_for_another_subscription:
+            reader.pass_as_aborted(batch_end)
+            return True
+
+        selection = None
+        max_records = self._limit_records(batch, this_round)
+        if max_records or reader.must_select(batch):
+            if is_oversized(batch):
+                this_round.oversized = reader, batch
+                return False
+
+            this_round.budget.charge(batch.payload)
+            try:
+                selection = reader.select(batch, max_records)
+            except KeysHidden:
+                # The batch is encrypted, so its records cannot be divided among key ranges.
+                self._postpone_until_whole(reader)
+                return False
+
+        self._add_batch(reader, batch, selection, this_round)
+        has_rest_of_batch = reader.offset < batch_end  # The selection did not fit in one delivery.
+        return reader.permits > 0 and not has_rest_of_batch
 
     def _limit_records(self, batch: StoredBatch, this_round: _Round) -> int | None:
         """Return how many records of a batch the subscription's rate limit allows, or None for all."""

@@ -226,6 +226,12 @@ class SegmentReader:
         self.offset = offset
         self.aborted_count = 0
 
+    def jump_to(self, offset: int, *, has_found: bool) -> None:
+        """Pass the batches of other key ranges. With `has_found`, the next one has a record of this range."""
+        self.move_to(offset)
+        if has_found:  # This lets `must_select` avoid decoding a batch of one record.
+            self.found_offset = offset
+
     def check_ready(self) -> None:
         if self.active and self.permits > 0 and (self.stale or not self.is_caught_up):
             self.is_idle = False
