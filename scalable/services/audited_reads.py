@@ -114,9 +114,9 @@ class NotedDeliveries:
         self._unrecorded: dict[tuple[str, int], tuple[Reader, TopicName]] = {}
 
     def note(self, reader: Reader, name: TopicName, incarnation: int) -> None:
-        if not recorded.covers(reader.actor, incarnation):
-            with self._lock:
-                self._unrecorded[reader.actor, incarnation] = reader, name
+        """Every delivery calls this, so it leaves all checks to `store`."""
+        with self._lock:
+            self._unrecorded[reader.actor, incarnation] = reader, name
 
     def store(self) -> None:
         """Record the noted reads. Those after a failure stay for the next call."""
@@ -124,7 +124,7 @@ class NotedDeliveries:
             unrecorded = dict(self._unrecorded)
 
         for (actor, incarnation), (reader, name) in unrecorded.items():
-            if not _is_replaced(name, incarnation):
+            if not recorded.covers(actor, incarnation) and not _is_replaced(name, incarnation):
                 _record(reader, name, incarnation, operation=CONSUME_OPERATION)
             with self._lock:
                 self._unrecorded.pop((actor, incarnation), None)

@@ -12,6 +12,7 @@ from django.test.utils import CaptureQueriesContext
 
 from scalable.domain.names import TopicName
 from scalable.metadata.clock import database_now
+from scalable.metadata.subscriptions import get_incarnation
 from scalable.services import audit, audited_reads
 from tests.support.rest.changes import apply, change
 from tests.support.rest.client import NAMESPACE, Rest
@@ -85,6 +86,20 @@ def test_repeated_read_does_not_query_the_audit_log(orders: None) -> None:
     with CaptureQueriesContext(connection) as queries:
         browse()
     assert not [query for query in queries if "auditevent" in query["sql"]]
+
+
+def test_further_deliveries_to_a_recorded_reader_need_no_query(orders: None) -> None:
+    name = TopicName("public", "default", "orders")
+    delivery = audited_reads.Reader("support", "", "127.0.0.1"), name, get_incarnation(name)
+    deliveries = audited_reads.NotedDeliveries()
+    deliveries.note(*delivery)
+    deliveries.store()
+
+    with CaptureQueriesContext(connection) as queries:
+        deliveries.note(*delivery)
+        deliveries.store()
+
+    assert (len(queries), len(list_events())) == (0, 1)
 
 
 def test_failed_read_adds_no_event(orders: None) -> None:
