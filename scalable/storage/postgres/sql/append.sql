@@ -99,6 +99,54 @@ CREATE FUNCTION segment_append_report(
         log_id, hash_start, hash_end, end_bytes, end_entry_bytes, appended_at_us, producer_id, sequence, checks_leases::integer])
 $$;
 
+-- The steps of a batch's *verdict*, which is 'new', 'duplicate' or an error of segment_append. The steps that every batch
+-- takes are in LANGUAGE sql, which PostgreSQL inlines.
+
+-- Return why segment_append has not locked a log: 'locked' or 'missing'. `log` is an item of its argument `logs`.
+CREATE FUNCTION segment_explain_unlocked(log jsonb, has_waited boolean) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM FROM jsonb_to_record(log) AS k (incarnation bigint, segment_id bigint, awaited boolean)
+    JOIN segment_log USING (incarnation, segment_id) WHERE NOT (k.awaited AND has_waited);
+    RETURN CASE WHEN FOUND THEN 'locked' ELSE 'missing' END;
+END
+$$;
+
+-- Return NULL, or why a locked log cannot take a batch, even as a duplicate.
+CREATE FUNCTION segment_check_log(
+    end_offset bigint, hash_start integer, hash_end integer, stamped boolean, next_stamp timestamptz, hash_low integer, hash_high integer
+) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT CASE
+        WHEN end_offset IS NOT NULL THEN 'terminated'
+        WHEN stamped AND next_stamp IS NULL THEN 'locked'
+        WHEN hash_low < hash_start OR hash_high > hash_end THEN 'outside_range' END
+$$;
+
+-- Return whether a batch repeats the sequence ids of another transaction's batch, among the first row_count of new_rows.
+CREATE FUNCTION segment_repeats_in_group(
+    new_rows segment_batch[], row_count integer, own segment_sequence, p_log_id bigint, p_transaction_id uuid, p_first bigint
+) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM generate_series(1, row_count) AS i
+        WHERE new_rows[i].log_id = p_log_id AND new_rows[i].producer_id = own.producer_id
+          AND new_rows[i].last_sequence >= p_first AND nullif(new_rows[i].transaction_id, p_transaction_id) IS NOT NULL);
+END
+$$;
+
+-- Return 'new', or why a topic refuses a batch that is no duplicate: a pause, an exclusive producer or the topic's schemas.
+CREATE FUNCTION segment_admit_batch(
+    log segment_log, pause jsonb, checks_leases boolean, lease_id bigint,
+    schema_version integer, stated_version bigint, lacks_version boolean, may_wait boolean
+) RETURNS text LANGUAGE sql AS $$
+    SELECT coalesce(
+        CASE WHEN pause IS NOT NULL THEN 'paused:' || pause::text END,
+        CASE WHEN checks_leases AND segment_is_fenced(log, lease_id) THEN 'fenced' END,
+        CASE WHEN stated_version <> coalesce(schema_version, -1) THEN segment_use_schema(log.incarnation, stated_version, may_wait) END,
+        CASE WHEN lacks_version AND schema_version IS NOT NULL AND segment_requires_version(log.incarnation) THEN 'version_required' END,
+        'new')
+$$;
+
 -- Store each request completely or not at all. No row is updated, because a log's next offset is derived from
 -- its last batch.
 --
@@ -229,27 +277,18 @@ BEGIN
             next_stamp := segment_next_stamp(stamped_topic);
         END IF;
 
-        -- Decide whether the batch is new, a duplicate, or refused.
+        -- Refuse a batch that its transaction or its log cannot take.
+        verdict := coalesce(
+            rejections[batch.transaction_index],
+            CASE WHEN batch.log_id IS NULL THEN segment_explain_unlocked(logs[batch.log_index - 1], p_wait = 'fully') END,
+            segment_check_log(
+                batch.end_offset, batch.hash_start, batch.hash_end, batch.stamped, next_stamp, batch.hash_low, batch.hash_high),
+            batch.location_error,
+            CASE WHEN batch.continues AND duplicates[batch.ordinality - 1] THEN 'duplicate' WHEN batch.producer IS NULL THEN 'new' END);
+
+        -- Otherwise, the producer's sequence ids tell whether the batch is a duplicate.
         state := batch.state;
-        IF rejections[batch.transaction_index] IS NOT NULL THEN
-            verdict := rejections[batch.transaction_index];
-        ELSIF batch.log_id IS NULL THEN
-            PERFORM FROM jsonb_to_record(logs[batch.log_index - 1]) AS k (incarnation bigint, segment_id bigint, awaited boolean)
-            JOIN segment_log USING (incarnation, segment_id) WHERE NOT (k.awaited AND p_wait = 'fully');
-            verdict := CASE WHEN FOUND THEN 'locked' ELSE 'missing' END;
-        ELSIF batch.end_offset IS NOT NULL THEN
-            verdict := 'terminated';
-        ELSIF batch.stamped AND next_stamp IS NULL THEN
-            verdict := 'locked';
-        ELSIF batch.hash_low < batch.hash_start OR batch.hash_high > batch.hash_end THEN
-            verdict := 'outside_range';
-        ELSIF batch.location_error IS NOT NULL THEN
-            verdict := batch.location_error;
-        ELSIF batch.continues AND duplicates[batch.ordinality - 1] THEN
-            verdict := 'duplicate';
-        ELSIF batch.producer IS NULL THEN
-            verdict := 'new';
-        ELSE
+        IF verdict IS NULL THEN
             last_stored := batch.last_stored;
             IF last_stored IS NULL THEN
                 state := segment_use_producer(batch.log, batch.producer, batch.role, batch.expiry, p_wait = 'fully');
@@ -258,32 +297,23 @@ BEGIN
             verdict := CASE WHEN state.producer_id IS NULL THEN 'locked' ELSE segment_classify_batch(
                 state, greatest(last_stored, added_sequences[batch.stream_index]),
                 batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence) END;
+
+            -- A duplicate is refused if another transaction can still discard the original.
             IF verdict NOT IN ('new', 'locked') THEN
                 IF segment_repeats_hidden(
-                    state, transaction_ids[batch.transaction_index],
-                    batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence
-                ) OR transactions IS NOT NULL AND EXISTS (  -- The original can be part of this group.
-                    SELECT FROM generate_series(1, row_count) AS i
-                    WHERE new_rows[i].log_id = batch.log_id AND new_rows[i].producer_id = state.producer_id
-                      AND new_rows[i].last_sequence >= batch.first_sequence
-                      AND batch.last_sequence > last_stored
-                      AND nullif(new_rows[i].transaction_id, transaction_ids[batch.transaction_index]) IS NOT NULL)
-                THEN
+                    state, transaction_ids[batch.transaction_index], batch.hash_low, batch.hash_high, batch.first_sequence, batch.last_sequence
+                ) OR transactions IS NOT NULL AND batch.last_sequence > last_stored AND segment_repeats_in_group(
+                    new_rows, row_count, state, batch.log_id, transaction_ids[batch.transaction_index], batch.first_sequence
+                ) THEN
                     verdict := 'sequence_used';
                 END IF;
             END IF;
         END IF;
-        IF batch.pause IS NOT NULL AND verdict = 'new' THEN
-            verdict := 'paused:' || batch.pause::text;
-        END IF;
-        IF batch.checks_leases AND verdict = 'new' THEN
-            verdict := CASE WHEN segment_is_fenced(batch.log, batch.lease_id) THEN 'fenced' ELSE verdict END;
-        END IF;
-        IF batch.stated_version <> coalesce(batch.schema_version, -1) AND verdict = 'new' THEN
-            verdict := coalesce(segment_use_schema(batch.incarnation, batch.stated_version, p_wait = 'fully'), verdict);
-        END IF;
-        IF batch.lacks_version AND batch.schema_version IS NOT NULL AND verdict = 'new' THEN
-            verdict := CASE WHEN segment_requires_version(batch.incarnation) THEN 'version_required' ELSE verdict END;
+
+        IF verdict = 'new' THEN
+            verdict := segment_admit_batch(
+                batch.log, batch.pause, batch.checks_leases, batch.lease_id,
+                batch.schema_version, batch.stated_version, batch.lacks_version, may_wait => p_wait = 'fully');
         END IF;
 
         -- Collect a new batch, find the original of a duplicate, or undo the request of a refused batch.

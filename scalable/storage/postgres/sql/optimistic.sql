@@ -1,5 +1,15 @@
 -- Append batches at the offsets that a node remembers. See docs/design/storage.md.
 
+-- Return whether a pruning has marked a schema version.
+-- This is a function of its own, because a statement pays for starting a subquery even if it never runs the subquery.
+CREATE FUNCTION segment_is_marked_version(p_incarnation bigint, stated_version bigint) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation AND s.version = stated_version AND s.pruning_id IS NOT NULL);
+END
+$$;
+
 -- Store all batches and return their time in microseconds, or store none and return 0.
 --
 -- The node has already made the checks of segment_append, against what the node remembers about each log. This function
@@ -60,8 +70,7 @@ BEGIN
             (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset)
             OR k.schema_version IS DISTINCT FROM (
                 SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL))
-           OR k.stated_version <> coalesce(k.schema_version, -1) AND (
-            SELECT s.pruning_id IS NOT NULL FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.version = k.stated_version)
+           OR k.stated_version <> coalesce(k.schema_version, -1) AND segment_is_marked_version(k.incarnation, k.stated_version)
            OR k.lacks_version AND segment_requires_version(k.incarnation)
            OR (SELECT true FROM segment_write_pauses(k.incarnation, k.role, k.mapped_roles) LIMIT 1));
     IF NOT FOUND THEN

@@ -113,6 +113,64 @@ CREATE FUNCTION segment_pending_row(
         deliveries, session, consumer, reported, unreported, key_id)::segment_pending
 $$;
 
+-- The next three functions are the queries of segment_claim. PostgreSQL inlines them, so they cost no call.
+
+-- Return the log and the newest state of each locked cursor, and whether the cursor has a range that is due.
+-- `slot` is the cursor's place in the arguments, from 0.
+CREATE FUNCTION segment_claim_targets(p_incarnation bigint, segment_ids bigint[], cursor_ids bigint[], started_at timestamptz)
+RETURNS TABLE (slot bigint, log segment_log, state segment_position, state_ctid tid, has_due boolean, has_schemas boolean)
+LANGUAGE sql STABLE AS $$
+    SELECT locked.i - 1, stored.log, newest.state, newest.ctid,
+           newest.ranges > 0 AND (
+               SELECT true FROM segment_pending p
+               WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND started_at
+               ORDER BY p.due_at LIMIT 1),
+           EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation)
+    FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i),
+    LATERAL (SELECT p AS state, p.ctid, p.ranges, p.due_floor FROM segment_position p WHERE p.cursor_id = locked.id
+             ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest,
+    LATERAL (SELECT l AS log FROM segment_log l
+             WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[locked.i] LIMIT 1) AS stored
+$$;
+
+-- Return the pending ranges that are due, the oldest first: expired claims, retries and delayed jobs.
+-- A batch that the node has `cached` comes with its message_bytes instead of its payload.
+CREATE FUNCTION segment_due_ranges(p_log_id bigint, p_cursor_id bigint, due_floor timestamptz, started_at timestamptz, cached jsonb)
+RETURNS TABLE (
+    first_offset bigint, end_offset bigint, batch_offset bigint, due_at timestamptz, deliveries integer, session text,
+    count integer, appended_at timestamptz, message_bytes bigint, payload bytea, location jsonb, unreported integer
+) LANGUAGE sql STABLE AS $$
+    SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, p.session, b.count, b.appended_at,
+           (cached -> b.base_offset::text)::bigint,
+           CASE WHEN cached -> b.base_offset::text IS NULL THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END,
+           segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
+           p.unreported + (NOT p.reported)::integer
+    FROM segment_pending p, LATERAL (
+        SELECT * FROM segment_batch b WHERE b.log_id = p_log_id AND b.base_offset = p.batch_offset LIMIT 1) AS b
+    WHERE p.cursor_id = p_cursor_id AND p.due_at >= due_floor AND p.due_at <= started_at
+    ORDER BY p.due_at, p.first_offset
+$$;
+
+-- Return the batches that have messages from a cursor's frontier on. `cached` is as in segment_due_ranges.
+CREATE FUNCTION segment_unclaimed_batches(p_log_id bigint, p_subscription text, frontier bigint, max_batches integer, cached jsonb)
+RETURNS TABLE (
+    base_offset bigint, count integer, deliver_at_ms bigint, appended_at timestamptz,
+    message_bytes bigint, payload bytea, location jsonb, outcome text, is_excluded boolean
+) LANGUAGE sql STABLE AS $$
+    SELECT b.base_offset, b.count, b.deliver_at_ms, b.appended_at,
+           (cached -> b.base_offset::text)::bigint,
+           CASE WHEN cached -> b.base_offset::text IS NULL THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END,
+           segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum),
+           segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id),
+           CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = p_log_id AND t.end_offset > frontier)
+               THEN segment_is_excluded(b.log_id, p_subscription, b.base_offset) END
+    FROM segment_batch b
+    WHERE b.log_id = p_log_id AND b.base_offset + b.count > frontier AND b.base_offset >= coalesce((
+        SELECT a.base_offset FROM segment_batch a WHERE a.log_id = p_log_id AND a.base_offset <= frontier
+        ORDER BY a.base_offset DESC LIMIT 1), frontier)
+    ORDER BY b.base_offset LIMIT max_batches
+$$;
+
 -- Claim messages from several segments, in the given order, until max_messages or max_bytes is reached.
 -- `claimants` is a list of Claimant objects. In each segment, a claimant continues where the previous claimant
 -- reached its limit. The first claimant may also carry ClaimRequest.cached, the batches whose payloads the node
@@ -157,19 +215,8 @@ DECLARE
     scanned     integer;
     schema_period tstzrange := 'empty';
 BEGIN
-    FOR target IN
-        SELECT locked.i, stored.log, newest.state, newest.ctid, newest.ranges > 0 AND (
-            SELECT true FROM segment_pending p
-            WHERE p.cursor_id = locked.id AND p.due_at BETWEEN newest.due_floor AND started_at
-            ORDER BY p.due_at LIMIT 1) AS has_due,
-            EXISTS (SELECT FROM scalable_topicschema s WHERE s.topic_id = p_incarnation) AS has_schemas
-        FROM unnest(cursor_ids) WITH ORDINALITY AS locked (id, i),
-        LATERAL (SELECT p AS state, p.ctid, p.ranges, p.due_floor FROM segment_position p WHERE p.cursor_id = locked.id
-                 ORDER BY p.incarnation DESC, p.position DESC, p.revision DESC LIMIT 1) AS newest,
-        LATERAL (SELECT l AS log FROM segment_log l
-                 WHERE l.incarnation = p_incarnation AND l.segment_id = segment_ids[locked.i] LIMIT 1) AS stored
-    LOOP
-        slot := target.i - 1;
+    FOR target IN SELECT * FROM segment_claim_targets(p_incarnation, segment_ids, cursor_ids, started_at) LOOP
+        slot := target.slot;
         log := target.log;
         state := target.state;
 
@@ -198,21 +245,12 @@ BEGIN
             remaining := allowed;
             lease_end := now_at + make_interval(secs => taker['lease_seconds'][slot]::float8);
 
-            -- First claim the pending ranges that are due: expired claims, retries and delayed jobs.
+            -- First claim the pending ranges that are due.
             IF target.has_due THEN
-                FOR candidate IN
-                    SELECT p.first_offset, p.end_offset, p.batch_offset, p.due_at, p.deliveries, p.session, b.count, b.appended_at,
-                           (cached -> b.base_offset::text)::bigint AS message_bytes,
-                           CASE WHEN cached -> b.base_offset::text IS NULL
-                               THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
-                           segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
-                           p.unreported + (NOT p.reported)::integer AS unreported
-                    FROM segment_pending p, LATERAL (
-                        SELECT * FROM segment_batch b WHERE b.log_id = log.log_id AND b.base_offset = p.batch_offset LIMIT 1) AS b
-                    WHERE p.cursor_id = state.cursor_id AND p.due_at >= state.due_floor AND p.due_at <= started_at
-                    ORDER BY p.due_at, p.first_offset
-                LOOP
+                FOR candidate IN SELECT * FROM segment_due_ranges(log.log_id, state.cursor_id, state.due_floor, started_at, cached) LOOP
                     state.due_floor := candidate.due_at;
+
+                    -- Stop at a range that exceeds the bytes, unless it is the first.
                     batch_payload := CASE WHEN candidate.batch_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                     batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
                     range_bytes := coalesce(segment_location_bytes(batch_location), octet_length(batch_payload),
@@ -221,6 +259,7 @@ BEGIN
                     EXIT WHEN is_full;
                     bytes := bytes - coalesce(range_bytes, 0);
 
+                    -- Describe the range.
                     batch_base := candidate.batch_offset;
                     batch_count := candidate.count;
                     batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
@@ -232,6 +271,7 @@ BEGIN
                     delivery_count := candidate.deliveries + 1;
                     unreported_count := candidate.unreported;
 
+                    -- Give it to the claimant. The rest of a longer range stays due.
                     state := segment_split_pending(state, log.log_id, claim_end);
                     state.undelivered := greatest(0, state.undelivered - (candidate.session IS NULL AND claim_end = candidate.end_offset)::integer);
                     UPDATE segment_pending p
@@ -244,41 +284,35 @@ BEGIN
                 END LOOP;
             END IF;
 
-            -- Then claim new messages from the frontier. A delayed batch becomes a pending range without a claim.
+            -- Then claim new messages from the frontier.
             IF remaining > 0 AND NOT is_full THEN
                 state.due_floor := now_at;
                 delivery_count := 1;
                 unreported_count := 0;
                 FOR candidate IN
-                    SELECT b.base_offset, b.count, b.deliver_at_ms, b.appended_at,
-                           (cached -> b.base_offset::text)::bigint AS message_bytes,
-                           CASE WHEN cached -> b.base_offset::text IS NULL
-                               THEN coalesce(b.payload, segment_payload(b.payload_table, b.payload_id), '') END AS payload,
-                           segment_location(b.log_id, b.ledger_id, b.entry_id, b.entry_bytes, b.checksum) AS location,
-                           segment_batch_outcome(b.log_id, b.base_offset, b.transaction_id) AS outcome,
-                           CASE WHEN EXISTS (SELECT FROM segment_target t WHERE t.log_id = log.log_id AND t.end_offset > state.frontier)
-                               THEN segment_is_excluded(b.log_id, p_subscription, b.base_offset) END AS is_excluded
-                    FROM segment_batch b
-                    WHERE b.log_id = log.log_id AND b.base_offset + b.count > state.frontier AND b.base_offset >= coalesce((
-                        SELECT a.base_offset FROM segment_batch a WHERE a.log_id = log.log_id AND a.base_offset <= state.frontier
-                        ORDER BY a.base_offset DESC LIMIT 1), state.frontier)
-                    ORDER BY b.base_offset LIMIT max_ahead - scanned
+                    SELECT * FROM segment_unclaimed_batches(log.log_id, p_subscription, state.frontier, max_ahead - scanned, cached)
                 LOOP
                     EXIT WHEN state.ranges - state.undelivered >= max_ranges OR candidate.outcome = 'open';
                     claim_first := greatest(candidate.base_offset, state.frontier);
                     claim_end := candidate.base_offset + candidate.count;
+
+                    -- Pass a batch that this subscription never gets.
                     IF candidate.outcome = 'aborted' OR candidate.is_excluded THEN
                         state.frontier := claim_end;
                         state.position := CASE WHEN state.ranges = 0 THEN claim_end ELSE state.position END;
                         scanned := scanned + 1;
                         CONTINUE;
-                    ELSIF segment_due_at(candidate.deliver_at_ms) > started_at THEN
+                    END IF;
+
+                    IF segment_due_at(candidate.deliver_at_ms) > started_at THEN
+                        -- A delayed batch becomes a pending range without a claim.
                         next_due_at := least(next_due_at, segment_due_at(candidate.deliver_at_ms));
                         state.undelivered := state.undelivered + 1;
                         new_pending := new_pending || segment_pending_row(
                             cursor_id => state.cursor_id, first_offset => claim_first, end_offset => claim_end,
                             batch_offset => candidate.base_offset, due_at => greatest(segment_due_at(candidate.deliver_at_ms), now_at));
                     ELSE
+                        -- Stop at a range that exceeds the bytes, unless it is the first.
                         batch_payload := CASE WHEN candidate.base_offset IS DISTINCT FROM batch_base THEN candidate.payload END;
                         batch_location := CASE WHEN batch_payload IS NOT NULL THEN candidate.location END;
                         range_bytes := coalesce(segment_location_bytes(batch_location), octet_length(batch_payload),
@@ -286,6 +320,8 @@ BEGIN
                         is_full := bytes < max_bytes AND (range_bytes > bytes) IS TRUE;
                         EXIT WHEN is_full;
                         bytes := bytes - coalesce(range_bytes, 0);
+
+                        -- Describe the range.
                         batch_base := candidate.base_offset;
                         batch_count := candidate.count;
                         batch_stamp := CASE WHEN log.stamped THEN segment_microseconds(candidate.appended_at) ELSE 0 END;
@@ -293,6 +329,8 @@ BEGIN
                             SELECT * INTO schema_version, schema_period FROM segment_schema_period(p_incarnation, candidate.appended_at);
                         END IF;
                         claim_end := least(claim_end, claim_first + remaining);
+
+                        -- Give it to the claimant. The rest of a longer batch stays beyond the frontier.
                         new_pending := new_pending || segment_pending_row(
                             cursor_id => state.cursor_id, first_offset => claim_first, end_offset => claim_end,
                             batch_offset => batch_base, due_at => lease_end, deliveries => 1, reported => false,
@@ -318,7 +356,7 @@ BEGIN
         IF state.ranges > 0 OR state.position > (target.state).position THEN
             state.revision := state.revision + 1;
             new_states := new_states || state;
-            old_states := old_states || target.ctid;
+            old_states := old_states || target.state_ctid;
         END IF;
 
         -- Return the row that describes the cursor.
