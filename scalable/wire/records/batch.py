@@ -6,6 +6,7 @@ is compressed and checksummed separately and can be decoded on its own.
 """
 
 import struct
+import threading
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from compression import zstd
@@ -494,10 +495,20 @@ def _pack_properties(properties: Mapping[str, str]) -> bytes:
     return b"".join(parts)
 
 
+class _ThreadZstd(threading.local):
+    """Creating a compressor takes about as long as compressing a small block, so each thread keeps one."""
+
+    def __init__(self) -> None:
+        self.compressor = zstd.ZstdCompressor(_COMPRESSION_LEVEL)
+
+
+_thread_zstd = _ThreadZstd()
+
+
 def compress(plain: bytes, codec: Codec) -> bytes:
     if codec is Codec.NONE:
         return plain
-    return zstd.compress(plain, _COMPRESSION_LEVEL)
+    return _thread_zstd.compressor.compress(plain, zstd.ZstdCompressor.FLUSH_FRAME)
 
 
 def decompress(stored: bytes, entry: BucketEntry, codec: Codec) -> bytes:
