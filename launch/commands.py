@@ -12,6 +12,7 @@ from launch import check, demo, pulsar_storage, testing
 from launch.addresses import LOCAL_ONLY, Addresses, resolve_addresses
 from launch.data_directory import DataDirectory
 from launch.demo.load_report import request_load_report
+from launch.embedded.placement import describe_left_behind
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import ROOT, LaunchError
@@ -147,9 +148,12 @@ def _load_tls(options: argparse.Namespace, addresses: Addresses = LOCAL_ONLY) ->
 
 
 def _serve(instance: Instance, report: Report, *, with_demo: bool, with_pulsar: bool) -> NoReturn:
+    for line in describe_left_behind():
+        report(line)
     print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
     if with_demo:
-        demo.main(["--pulsar"] if with_pulsar else [], instance.running)  # It prints its own errors.
+        # The demo prints its own errors.
+        demo.main(["--pulsar"] if with_pulsar else [], instance.running, is_optional=True)
         instance.start_traffic()
         print_banner(instance)
         request_load_report(instance.running, report)

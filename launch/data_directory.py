@@ -57,6 +57,8 @@ class DataDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path.resolve()
         self._lock_descriptor: int | None = None
+        self.previous_owner: int | None = None
+        """The id of the process that had locked the directory, or its original, before `acquire`."""
 
     @property
     def logs(self) -> Path:
@@ -89,6 +91,9 @@ class DataDirectory:
                 report("waiting for the previous instance's processes to stop")
                 reported = True
             time.sleep(LOCK_POLL_SECONDS)
+
+        owner = os.pread(descriptor, 32, 0).decode().strip()
+        self.previous_owner = int(owner) if owner.isdigit() else None
         os.ftruncate(descriptor, 0)
         os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
         self._lock_descriptor = descriptor

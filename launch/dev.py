@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from launch.data_directory import DataDirectory
 from launch.embedded import remove_postgres
+from launch.embedded.placement import describe_left_behind
 from launch.instance import Instance
 from launch.ports import HOST
 from launch.processes.process import LaunchError
@@ -79,6 +80,8 @@ def _serve_developer(directory: DataDirectory, options: argparse.Namespace, repo
     ) as instance:
         if is_new:
             (directory.path / ".gitignore").write_text("*\n")  # The directory holds secrets.
+        for line in describe_left_behind():
+            report(line)
         try:
             print_banner(instance, new_password=instance.new_password, login_token=instance.login_token)
             token_file = shlex.quote(str(directory.path / "admin-token"))

@@ -93,7 +93,7 @@ class Supervisor:
         self._exits: queue.SimpleQueue[ManagedProcess | None] = queue.SimpleQueue()
         self._watcher: threading.Thread | None = None
         directory.acquire(report)
-        for name in stop_orphans(directory.read_json("processes.json")):
+        for name in stop_orphans(directory.read_json("processes.json"), supervisor=directory.previous_owner):
             report(f"stopped orphaned process {name}")
         self._watchdog = Watchdog(keep=(directory.lock_descriptor,))
 

@@ -75,9 +75,11 @@ def prepare_topic(admin: Admin, workload: Workload) -> bool:
     with suppress(TopicExists):
         admin.create_topic(workload.topic, properties={"demo": "traffic"})
     topic = admin.get_topic(workload.topic)
-    if "demo" not in topic["properties"]:
+    if topic["properties"].get("demo") != "traffic":
         return False
-    if topic["autoScalePolicy"] is None:  # Keep the changes that a user made in an earlier run.
+
+    # Once the topic is in use, its settings are the user's. A shorter retention or TTL could delete messages.
+    if topic["autoScalePolicy"] is None and not admin.list_subscriptions(workload.topic):
         admin.set_retention(workload.topic, RETENTION_SECONDS)
         # Without a TTL, an abandoned subscription would retain messages forever.
         admin.set_quota(workload.topic, message_ttl_seconds=RETENTION_SECONDS)

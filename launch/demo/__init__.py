@@ -10,6 +10,7 @@ from rich.console import Console
 
 from launch import pulsar_storage
 from launch.data_directory import RunningServices
+from launch.demo.ownership import TopicKept
 from launch.demo.plan import plan_for
 from launch.demo.report import find_problems, print_json, print_table, show, summarize
 from launch.demo.runner import PREPARING, Demo
@@ -26,8 +27,11 @@ USAGE = (
 TLS_HELP = "The TLS options apply only if the demo starts an instance. See docs/how-to/access-control.md."
 
 
-def main(argv: Sequence[str], services: RunningServices) -> int:
-    """Run the demo against a running instance. Return 1 if any check fails."""
+def main(argv: Sequence[str], services: RunningServices, *, is_optional: bool = False) -> int:
+    """Run the demo against a running instance. Return 1 if any check fails.
+
+    An optional demo is skipped without an error if the user has taken over its topic.
+    """
     options = parse(argv)
     # Reserve stdout for the result in JSON mode.
     console = Console(stderr=options.json)
@@ -37,6 +41,9 @@ def main(argv: Sequence[str], services: RunningServices) -> int:
     try:
         asyncio.run(_run(demo, console))
     except (LaunchError, ScalableError, ConnectionError, TimeoutError) as error:
+        if is_optional and isinstance(error, TopicKept):
+            print(f"Skipped the demo: {error}. To run `./run demo`, {error.hint}.", flush=True)
+            return 0
         stopped_by = "; ".join(filter(None, (str(error) or repr(error), getattr(error, "hint", ""))))
     result = summarize(demo)
     # An aborted run has incomplete counts, so report only the cause.

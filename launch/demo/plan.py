@@ -64,19 +64,23 @@ class Plan:
         even with the minimum number of segments.
         """
         split_rate = max(MIN_SPLIT_RATE, round(self.hot_rate * self.stream.segment_share, 1))
-        merge_rate = round(split_rate / 2, 1)
-        return {
-            **PROMPT_POLICY,
-            "minSegments": self.stream.min_segments,
-            "maxSegments": MAX_CONSUMERS,
-            "mergeCooldownSeconds": 3,
-            "mergeWindowSeconds": 4,
-            "splitMsgRateInThreshold": split_rate,
-            "splitMsgRateOutThreshold": 5 * split_rate,
-            "mergeMsgRateInThreshold": merge_rate,
-            "mergeMsgRateOutThreshold": 5 * merge_rate,
-            "rateWindowSeconds": self.window_seconds,
-        }
+        return make_policy(self.stream, split_rate=split_rate, window_seconds=self.window_seconds)
+
+
+def make_policy(stream: Stream, *, split_rate: float, window_seconds: int) -> dict[str, Any]:
+    merge_rate = round(split_rate / 2, 1)
+    return {
+        **PROMPT_POLICY,
+        "minSegments": stream.min_segments,
+        "maxSegments": MAX_CONSUMERS,
+        "mergeCooldownSeconds": 3,
+        "mergeWindowSeconds": 4,
+        "splitMsgRateInThreshold": split_rate,
+        "splitMsgRateOutThreshold": 5 * split_rate,
+        "mergeMsgRateInThreshold": merge_rate,
+        "mergeMsgRateOutThreshold": 5 * merge_rate,
+        "rateWindowSeconds": window_seconds,
+    }
 
 
 def plan_for(events: int, stream: Stream = FLIGHTS) -> Plan:

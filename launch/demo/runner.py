@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from launch import pulsar_storage
 from launch.data_directory import RunningServices, exclusive_lock
+from launch.demo.ownership import RETENTION_SECONDS, SUBSCRIPTION, require_replaceable
 from launch.demo.plan import CAUGHT_UP_SECONDS, MAX_CONSUMERS, MIN_MERGES, MIN_SPLITS, ROUND_SHARE, Plan
 from launch.demo.streams import Event
 from launch.processes.process import LaunchError
@@ -18,13 +19,10 @@ from scalable.cli.smoke.observer import Observer, run_with_background
 from scalable.client import Admin, AsyncProducer, AsyncStreamConsumer, MessageId, ServiceAddress
 from scalable.domain.errors import TopicNotFound
 
-SUBSCRIPTION = "demo"
 PREPARING = "preparing"
 PACE_SECONDS = 0.02
 MAX_BURST_SECONDS = 0.2
 DELIVERY_STALL_SECONDS = 180.0
-RETENTION_SECONDS = 3600
-"""Keeps sealed segments visible on the console's map."""
 
 
 class Demo:
@@ -86,11 +84,7 @@ class Demo:
         if self._with_pulsar:
             pulsar_storage.check_cluster(self._services.data_directory)
         with suppress(TopicNotFound):
-            if "demo" not in self._admin.get_topic(self._topic)["properties"]:
-                raise LaunchError(
-                    f"{self._topic} exists and was not created by the demo; "
-                    "delete it, or choose another data set with --stream"
-                )
+            require_replaceable(self._admin, self.plan.stream)
             self._admin.delete_topic(self._topic, force=True)
         self._admin.create_topic(self._topic, properties={"demo": self._topic.name})
         self._admin.set_policy(self._topic, self.plan.policy)

@@ -39,11 +39,11 @@ def postgres_url(*, directory: Path, port: int) -> str:
 def embedded_postgres(*, directory: Path, port: int = 0, durable: bool = True) -> EmbeddedService:
     """Return the service definition, initializing the cluster on first use.
 
-    Tests pass `durable=False` so that commits do not wait for the disk.
+    Tests pass `durable=False` so that commits do not wait for the disk. Their cluster is disposable.
     """
     account = placement.server_account()
     programs = install("postgresql", PACKAGE, alternative="set DATABASE_URL") / "bin"
-    home = placement.cluster_home(directory, account)
+    home = placement.cluster_home(directory, account, disposable=not durable)
     password = get_or_create_secret(directory / "password")
     if not (home / "data").exists():
         _initialise(programs=programs, home=home, account=account, password=password)
@@ -83,14 +83,11 @@ def _wal_options(home: Path) -> tuple[str, ...]:
 
 
 def copy_postgres(*, source: Path, directory: Path) -> None:
-    """Give the new `directory` a copy of a stopped server's cluster and password."""
+    """Give the new `directory` a disposable copy of a stopped server's cluster and password."""
     account = placement.server_account()
-    data = placement.cluster_home(directory, account) / "data"
+    data = placement.cluster_home(directory, account, disposable=True) / "data"
     shutil.copy(source / "password", directory)
-    shutil.copytree(placement.cluster_home(source, account) / "data", data, symlinks=True)
-    if account.user is not None and account.group is not None:
-        for path in (*data.rglob("*"), data):
-            os.lchown(path, account.user, account.group)
+    placement.copy_cluster(placement.cluster_home(source, account) / "data", data, account)
 
 
 def remove_postgres(*, directory: Path) -> None:

@@ -35,18 +35,27 @@ def serialize_processes(processes: Sequence[ManagedProcess]) -> list[dict[str, A
     ]
 
 
-def stop_orphans(records: Any) -> list[str]:
+def stop_orphans(records: Any, *, supervisor: int | None = None) -> list[str]:
     """Stop the recorded processes that still run, newest first, and return their program names.
 
-    The caller must hold the data directory lock, which proves that no supervisor owns them.
+    The caller must hold the data directory lock. The children of the `supervisor` that recorded them are
+    no orphans: the directory is then a copy of one that is in use.
     """
     stopped = []
     for entry in reversed(records if isinstance(records, list) else []):
         record = ProcessRecord(**entry)
-        if _arguments(record.pid) == record.argv:
+        if _arguments(record.pid) == record.argv and not _is_child(record.pid, supervisor):
             _stop(record)
             stopped.append(Path(record.argv[0]).name)
     return stopped
+
+
+def _is_child(pid: int, parent: int | None) -> bool:
+    try:
+        _, parent_id, *_ = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return False
+    return int(parent_id) == parent
 
 
 def _arguments(pid: int) -> list[str] | None:

@@ -3,12 +3,14 @@
 import asyncio
 import json
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from launch.data_directory import RunningServices, exclusive_lock
 from launch.demo import DEFAULT_EVENTS, main, parse
+from launch.demo.ownership import TopicKept, require_replaceable
 from launch.demo.plan import MAX_CONSUMERS, MIN_SPLITS, SMALL_RUN_EVENTS, Plan, plan_for
 from launch.demo.report import find_problems, pluralize, summarize
 from launch.demo.runner import Demo
@@ -16,6 +18,7 @@ from launch.demo.streams import (
     STREAMS,
     TOTAL_FLIGHTS,
     TOTAL_OBSERVATIONS,
+    Event,
     Stream,
     read_flights,
     read_weather,
@@ -23,7 +26,7 @@ from launch.demo.streams import (
 from launch.processes.process import LaunchError
 from scalable.cli.smoke.audit import Audit
 from scalable.cli.smoke.observer import ScalingStats
-from scalable.client import Admin, AsyncAdmin
+from scalable.client import Admin, AsyncAdmin, Producer
 from scalable.domain.autoscale.policy import parse_override, resolve, violations
 from scalable.domain.errors import TopicNotFound
 from scalable.domain.keyspace import key_hash, segment_hash
@@ -106,6 +109,47 @@ async def test_demo_does_not_replace_user_topic(live_node: LiveNode, tmp_path: P
         with pytest.raises(LaunchError, match=str(topic)):
             await Demo(plan_for(1_000), services).run()
         assert admin.get_topic(topic)["incarnation"] == before
+
+
+def test_demo_replaces_its_topic_only_until_the_user_adds_to_it(
+    live_node: LiveNode, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events = [Event(number=number, key="k", value=b'{"number": %d}' % number, time_ms=1) for number in (0, 1)]
+    stream = replace(STREAMS["flights"], read=lambda count: iter(events[:count]))
+    topic = stream.topic
+    services = RunningServices((live_node.url,), tmp_path, live_node.admin_token, "")
+    demo = Demo(plan_for(1_000, stream), services)
+
+    def publish(*values: bytes) -> None:
+        with Producer(live_node.url, topic, live_node.admin_token) as producer:
+            producer.send_batch([("k", value) for value in values])
+
+    with Admin(live_node.url, live_node.admin_token) as admin:
+        demo._recreate_topic()
+        publish(events[0].value, events[1].value)
+        admin.create_subscription(topic, "tried")
+        admin.delete_subscription(topic, "tried", force=True)
+        require_replaceable(admin, stream)
+
+        additions = [
+            ("subscription mine", lambda: admin.create_subscription(topic, "mine")),
+            ("retention", lambda: admin.set_retention(topic, -1)),
+            ("policy", lambda: admin.set_policy(topic, {**demo.plan.policy, "splitMsgRateInThreshold": 9e3})),
+            ("a change", lambda: admin.grant_on_topic(topic, "reader", ["consume"])),
+            ("messages", lambda: publish(b"mine")),
+            ("messages", lambda: publish(b'{"number": 1, "edited": true}')),
+        ]
+        for words, add in additions:
+            admin.delete_topic(topic, force=True)
+            demo._recreate_topic()
+            add()
+            with pytest.raises(TopicKept, match=words):
+                demo._recreate_topic()
+
+        monkeypatch.setitem(STREAMS, "flights", stream)
+        assert main([], services, is_optional=True) == 0
+        assert "Skipped the demo" in capsys.readouterr().out
+        assert len(admin.browse_messages(topic)["messages"]) == 1
 
 
 @pytest.mark.slow

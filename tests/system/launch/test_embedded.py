@@ -82,17 +82,6 @@ def test_directory_permissions_are_unchanged(private_dir: Path) -> None:
 
 
 @as_root
-def test_orphaned_cluster_is_deleted(private_dir: Path) -> None:
-    embedded_postgres(directory=private_dir / "postgres", durable=False)
-    orphaned = programs.STATE_HOME / "clusters" / (private_dir / "postgres" / "cluster").read_text()
-    assert (orphaned / "data" / "PG_VERSION").exists()
-    (private_dir / "postgres" / "cluster").unlink()
-    embedded_postgres(directory=private_dir / "postgres", durable=False)
-    assert not orphaned.exists()
-    assert (private_dir / "postgres" / "cluster").exists()
-
-
-@as_root
 def test_world_writable_state_home_is_rejected(
     monkeypatch: pytest.MonkeyPatch, private_dir: Path, tmp_path: Path
 ) -> None:

@@ -150,6 +150,7 @@ def test_orphans_are_stopped_unless_pid_was_reused(tmp_path: Path) -> None:
     with child(spec(SLEEPER), tmp_path) as ours, child(spec(SLEEPER + " "), tmp_path) as unrelated:
         records = serialize_processes([ours])
         reused = {**records[0], "pid": unrelated.pid}
+        assert stop_orphans(records, supervisor=os.getpid()) == [], "a copy must spare the original's"
         assert stop_orphans([*records, reused]) == [Path(sys.executable).name]
         assert not alive(ours.pid)
         assert alive(unrelated.pid)
