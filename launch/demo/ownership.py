@@ -11,6 +11,7 @@ from launch.demo.streams import Stream
 from launch.processes.process import LaunchError
 from scalable.client import Admin
 from scalable.domain.errors import SegmentNotFound, SegmentStoreMissing
+from scalable.domain.names import TopicName
 from scalable.wire.records.batch import Record, decode_batch
 
 SUBSCRIPTION = "demo"
@@ -29,7 +30,8 @@ def require_replaceable(admin: Admin, stream: Stream) -> None:
     """Raise TopicKept unless deleting the topic loses only what the demo has put there, or TopicNotFound."""
     name = stream.topic
     topic = admin.get_topic(name)
-    hint = f"delete it with `scalable-topics topics delete {name.path}`, or choose another data set with --stream"
+    deletion = f"scalable-topics topics delete {name.path}"
+    hint = f"delete it with `{deletion}`, or choose another data set with --stream"
 
     if "demo" not in topic["properties"]:
         raise TopicKept(f"{name} exists and was not created by the demo", hint)
@@ -54,6 +56,12 @@ def _find_additions(admin: Admin, stream: Stream, topic: Mapping[str, Any]) -> I
     if admin.list_schemas(name, limit=1):
         yield "your schema"
 
+    yield from _find_other_changes(admin, name)
+    if _has_other_messages(admin, stream):
+        yield "your messages"
+
+
+def _find_other_changes(admin: Admin, name: TopicName) -> Iterator[str]:
     for offset in count(step=CHANGES_PER_PAGE):
         changes = admin.list_topic_changes(name, limit=CHANGES_PER_PAGE, offset=offset)
         for change in changes:
@@ -61,10 +69,7 @@ def _find_additions(admin: Admin, stream: Stream, topic: Mapping[str, Any]) -> I
             if is_about_topic and change["action"] not in OWN_ACTIONS:
                 yield f"a change of yours ({change['text']})"
         if len(changes) < CHANGES_PER_PAGE:
-            break
-
-    if _has_other_messages(admin, stream):
-        yield "your messages"
+            return
 
 
 def _is_own_policy(policy: Mapping[str, Any], stream: Stream) -> bool:

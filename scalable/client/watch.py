@@ -513,6 +513,7 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
         address: The nodes and token. By default, they come from the environment.
         namespace: The namespace, such as `public/default`.
         properties: Include only topics that have all of these properties. The default is every topic.
+        with_dead_letters: Whether to include dead-letter topics. Pass False to choose topics to consume.
         client: The client name reported to the server.
         on_change: Called in the event loop for each change. The first call adds all matching topics. An
             exception in the callback stops the watch.
@@ -527,12 +528,14 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
         namespace: NamespaceName | str = "",
         *,
         properties: Mapping[str, str] | None = None,
+        with_dead_letters: bool = True,
         client: str = "python",
         on_change: Callable[[TopicsChange], None] | None = None,
     ) -> None:
         self.namespace = namespace if isinstance(namespace, NamespaceName) else NamespaceName.parse(namespace)
         self.properties = dict(properties or {})
         super().__init__(address or ServiceAddress(), self.namespace, client=client)
+        self._with_dead_letters = with_dead_letters
         self._on_change = on_change
         self._names: set[str] = set()
         self._initialized = False
@@ -549,7 +552,12 @@ class AsyncNamespaceWatch(Watch[frozenset[TopicName]]):
         return self.topics if self._initialized else None
 
     async def _session(self) -> None:
-        hello = Hello(protocol=PROTOCOL_VERSION, client=self._client, session_id=self._session_id)
+        hello = Hello(
+            protocol=PROTOCOL_VERSION,
+            client=self._client,
+            session_id=self._session_id,
+            detail="full" if self._with_dead_letters else "layout",
+        )
         connection = await open_connection(self._address, "topics", self.namespace, hello=hello)
 
         try:

@@ -20,11 +20,9 @@ from scalable.metadata.clock import database_now
 from scalable.metadata.replication.peers import get_installation
 from scalable.models import Installation, Problem, Subscription, Topic
 
-IS_DEAD_LETTER_TOPIC = (
-    Q(name__endswith=TOPIC_SUFFIX)
-    | Q(properties__contains={TOPIC_PROPERTY: "true"})
-    | Q(has_dead_letters=True)
-)
+IS_DECLARED = Q(name__endswith=TOPIC_SUFFIX) | Q(properties__contains={TOPIC_PROPERTY: "true"})
+"""As in `dead_letters.is_declared`."""
+IS_DEAD_LETTER_TOPIC = IS_DECLARED | Q(has_dead_letters=True)
 
 Handlers = Mapping[str, Mapping[int, int]]
 """The subscriptions whose acknowledgements handle a dead letter, by name.
@@ -50,6 +48,11 @@ def read_handlers(incarnations: Collection[int]) -> dict[int, Handlers]:
         incarnation: {name: starts[name] for name in select_handlers(starts)}
         for incarnation, starts in by_topic.items()
     }
+
+
+def is_declared(topic: TopicName) -> bool:
+    rows = Topic.objects.filter(namespace__tenant=topic.tenant, namespace__name=topic.namespace)
+    return rows.filter(IS_DECLARED, name=topic.name).exists()
 
 
 def mark_topic(incarnation: int) -> None:

@@ -458,11 +458,11 @@ def _matching(topics: Topics, criteria: SubscriptionFilter) -> QuerySet[Subscrip
     if criteria.topic_properties:
         rows = rows.filter(topic__properties__contains=dict(criteria.topic_properties))
     if criteria.without_consumers:
-        rows = _filter_without_consumers(rows)
+        rows = filter_without_consumers(rows)
     return filter_lagging(rows) if criteria.lagging else rows
 
 
-def _filter_without_consumers(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
+def filter_without_consumers(rows: QuerySet[Subscription]) -> QuerySet[Subscription]:
     """Keep the applications' subscriptions that have no consumer, even in its grace period, and no job."""
     connections = presence.live_connections().filter(
         incarnation=OuterRef("topic_id"), subscription_id=OuterRef("pk")

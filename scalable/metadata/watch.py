@@ -18,6 +18,7 @@ from django.db.models.expressions import RawSQL
 from scalable.db import prepared
 from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
+from scalable.domain.subscriptions.dead_letters import TOPIC_PROPERTY, is_declared
 from scalable.metadata.nodes import NODE_IS_ALIVE, PLACEMENT_URLS
 from scalable.metadata.segments import SEGMENTS_AS_JSON, parse_segments, read_segments
 from scalable.metadata.subscriptions import INCARNATION
@@ -59,7 +60,8 @@ SELECT segment_id FROM descendants
 """
 
 _LIST = """
-SELECT pg_current_snapshot()::text, clock_timestamp(), namespace.id, topic.name, topic.id
+SELECT pg_current_snapshot()::text, clock_timestamp(), namespace.id, topic.name, topic.id,
+       topic.properties ->> %(marker)s::text
   FROM scalable_namespace AS namespace
   LEFT JOIN scalable_topic AS topic
     ON topic.namespace_id = namespace.id {condition}
@@ -187,6 +189,8 @@ class TopicList:
 
     position: Position
     topics: Mapping[str, int]
+    dead_letter_topics: frozenset[str] = frozenset()
+    """The names of those that are declared as dead-letter topics."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,13 +213,16 @@ class Changes:
 def read_list(*, tenant: str, namespace: str, filters: Mapping[str, str]) -> TopicList | None:
     """Return the topics whose properties include `filters`, or None if the namespace does not exist."""
     parameters = {"tenant": tenant, "namespace": namespace, "filters": json.dumps(dict(filters))}
-    rows = _fetch_all(_FILTERED if filters else _ALL, parameters)
+    rows = _fetch_all(_FILTERED if filters else _ALL, {**parameters, "marker": TOPIC_PROPERTY})
     if not rows:
         return None
 
     snapshot, at, namespace_id, *_ = rows[0]
-    topics = {name: incarnation for *_, name, incarnation in rows if incarnation is not None}
-    return TopicList(Position(namespace_id, snapshot, at), topics)
+    topics = {name: incarnation for *_, name, incarnation, _ in rows if incarnation is not None}
+    dead_letter_topics = frozenset(
+        name for *_, name, _, marker in rows if name and is_declared(name, {TOPIC_PROPERTY: marker})
+    )
+    return TopicList(Position(namespace_id, snapshot, at), topics, dead_letter_topics)
 
 
 def read_changes(since: Position) -> Changes | None:

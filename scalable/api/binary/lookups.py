@@ -1,8 +1,11 @@
 """Tell clients which topics exist, and which node to connect to."""
 
+from contextlib import suppress
+
 from scalable.api.binary.connection import Connection
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import CLASSIC_SCHEME, parse_topic
+from scalable.api.binary.patterns import TopicPattern
 from scalable.api.binary.topics import authorize, find_topic, remember_lookup, topic_scope
 from scalable.domain.access import Permission, Scope
 from scalable.domain.errors import FeatureUnsupported, InvalidName
@@ -93,14 +96,24 @@ def _is_pattern(text: str) -> bool:
 
 @handles(commands.GetTopicsOfNamespace)
 async def list_topics(connection: Connection, command: commands.GetTopicsOfNamespace) -> None:
-    """List all topics. The client applies its pattern."""
+    """List the topics to which the client applies its pattern.
+
+    Only Java's client sends the pattern, so no other can ask for a dead-letter topic.
+    """
     name = NamespaceName.parse(command.namespace)
     await authorize(connection, Permission.LOOKUP, Scope(name.tenant, name.namespace))
 
     topics: list[str] = []
     if command.mode != commands.TopicsMode.NON_PERSISTENT:
         listing = await node.call(watch.topic_list, tenant=name.tenant, namespace=name.namespace, filters={})
-        topics = sorted(f"{CLASSIC_SCHEME}{name}/{topic}" for topic in listing.topics)
+        paths = [f"{name}/{topic}" for topic in listing.topics.keys() - listing.dead_letter_topics]
+
+        dead_letter_paths = [f"{name}/{topic}" for topic in listing.dead_letter_topics]
+        if dead_letter_paths and command.topics_pattern:
+            with suppress(FeatureUnsupported):  # The client can still apply it to the other topics.
+                pattern = TopicPattern(command.topics_pattern)
+                paths += await pattern.select_dead_letter_topics(dead_letter_paths)
+        topics = sorted(CLASSIC_SCHEME + path for path in paths)
 
     connection.send(commands.GetTopicsOfNamespaceResponse(request_id=command.request_id, topics=topics))
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Annotated, Literal
 from urllib.parse import unquote_plus
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 from rest_framework.request import Request
 
 from scalable.api.core.errors import no_such_path
@@ -439,13 +439,26 @@ def look_up_topic(topic: TopicName, query: LookupQuery) -> rest.BrokerUrls:
     return {"brokerUrl": urls.plain, "brokerUrlTls": urls.tls}
 
 
-class NamespaceTopicsQuery(ClassicListQuery):
-    """All topics are persistent."""
+class NamespaceTopicsQuery(Query):
+    """All topics are persistent, and there are no system topics.
 
-    mode: Literal["PERSISTENT", "NON_PERSISTENT", "ALL"] = "PERSISTENT"
+    A pattern consumer sends only `mode`. That leaves out the dead-letter topics.
+    """
+
+    mode: Literal["PERSISTENT", "NON_PERSISTENT", "ALL"] | UnsetType = UNSET
+    include_system_topic: bool | UnsetType = UNSET
 
 
 @api.get(f"{NAMESPACE}/topics", Permission.LOOKUP, errors=[NamespaceNotFound, FeatureUnsupported])
 def list_namespace_topics(namespace: NamespaceName, query: NamespaceTopicsQuery) -> list[str]:
     """List topics for a pattern consumer, without partitions."""
-    return [] if query.mode == "NON_PERSISTENT" else list(_read_partition_counts(namespace))
+    if query.mode == "NON_PERSISTENT":
+        return []
+
+    # Pulsar's admin clients send both parameters or neither.
+    is_for_consumer = query.mode is not UNSET and query.include_system_topic is UNSET
+    listing = watch.topic_list(tenant=namespace.tenant, namespace=namespace.namespace, filters={})
+    names = listing.topics.keys() - (listing.dead_letter_topics if is_for_consumer else ())
+
+    _check_list_length(len(names))
+    return [source_name(TopicName(namespace.tenant, namespace.namespace, name)) for name in sorted(names)]

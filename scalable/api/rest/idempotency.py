@@ -11,7 +11,14 @@ from rest_framework.response import Response
 from rest_framework.utils.encoders import JSONEncoder
 
 from scalable.api.core.authentication import get_subject
-from scalable.domain.errors import InvalidParameter, Throttled, TooManyRequests, TopicLeased, WritesPaused
+from scalable.domain.errors import (
+    InvalidParameter,
+    RedriveRunning,
+    Throttled,
+    TooManyRequests,
+    TopicLeased,
+    WritesPaused,
+)
 from scalable.metadata.idempotency import RequestRecord
 from scalable.services import idempotency
 
@@ -20,7 +27,13 @@ logger = logging.getLogger(__name__)
 HEADER = "Idempotency-Key"
 REPLAYED = "Idempotency-Replayed"
 _STORED_HEADERS = ("Location", "Preference-Applied", "X-Scalable-Total")
-_RETRIABLE_CODES = (TooManyRequests.code, Throttled.code, WritesPaused.code, TopicLeased.code)
+_RETRIABLE_CODES = (
+    TooManyRequests.code,
+    Throttled.code,
+    RedriveRunning.code,
+    WritesPaused.code,
+    TopicLeased.code,
+)
 
 
 class Replay(Exception):

@@ -53,6 +53,7 @@ from scalable.domain.errors import (
     PositionNotCopyable,
     PulsarUnavailable,
     QuotaExceeded,
+    RedriveRunning,
     SchemaLimitExceeded,
     SchemaNotFound,
     SegmentNotFound,
@@ -995,17 +996,22 @@ def create_dead_letter_topic(topic: TopicName, subscription: str, subject: Subje
 class DeadLetterQuery(Query):
     """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`.
 
-    With `allSubscriptions`, the topic's other subscriptions get the messages too.
+    With `allSubscriptions`, the topic's other subscriptions get the messages too. With `fromSubscription`,
+    the subscription gets the dead letters of that other one, even if it was deleted.
     """
 
     dead_letter_topic: str | UnsetType = UNSET
     all_subscriptions: bool = False
+    from_subscription: str | None = None
 
     def authorize(self, topic: TopicName, subscription: str, subject: Subject) -> TopicName:
         """Return the dead-letter topic, if the subject may consume it."""
         validate_part(subscription, "subscription")
+        if self.from_subscription is not None:
+            validate_part(self.from_subscription, "subscription")
+
         if self.dead_letter_topic is UNSET:
-            source = default_topic(topic, subscription)
+            source = default_topic(topic, self.from_subscription or subscription)
         else:
             source = TopicName.resolve(self.dead_letter_topic)
 
@@ -1017,7 +1023,8 @@ class DeadLetterQuery(Query):
 class RedriveQuery(DeadLetterQuery):
     """`deadLetterTopic` defaults to `<topic>-<subscription>-DLQ`, and `beforeMs` to the current time.
 
-    With `allSubscriptions`, the topic's other subscriptions get the messages too.
+    With `allSubscriptions`, the topic's other subscriptions get the messages too. With `fromSubscription`,
+    the subscription gets the dead letters of that other one, even if it was deleted.
     """
 
     max_messages: Annotated[int, Meta(ge=1, le=MAX_MESSAGES)] = MAX_MESSAGES
@@ -1042,6 +1049,7 @@ REDRIVE_ERRORS = (
     StoredBatchLost,
     LimitExceeded,
     SchemaLimitExceeded,
+    RedriveRunning,
 )
 
 
@@ -1061,6 +1069,7 @@ def redrive(topic: TopicName, subscription: str, query: RedriveQuery, subject: S
         max_messages=query.max_messages,
         before_ms=None if query.before_ms is UNSET else query.before_ms,
         all_subscriptions=query.all_subscriptions,
+        from_subscription=query.from_subscription,
         subject=subject,
     )
 
@@ -1116,6 +1125,7 @@ def redrive_selected(
         dead_letter_topic=source,
         selection=selection,
         all_subscriptions=query.all_subscriptions,
+        from_subscription=query.from_subscription,
         subject=subject,
     )
 
@@ -1155,6 +1165,7 @@ def redrive_by_reason(
         cursor=query.cursor,
         preview=query.preview,
         all_subscriptions=query.all_subscriptions,
+        from_subscription=query.from_subscription,
         subject=subject,
     )
     if not query.preview:

@@ -66,6 +66,7 @@ class NamespaceWatchConsumer(Socket):
 
     _namespace: NamespaceName
     _feed: NamespaceFeed | None = None
+    _with_dead_letters = False
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,6 +82,7 @@ class NamespaceWatchConsumer(Socket):
         self._namespace = NamespaceName(parts["tenant"], parts["namespace"])
 
     async def opened(self, hello: Hello) -> None:
+        self._with_dead_letters = hello.detail == "full"
         self.welcome()
 
     async def frame_received(self, frame: Frame) -> None:
@@ -95,7 +97,11 @@ class NamespaceWatchConsumer(Socket):
 
         try:
             self._feed = namespace_feeds.join(
-                self, name=self._namespace, filters=frame.filters, known_hash=frame.hash
+                self,
+                name=self._namespace,
+                filters=frame.filters,
+                known_hash=frame.hash,
+                with_dead_letters=self._with_dead_letters,
             )
         except TooManyRequests as error:
             self.fail(error)

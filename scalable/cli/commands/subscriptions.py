@@ -663,6 +663,11 @@ def undo(
 @topic_argument
 @subscription_option
 @click.option("--dead-letter-topic", type=TOPIC, help="Defaults to TOPIC-SUBSCRIPTION-DLQ.")
+@click.option(
+    "--from-subscription",
+    metavar="NAME",
+    help="Take the dead letters of this other subscription, even if it was deleted.",
+)
 @click.option("-n", "--count", type=click.IntRange(1), help="The most messages to publish. Defaults to all.")
 @click.option(
     "-m",
@@ -693,6 +698,7 @@ def redrive(
     reason: str | None,
     preview: bool,
     all_subscriptions: bool,
+    from_subscription: str | None,
     **edits: Any,
 ) -> None:
     """Publish a subscription's dead letters to TOPIC again, or an edited copy in place of one.
@@ -718,6 +724,7 @@ def redrive(
             reason,
             dead_letter_topic=dead_letter_topic,
             all_subscriptions=all_subscriptions,
+            from_subscription=from_subscription,
             preview=preview,
             on_progress=lambda progress: invocation.output.note(
                 f"{progress['redriven']:,} {verb}, {progress['remaining']:,} left to search"
@@ -727,13 +734,18 @@ def redrive(
         return
 
     if selected:
-        source = dead_letter_topic or default_topic(topic, subscription)
+        source = dead_letter_topic or default_topic(topic, from_subscription or subscription)
         letters = [
             {**message_id, "edited": read_edited(admin, source, message_id, **edits) if is_edited else None}
             for message_id in selected
         ]
         outcome = admin.redrive_selected(
-            topic, subscription, letters, dead_letter_topic=source, all_subscriptions=all_subscriptions
+            topic,
+            subscription,
+            letters,
+            dead_letter_topic=source,
+            all_subscriptions=all_subscriptions,
+            from_subscription=from_subscription,
         )
         invocation.output.document(outcome)
         return
@@ -744,10 +756,15 @@ def redrive(
         dead_letter_topic=dead_letter_topic,
         max_messages=count,
         all_subscriptions=all_subscriptions,
+        from_subscription=from_subscription,
         on_progress=lambda totals: invocation.output.note(
             f"{totals['redriven']:,} redriven, {totals['remaining']:,} remaining"
         ),
     )
+    if result["skipped"] and not result["redriven"]:
+        invocation.output.note(
+            "These failed on another subscription. To take them, pass --from-subscription."
+        )
     invocation.output.document(result)
 
 

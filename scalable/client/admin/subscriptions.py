@@ -554,6 +554,7 @@ class SubscriptionAdmin(RestClient):
         dead_letter_topic: TopicName | str | None = None,
         max_messages: int | None = None,
         all_subscriptions: bool = False,
+        from_subscription: str | None = None,
         on_progress: Callable[[rest.Redrive], None] | None = None,
     ) -> rest.Redrive:
         """Publish a subscription's dead letters to its topic again.
@@ -568,6 +569,8 @@ class SubscriptionAdmin(RestClient):
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
             max_messages: The most messages to publish. The default is all.
             all_subscriptions: Whether the topic's other subscriptions get the messages too.
+            from_subscription: Give `subscription` the dead letters of this one instead of its own, as after a
+                blue-green switch. It may have been deleted, and it names the default dead-letter topic.
             on_progress: Called with the totals after each request. `AsyncAdmin` calls it in a worker thread.
 
         Returns:
@@ -580,7 +583,7 @@ class SubscriptionAdmin(RestClient):
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
         """
         path = _path(topic, subscription, "redrive")
-        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
+        params = _redrive_params(dead_letter_topic, from_subscription, all_subscriptions=all_subscriptions)
         redriven = skipped = 0
 
         while True:
@@ -607,6 +610,7 @@ class SubscriptionAdmin(RestClient):
         *,
         dead_letter_topic: TopicName | str | None = None,
         all_subscriptions: bool = False,
+        from_subscription: str | None = None,
     ) -> rest.SelectedRedrive:
         """Publish chosen dead letters again. A later `redrive` publishes all others, and not these.
 
@@ -617,6 +621,7 @@ class SubscriptionAdmin(RestClient):
                 those from `browse_messages`. One can have `edited`, as in `resend_message`.
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
             all_subscriptions: Whether the topic's other subscriptions get the messages too.
+            from_subscription: As in `redrive`.
 
         Returns:
             The totals of this call. `skipped` counts the dead letters that had already been redriven.
@@ -626,7 +631,7 @@ class SubscriptionAdmin(RestClient):
             SubscriptionNotFound: The subscription does not exist.
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
         """
-        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
+        params = _redrive_params(dead_letter_topic, from_subscription, all_subscriptions=all_subscriptions)
         fields = ("segmentId", "offset", "edited")
         selection = [{field: message[field] for field in fields if field in message} for message in messages]
         body = {"messages": selection}
@@ -647,6 +652,7 @@ class SubscriptionAdmin(RestClient):
         *,
         dead_letter_topic: TopicName | str | None = None,
         all_subscriptions: bool = False,
+        from_subscription: str | None = None,
         preview: bool = False,
         on_progress: Callable[[rest.ReasonRedrive], None] | None = None,
     ) -> rest.ReasonRedrive:
@@ -658,6 +664,7 @@ class SubscriptionAdmin(RestClient):
             reason: A `reason` from `count_failure_reasons`, such as `TimeoutError: order *`.
             dead_letter_topic: Defaults to `<topic>-<subscription>-DLQ`.
             all_subscriptions: Whether the topic's other subscriptions get the messages too.
+            from_subscription: As in `redrive`.
             preview: Only count the dead letters that would be published.
             on_progress: Called with the totals after each request. `AsyncAdmin` calls it in a worker thread.
 
@@ -669,7 +676,7 @@ class SubscriptionAdmin(RestClient):
             Forbidden: The role lacks `produce` on the topic or `consume` on the dead-letter topic.
         """
         path = _path(topic, subscription, "redriveByReason")
-        params = _redrive_params(dead_letter_topic, all_subscriptions=all_subscriptions)
+        params = _redrive_params(dead_letter_topic, from_subscription, all_subscriptions=all_subscriptions)
         params.update(reason=reason, preview="true" if preview else "false")
         redriven = skipped = scanned = 0
 
@@ -715,9 +722,13 @@ def _path(topic: TopicName | str, subscription: str, *suffix: str) -> str:
     return topic_path(topic, "subscriptions", subscription, *suffix)
 
 
-def _redrive_params(dead_letter_topic: TopicName | str | None, *, all_subscriptions: bool) -> Json:
+def _redrive_params(
+    dead_letter_topic: TopicName | str | None, from_subscription: str | None, *, all_subscriptions: bool
+) -> Json:
     params: Json = {} if dead_letter_topic is None else {"deadLetterTopic": str(dead_letter_topic)}
     params["allSubscriptions"] = "true" if all_subscriptions else "false"
+    if from_subscription is not None:
+        params["fromSubscription"] = from_subscription
     return params
 
 

@@ -602,7 +602,8 @@ class MultiTopicStreamConsumer(_BlockingMultiTopicConsumer[MultiTopicMessage[Rec
 
     Args:
         namespace: The namespace, such as `public/default`.
-        properties: Include only topics that have all of these properties. The default is every topic.
+        properties: Include only topics that have all of these properties. The default is every topic but
+            the dead-letter topics. `{"dead-letter-topic": "true"}` selects only those.
         **options: Those of `StreamConsumer`, with two differences. `prefetch_messages` is the total across
             all topics (at least one per segment). `initial_position` cannot be a `Checkpoint`, and `"latest"`
             means `"earliest"` for topics that appear later.

@@ -17,6 +17,7 @@ from scalable.domain.quotas import QuotaAction, QuotaKeeper, QuotaUsage
 from scalable.domain.replication import LinkState, find_peer
 from scalable.domain.retention import Keeper
 from scalable.domain.stats import LAGGING_MS
+from scalable.domain.subscriptions.dead_letters import TOPIC_PROPERTY, TOPIC_SUFFIX
 from scalable.domain.subscriptions.jobs import StreamJob
 from scalable.domain.subscriptions.lag import OBSERVATION_MS, Explanation, Lag, Obstacle
 from scalable.domain.subscriptions.pending import MAX_BLOCKED_KEYS, MAX_PENDING_MESSAGES
@@ -93,6 +94,7 @@ CAUSE_TITLES = {
     "REJECTED": "split rejected",
     "SEGMENT_TOO_NARROW": "single key hash",
     "hidden": "",
+    "left_subscription": "left on a dead-letter topic",
     "max_consumers": "consumer limit",
     "message_ttl": "message TTL",
     "no_gain": "more consumers did not help",
@@ -357,10 +359,14 @@ MOVE_WAIT_MS = 90_000
 """After a move to a peer, the old consumers still count during their session grace."""
 STRANDED_WAIT_MS = 60_000
 """Longer than a standby takes to follow its peer and to be measured again."""
+RESTART_WAIT_SECONDS = 15
+NO_DEAD_LETTERS = "A consumer of a namespace or a pattern gets no dead-letter topic unless it asks for one."
 
 
 def describe_lag(resource: Resource, subscription: str, lag: Lag, explanation: Explanation) -> Finding:
     reason, fix = _describe_cause(lag, explanation)
+    if explanation.cause == "no_consumers" and resource.topic.endswith(TOPIC_SUFFIX):
+        fix += f" {NO_DEAD_LETTERS}"
 
     lag_ms = _round_lag_ms(lag)
     consumers = "" if lag.job else f" and {_count(lag.consumers, 'consumer')}"
@@ -445,6 +451,21 @@ def describe_forgotten_pause(resource: Resource, subscription: str, *, paused_ms
     summary = f"Subscription {subscription} has been paused for {_count(days, 'day')}, without an end."
     fix = "Resume it, or give the pause an end. If nobody needs its messages, delete the subscription."
     return Finding("lag", "warning", resource, summary, fix, {"cause": "paused"}, subscription)
+
+
+def describe_left_subscription(resource: Resource, subscription: str, thresholds: Thresholds) -> Finding:
+    summary = (
+        f"Subscription {subscription} has no consumers on this dead-letter topic, and keeps all new dead"
+        f" letters stored. {NO_DEAD_LETTERS}"
+    )
+    fix = (
+        "If it is not meant to handle dead letters, delete it here. Those that it has acknowledged then count"
+        " as unhandled again. Otherwise, start a consumer that names this topic, or that selects the property"
+        f" {TOPIC_PROPERTY}=true."
+    )
+    details = {"cause": "left_subscription"}
+    wait_ms = min(RESTART_WAIT_SECONDS, thresholds.lag_seconds) * 1000
+    return Finding("lag", "warning", resource, summary, fix, details, subscription, wait_ms=wait_ms)
 
 
 def describe_expiring_pause(resource: Resource, subscription: str) -> Finding:
@@ -772,6 +793,8 @@ def describe_dead_letters(
         "Find out why they failed. Then redrive them to the subscription that failed, "
         "acknowledge them with a subscription, or discard them."
     )
+    if source is None:
+        fix += " If another subscription has replaced the one that failed, redrive them to the new one."
     if active_peer:
         fix = (
             f"Handle them on {active_peer}, where the consumers of their subscription run. Redrive here only"

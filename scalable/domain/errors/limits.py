@@ -24,6 +24,14 @@ class Throttled(TooManyRequests):
     resource: str
 
 
+class RedriveRunning(Throttled):
+    """The request changed nothing. The SDK and the CLI repeat it."""
+
+    code = "redrive_running"
+    message_template = "Another redrive is publishing the same dead letters of {resource}."
+    hint_template = "Let it finish, or try again in {retry_after_seconds:.1f} seconds."
+
+
 class LimitExceeded(PreconditionFailed):
     """A tenant, namespace or topic has no room for what the request would create."""
 

@@ -73,6 +73,19 @@ def is_dead_letter_topic(topic: TopicName) -> bool:
     return topic.name.endswith(TOPIC_SUFFIX)
 
 
+def is_declared(name: str, properties: Mapping[str, str]) -> bool:
+    """Return whether a topic's name or its own property makes it a dead-letter topic.
+
+    Only this hides a topic from the consumers of a namespace. Otherwise a producer could hide any topic.
+    """
+    return name.endswith(TOPIC_SUFFIX) or properties.get(TOPIC_PROPERTY) == "true"
+
+
+def are_selected(filters: Mapping[str, str]) -> bool:
+    """Return whether the property filters of a namespace's consumer ask for dead-letter topics."""
+    return filters.get(TOPIC_PROPERTY) == "true"
+
+
 def default_topic(topic: TopicName, subscription: str) -> TopicName:
     """Return the default dead-letter topic, `<topic>-<subscription>-DLQ`, or raise InvalidName."""
     return TopicName(topic.tenant, topic.namespace, _default_name(topic, subscription))

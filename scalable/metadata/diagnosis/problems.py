@@ -46,7 +46,7 @@ from scalable.domain.subscriptions.pauses import Pause
 from scalable.domain.subscriptions.standby import Sharing
 from scalable.metadata import attached, stats
 from scalable.metadata.clock import milliseconds, optional_milliseconds
-from scalable.metadata.dead_letters import IS_DEAD_LETTER_TOPIC
+from scalable.metadata.dead_letters import IS_DEAD_LETTER_TOPIC, IS_DECLARED, name_dead_letter_topic
 from scalable.metadata.diagnosis import search
 from scalable.metadata.quotas import resolve_limit
 from scalable.metadata.replication import standby
@@ -492,6 +492,31 @@ def read_dead_letter_topics() -> list[tuple[Watched, dict[str, int | None]]]:
         if name and not name.startswith(replication.SUBSCRIPTION_PREFIX):
             backlogs[name] = backlog
     return list(by_topic.values())
+
+
+def read_left_subscriptions() -> list[tuple[Watched, str]]:
+    """Return the subscriptions that a consumer of a namespace or pattern has left on dead-letter topics.
+
+    They have no consumers, and an ordinary topic of the namespace has a subscription of the same name.
+    Pulsar's applications often use that name for their own dead letters too, so those do not count.
+    """
+    ordinary_topics = Topic.objects.exclude(IS_DECLARED)
+    namesakes = Subscription.objects.filter(
+        topic__in=ordinary_topics, topic__namespace=OuterRef("topic__namespace"), name=OuterRef("name")
+    )
+    owners = namesakes.alias(target=name_dead_letter_topic(F)).filter(target=OuterRef("topic__name"))
+
+    candidates = Subscription.objects.filter(
+        Exists(namesakes),
+        ~Exists(owners),
+        topic__in=_user_topics().filter(IS_DECLARED),
+        paused_at=None,
+        replicated=False,  # Its consumers may run on a peer.
+    ).exclude(type="CHECKPOINT")
+
+    columns = ("name", "thresholds", *(f"topic__{column}" for column in _TOPIC_COLUMNS))
+    rows: Any = stats.filter_without_consumers(candidates).values_list(*columns)
+    return [(_to_watched(watched, thresholds), name) for name, thresholds, *watched in rows]
 
 
 def read_limited_topics(*, min_fraction: float = 0) -> list[tuple[Watched, Quota, bool, int]]:

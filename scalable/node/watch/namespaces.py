@@ -1,8 +1,8 @@
 """Share one database read and one encoded frame among a node's watchers of a namespace.
 
 A *watcher* is a client that follows the list of a namespace's topics, optionally filtered by their
-properties. All of a node's watchers of one namespace join one *feed*, in which those with equal filters form
-a *group*.
+properties. All of a node's watchers of one namespace join one *feed*, in which those with an equal
+`Selection` form a *group*.
 
 A namespace can be large, so a group loads its list only once. The feed then reads the database's log of
 changed topics from its *position*, and each group sends a diff. A new watcher first gets a snapshot, unless
@@ -16,12 +16,13 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from django.conf import settings
 
 from scalable.domain.errors import NamespaceNotFound, TooManyRequests
 from scalable.domain.names import NamespaceName
+from scalable.domain.subscriptions import dead_letters
 from scalable.domain.topics import TopicListDiff, diff_topic_lists, hash_topic_list, matches_filters
 from scalable.node.fairness import shared_context
 from scalable.node.notifier import Watch, namespace_key, notifier
@@ -51,9 +52,33 @@ LONG_LIST = 1_000
 _NEW_WATCHER = "newcomer"
 _GENERATION_FIELD = '"generation":0'
 
-Filters = frozenset[tuple[str, str]]
 NewWatchers = Mapping["ListWatcher", str | None]
 """Watchers that await their first update, with the hash of the list each already has."""
+
+
+class Selection(NamedTuple):
+    """The topics that a watcher follows: those of the chosen kinds that have all the `properties`."""
+
+    properties: frozenset[tuple[str, str]]
+    has_ordinary_topics: bool
+    has_dead_letter_topics: bool
+
+    @classmethod
+    def of(cls, filters: Mapping[str, str], *, with_dead_letters: bool) -> Selection:
+        """A filter that asks for dead-letter topics also selects those that only have such a name."""
+        is_only_dead_letters = dead_letters.are_selected(filters)
+        properties = dict(filters)
+        if is_only_dead_letters:
+            del properties[dead_letters.TOPIC_PROPERTY]
+
+        return cls(
+            frozenset(properties.items()),
+            has_ordinary_topics=not is_only_dead_letters,
+            has_dead_letter_topics=with_dead_letters or is_only_dead_letters,
+        )
+
+    def has_kind(self, *, is_dead_letter_topic: bool) -> bool:
+        return self.has_dead_letter_topics if is_dead_letter_topic else self.has_ordinary_topics
 
 
 class NumberedFrame:
@@ -80,8 +105,9 @@ class ListWatcher(Protocol):
 class FilterGroup:
     """Watchers that use the same filters and therefore share a topic list."""
 
-    def __init__(self, name: NamespaceName, filters: Mapping[str, str]) -> None:
-        self.filters = filters
+    def __init__(self, name: NamespaceName, selection: Selection) -> None:
+        self.filters = dict(selection.properties)
+        self._selection = selection
         self._prefix = f"topic://{name}/"
 
         self._watchers: set[ListWatcher] = set()
@@ -122,7 +148,11 @@ class FilterGroup:
     def replace(self, topic_list: TopicList) -> None:
         """Replace the list and send the difference to existing watchers."""
         before = self._topics
-        self._topics = {self._prefix + name: incarnation for name, incarnation in topic_list.topics.items()}
+        self._topics = {
+            self._prefix + name: incarnation
+            for name, incarnation in topic_list.topics.items()
+            if self._selection.has_kind(is_dead_letter_topic=name in topic_list.dead_letter_topics)
+        }
         self._is_stale = False
 
         if before is not None:
@@ -144,10 +174,15 @@ class FilterGroup:
             name = self._prefix + change.name
             if name in topics:
                 before[name] = topics.pop(name)
-            if change.incarnation is not None and matches_filters(change.properties, self.filters):
+            if change.incarnation is not None and self._selects(change):
                 topics[name] = after[name] = change.incarnation
 
         self._broadcast(diff_topic_lists(before, after))
+
+    def _selects(self, change: Change) -> bool:
+        is_declared = dead_letters.is_declared(change.name, change.properties)
+        has_kind = self._selection.has_kind(is_dead_letter_topic=is_declared)
+        return has_kind and matches_filters(change.properties, self.filters)
 
     async def activate(self, new_watchers: NewWatchers) -> None:
         """Activate new watchers, and send a snapshot to those whose hash does not match."""
@@ -194,8 +229,8 @@ class NamespaceFeed:
 
     def __init__(self, name: NamespaceName) -> None:
         self.name = name
-        self._groups: dict[Filters, FilterGroup] = {}
-        self._members: dict[ListWatcher, Filters] = {}
+        self._groups: dict[Selection, FilterGroup] = {}
+        self._members: dict[ListWatcher, Selection] = {}
         self._filter_bytes = 0
 
         self._position: Position | None = None
@@ -206,16 +241,15 @@ class NamespaceFeed:
     def __len__(self) -> int:
         return len(self._members)
 
-    def join(self, watcher: ListWatcher, *, filters: Mapping[str, str], known_hash: str | None) -> None:
+    def join(self, watcher: ListWatcher, *, selection: Selection, known_hash: str | None) -> None:
         """Add a watcher. Raises TooManyRequests if the namespace's filters would exceed their size limit."""
-        size_bytes = filter_size_bytes(filters)
+        size_bytes = filter_size_bytes(dict(selection.properties))
         if self._filter_bytes + size_bytes > FILTER_BYTES_MAX:
             raise TooManyRequests(limit=FILTER_BYTES_MAX, retry_after_seconds=RETRY_AFTER_SECONDS)
 
         self._filter_bytes += size_bytes
-        key = frozenset(filters.items())
-        self._members[watcher] = key
-        self._groups.setdefault(key, FilterGroup(self.name, filters)).join(watcher, known_hash)
+        self._members[watcher] = selection
+        self._groups.setdefault(selection, FilterGroup(self.name, selection)).join(watcher, known_hash)
 
         if self._watch is not None:
             self._watch.notify(_NEW_WATCHER)
@@ -228,7 +262,7 @@ class NamespaceFeed:
         """Remove a watcher. The feed stops after the last one."""
         key = self._members.pop(watcher, None)
         if key is not None:
-            self._filter_bytes -= filter_size_bytes(dict(key))
+            self._filter_bytes -= filter_size_bytes(dict(key.properties))
             self._groups[key].leave(watcher)
             if not self._groups[key]:
                 del self._groups[key]
@@ -327,14 +361,24 @@ class NamespaceFeeds:
         return len(self._feeds)
 
     def join(
-        self, watcher: ListWatcher, *, name: NamespaceName, filters: Mapping[str, str], known_hash: str | None
+        self,
+        watcher: ListWatcher,
+        *,
+        name: NamespaceName,
+        filters: Mapping[str, str],
+        known_hash: str | None,
+        with_dead_letters: bool = False,
     ) -> NamespaceFeed:
-        """Add a watcher to the namespace's feed. Raises TooManyRequests."""
+        """Add a watcher to the namespace's feed. Raises TooManyRequests.
+
+        A consumer's acknowledgement finishes a dead letter, so a watcher must ask for dead-letter topics.
+        """
         feed = self._feeds.get(name)
         if feed is None or feed.ended:
             feed = NamespaceFeed(name)
 
-        feed.join(watcher, filters=filters, known_hash=known_hash)
+        selection = Selection.of(filters, with_dead_letters=with_dead_letters)
+        feed.join(watcher, selection=selection, known_hash=known_hash)
         self._feeds[name] = feed
         return feed
 

@@ -288,6 +288,7 @@ class GetTopicsOfNamespace(Message):
     request_id: int = required(1)
     namespace: str = required(2)
     mode: int = optional(3)
+    topics_pattern: str = optional(4)
 
 
 @command(33)

@@ -139,6 +139,7 @@ def find_topic_problems(*, now_ms: int, overloaded: Collection[int | None]) -> I
     yield from find_storage_problems()
     yield from _find_blocks()
     yield from _find_dead_letters(find_standby_dead_letters(replicated))
+    yield from _find_left_subscriptions()
     yield from find_subscription_problems(replicated)
     yield from find_pause_problems(now_ms=now_ms)
     yield from _find_full_topics()
@@ -359,6 +360,14 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
                 source=sources.get(path),
                 active_peer=standby.active_peer if standby else None,
             )
+
+
+def _find_left_subscriptions() -> Iterator[Finding]:
+    """These replace the lag problems of the same subscriptions, whose advice is to start a consumer."""
+    for (resource, thresholds), name in facts.read_left_subscriptions():
+        # On an attached topic, Pulsar decides what a consumer gets.
+        if thresholds.lag_seconds != OFF and not is_attached(resource.tenant):
+            yield problems.describe_left_subscription(resource, name, thresholds)
 
 
 def _find_full_topics() -> Iterator[Finding]:

@@ -7,11 +7,14 @@ any. A bulk redrive moves its cursors, and a selected one acknowledges single of
 A bulk redrive also passes the dead letters of other subscriptions. From the first such skip, one more
 subscription records what was really redriven, so that the rest count as unhandled. The same holds once
 dead letters have been discarded, because a redrive passes those too.
+
+A redrive can deliver to another subscription than the one on which the dead letters failed, as after a
+blue-green switch. It uses the cursor of the latter, so each is still redriven only once.
 """
 
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from typing import NamedTuple
@@ -24,8 +27,9 @@ from scalable.domain.errors import (
     BatchInvalid,
     InvalidParameter,
     PositionInvalid,
+    RedriveRunning,
     SegmentStoreMissing,
-    TooManyRequests,
+    SubscriptionNotFound,
 )
 from scalable.domain.names import MAX_NAME_LENGTH, TopicName
 from scalable.domain.ranges import Ranges, clip_ranges, count_offsets, merge_ranges, subtract_ranges
@@ -68,7 +72,9 @@ MAX_MESSAGES = 1_000
 MAX_BYTES = 4 * 1024 * 1024
 """Limits per request, which keep the topic locks short."""
 MAX_CPU_SECONDS = 2.0
-MAX_ATTEMPTS = 50
+MAX_ATTEMPTS = 5
+CATCH_UP_MESSAGES = 50
+"""The page of a request whose whole page another has taken. It is read sooner than the other's next one."""
 MAX_BATCHES_PASSED = MAX_UNACKNOWLEDGED_RANGES
 """A selected redrive writes a row for each batch that it leaves behind, while it holds the locks."""
 
@@ -111,20 +117,29 @@ def redrive(
     max_messages: int = MAX_MESSAGES,
     before_ms: int | None = None,
     all_subscriptions: bool = False,
+    from_subscription: str | None = None,
     subject: Subject | None = None,
 ) -> RedriveResult:
     """Redrive the next dead letters that were stored before `before_ms` (default: now).
 
     Dead letters of other subscriptions are skipped, and count towards `max_messages`.
     With `all_subscriptions`, the topic's other subscriptions get the messages too.
+    With `from_subscription`, `subscription` gets the dead letters of that one, which need not exist any more.
 
     Raises TopicNotFound, SubscriptionNotFound, SubscriptionForbidden, SubscriptionTypeMismatch,
-    InvalidParameter or any error of `publish`.
+    InvalidParameter, RedriveRunning or any error of `publish`.
     """
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
-    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
-    return _retry(lambda: _Bulk(route, before_ms, max_messages))
+    route = _Route(
+        name,
+        subscription,
+        dead_letter_topic,
+        subject,
+        all_subscriptions=all_subscriptions,
+        failed_on=from_subscription,
+    )
+    return _run(_Bulk(route, before_ms, max_messages))
 
 
 def redrive_selected(
@@ -134,6 +149,7 @@ def redrive_selected(
     dead_letter_topic: TopicName,
     selection: Mapping[LetterId, MessageChanges | None],
     all_subscriptions: bool = False,
+    from_subscription: str | None = None,
     subject: Subject | None = None,
 ) -> RedriveResult:
     """Redrive the selected dead letters, with the changes that `selection` maps them to.
@@ -142,8 +158,15 @@ def redrive_selected(
 
     Raises the errors of `redrive`.
     """
-    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
-    return _retry(lambda: _Selected(route, selection))
+    route = _Route(
+        name,
+        subscription,
+        dead_letter_topic,
+        subject,
+        all_subscriptions=all_subscriptions,
+        failed_on=from_subscription,
+    )
+    return _run(_Selected(route, selection))
 
 
 def redrive_by_reason(
@@ -156,6 +179,7 @@ def redrive_by_reason(
     cursor: str | None = None,
     preview: bool = False,
     all_subscriptions: bool = False,
+    from_subscription: str | None = None,
     subject: Subject | None = None,
 ) -> ReasonProgress:
     """Search the next page for the dead letters of one reason, and redrive them as a selection.
@@ -167,7 +191,14 @@ def redrive_by_reason(
     """
     if before_ms is None:
         before_ms = milliseconds(database_now()) + 1
-    route = _Route(name, subscription, dead_letter_topic, subject, all_subscriptions=all_subscriptions)
+    route = _Route(
+        name,
+        subscription,
+        dead_letter_topic,
+        subject,
+        all_subscriptions=all_subscriptions,
+        failed_on=from_subscription,
+    )
 
     page = browse(
         name=dead_letter_topic,
@@ -186,7 +217,7 @@ def redrive_by_reason(
 
     result = RedriveResult(redriven=len(waiting_ids), skipped=0, remaining=0)
     if waiting_ids and not preview:
-        result = _retry(lambda: _Selected(route, dict.fromkeys(waiting_ids)))
+        result = _run(_Selected(route, dict.fromkeys(waiting_ids)))
 
     if result.remaining:
         # The selection exceeded a request's limits, so the next request searches the same page.
@@ -197,11 +228,15 @@ def redrive_by_reason(
     return ReasonProgress(result, page.cursor, scanned=page.scanned, unscanned=page.remaining)
 
 
-def _retry(prepare: Callable[[], _Attempt]) -> RedriveResult:
-    for _ in range(MAX_ATTEMPTS):
+def _run(attempt: _Attempt) -> RedriveResult:
+    for _ in range(MAX_ATTEMPTS - 1):
         with suppress(_CursorMoved):
-            return prepare().run()
-    raise TooManyRequests(limit=MAX_ATTEMPTS, retry_after_seconds=1.0)
+            return attempt.run()
+        attempt = attempt.renew()
+
+    with suppress(_CursorMoved):
+        return attempt.run()
+    raise RedriveRunning(resource=str(attempt.source), limit=1, retry_after_seconds=1.0)
 
 
 class _CursorMoved(Exception):
@@ -211,7 +246,8 @@ class _CursorMoved(Exception):
 class _Route:
     """The way from the dead-letter topic `source` back to a subscription of the topic `name`.
 
-    The constructor checks that the subject may use that subscription.
+    The constructor checks that the subject may use that subscription, and the one that the dead letters
+    have `failed_on` if that is another and still exists.
     """
 
     def __init__(
@@ -222,6 +258,7 @@ class _Route:
         subject: Subject | None,
         *,
         all_subscriptions: bool,
+        failed_on: str | None,
     ) -> None:
         _check_source(name, source)
         self.name = name
@@ -229,9 +266,18 @@ class _Route:
         self.subject = subject
         self.origin = subscriptions.find_acknowledging(name=name, subscription=subscription, subject=subject)
 
+        self.failed_on = failed_on or subscription
+        self._is_replicated = self.origin.replicated
+        if self.failed_on != subscription:
+            with suppress(SubscriptionNotFound):
+                old = subscriptions.find_acknowledging(
+                    name=name, subscription=self.failed_on, subject=subject
+                )
+                self._is_replicated |= old.replicated
+
         self.source = source
         self.incarnation = get_incarnation(source)
-        self.cursor = dead_letters.redrive_subscription(name, subscription)
+        self.cursor = dead_letters.redrive_subscription(name, self.failed_on)
         """The subscription on the dead-letter topic that records which dead letters are done."""
         self._writers = WriterSchemas(source, subject, origin=name)
 
@@ -241,9 +287,9 @@ class _Route:
         return SegmentKey(self.incarnation, segment_id)
 
     def carries(self, letter: NewMessage) -> bool:
-        """Return whether a dead letter failed on this route's subscription."""
+        """Return whether a dead letter failed on the subscription `failed_on`."""
         properties = letter.record.properties
-        if dead_letters.names_origin(properties, self.name, self.subscription):
+        if dead_letters.names_origin(properties, self.name, self.failed_on):
             # Most of Pulsar's clients name no subscription, but the name of a default topic does.
             is_stated = properties.keys() & {dead_letters.ORIGINAL_TOPIC, dead_letters.PULSAR_SUBSCRIPTION}
             return bool(is_stated) or not self._belongs_to_sibling
@@ -252,8 +298,8 @@ class _Route:
         # clients can name a retry topic, or a topic that has been migrated to another name.
         return (
             dead_letters.ORIGINAL_TOPIC not in properties
-            and properties.get(dead_letters.PULSAR_SUBSCRIPTION, self.subscription) == self.subscription
-            and dead_letters.is_default_topic(self.source, self.name, self.subscription)
+            and properties.get(dead_letters.PULSAR_SUBSCRIPTION, self.failed_on) == self.failed_on
+            and dead_letters.is_default_topic(self.source, self.name, self.failed_on)
         )
 
     @cached_property
@@ -261,7 +307,7 @@ class _Route:
         """Whether `source` is the default dead-letter topic of another subscription of the same topic."""
         names = [record.name for record in subscription_metadata.list_for_topic(self.origin.incarnation)]
         owners = [name for name in names if dead_letters.is_default_topic(self.source, self.name, name)]
-        return bool(owners) and self.subscription not in owners
+        return bool(owners) and self.failed_on not in owners
 
     def restore(self, letter_id: LetterId, letter: NewMessage) -> NewMessage:
         """Give a dead letter the producer name and the schema version of its original."""
@@ -317,7 +363,7 @@ class _Route:
         for incarnation in sorted([self.origin.incarnation, self.incarnation]):
             topics.lock_row(incarnation)
         self._subscribe(self.cursor, limited=True)
-        if self.origin.replicated and self.is_shared():  # An unreplicated subscription may have created it.
+        if self._is_replicated and self.is_shared():  # An unreplicated subscription may have created it.
             self._subscribe(dead_letters.REDRIVEN, limited=False)
 
     def is_shared(self) -> bool:
@@ -359,7 +405,7 @@ class _Route:
             limited=limited,
             kind=SubscriptionType.QUEUE,
             holds_pruning=False,
-            replicated=self.origin.replicated,  # After a failover, the peer must not redrive them again.
+            replicated=self._is_replicated,  # After a failover, the peer must not redrive them again.
             incarnation=self.incarnation,
             roles=[SYSTEM_ROLE],  # The consumers of the dead-letter topic must not move it.
         )
@@ -381,10 +427,22 @@ class _Attempt(ABC):
     """Redrives one page. It reads and uploads before its transaction, because both may wait for Pulsar."""
 
     _route: _Route
+    _letters: Letters
     _messages: list[NewMessage]
     _redriven: list[LetterId]
     _skips_others = False
     _result: RedriveResult
+
+    @property
+    def source(self) -> TopicName:
+        return self._route.source
+
+    @abstractmethod
+    def renew(self) -> _Attempt:
+        """Return an attempt for what another request has left of the page.
+
+        If it read the whole page again, a redrive with smaller pages would overtake it every time.
+        """
 
     @abstractmethod
     def _is_current(self) -> bool:
@@ -439,6 +497,9 @@ class _Attempt(ABC):
                 after={
                     "deadLetterTopic": str(route.source),
                     "allSubscriptions": route.target is None,
+                    **(
+                        {} if route.failed_on == route.subscription else {"fromSubscription": route.failed_on}
+                    ),
                     "redriven": self._result.redriven,
                     "skipped": self._result.skipped,
                     **self._acknowledge(),
@@ -449,8 +510,11 @@ class _Attempt(ABC):
 class _Bulk(_Attempt):
     """Redrives the dead letters at the cursors, except those that were selected earlier."""
 
-    def __init__(self, route: _Route, before_ms: int, max_messages: int) -> None:
+    def __init__(
+        self, route: _Route, before_ms: int, max_messages: int, overtaken: _Bulk | None = None
+    ) -> None:
         self._route = route
+        self._max_messages = max_messages
 
         ends = get_storage().offsets_at(incarnation=route.incarnation, time_ms=before_ms, kept=True)
         positions, ids_with_gaps = self._read_positions()
@@ -460,7 +524,11 @@ class _Bulk(_Attempt):
                 self._unread[segment_id] = offsets
         unread_count = self._count_unread(ids_with_gaps)
 
-        page = _take(route, self._read_letters(), max_messages)
+        page = self._keep_unread(overtaken) if overtaken else Letters()
+        if not page:
+            count = min(max_messages, CATCH_UP_MESSAGES) if overtaken else max_messages
+            page = _take(route, self._read_letters(), count)
+        self._letters = page
         self._page = list(page)
         self._done = route.find_done(page)
 
@@ -474,6 +542,22 @@ class _Bulk(_Attempt):
             remaining=max(0, unread_count - len(letter_ids)),
             before_ms=before_ms,
         )
+
+    def renew(self) -> _Bulk:
+        return _Bulk(self._route, self._result.before_ms, self._max_messages, overtaken=self)
+
+    def _keep_unread(self, overtaken: _Bulk) -> Letters:
+        """Return the part of an earlier page that is still ahead of the cursors."""
+        for segment_id, offsets in self._unread.items():
+            earlier = overtaken._unread.get(segment_id)
+            if earlier is None or offsets.start < earlier.start:
+                return {}  # After a seek, the page would pass the dead letters before it.
+
+        return {
+            letter_id: letter
+            for letter_id, letter in overtaken._letters.items()
+            if letter_id.offset in self._unread.get(letter_id.segment_id, ())
+        }
 
     def _count_unread(self, ids_with_gaps: set[int]) -> int:
         """Count the dead letters at the unread offsets, without those that are already done."""
@@ -546,11 +630,19 @@ class _Bulk(_Attempt):
 class _Selected(_Attempt):
     """Redrives single dead letters. The cursors keep all others as unacknowledged."""
 
-    def __init__(self, route: _Route, selection: Mapping[LetterId, MessageChanges | None]) -> None:
+    def __init__(
+        self,
+        route: _Route,
+        selection: Mapping[LetterId, MessageChanges | None],
+        already_read: Letters | None = None,
+    ) -> None:
         self._route = route
+        self._selection = selection
 
         wanted_ids = sorted(selection.keys() - route.find_done(selection))
-        page = _take(route, self._read_letters(wanted_ids), MAX_MESSAGES)
+        known = already_read or {}
+        page = {letter_id: known[letter_id] for letter_id in wanted_ids if letter_id in known}
+        page = self._letters = page or _take(route, self._read_letters(wanted_ids), MAX_MESSAGES)
         self._page = self._redriven = list(page)
         self._edited = [letter_id for letter_id in page if selection[letter_id]]
 
@@ -567,6 +659,9 @@ class _Selected(_Attempt):
             remaining=len(wanted_ids) - len(page),
         )
 
+    def renew(self) -> _Selected:
+        return _Selected(self._route, self._selection, already_read=self._letters)
+
     def _read_letters(self, letter_ids: Sequence[LetterId]) -> Iterator[tuple[LetterId, NewMessage]]:
         scan = Scan()
         batch_letters = Letters()
@@ -580,7 +675,7 @@ class _Selected(_Attempt):
             if letter is None:
                 raise _invalid_selection(letter_id, f"{self._route.source} has no such message")
             if not self._route.carries(letter):
-                raise _invalid_selection(letter_id, f"it did not fail on {self._route.subscription}")
+                raise _invalid_selection(letter_id, f"it did not fail on {self._route.failed_on}")
             yield letter_id, letter
 
     def _read_batch(self, letter_id: LetterId, scan: Scan) -> Letters:

@@ -191,6 +191,56 @@ def test_redrive_that_is_overtaken_reads_again(loser: str) -> None:
     assert stored_keys(JOBS) == list(range(10))
 
 
+@pytest.mark.parametrize(("rival_messages", "redriven"), [(3, 5), (8, 2)], ids=["part", "whole page"])
+def test_overtaken_redrive_does_not_read_a_full_page_again(rival_messages, redriven, monkeypatch):
+    add_dead_letters(range(20))
+    route = {"name": JOBS, "subscription": "s", "dead_letter_topic": DEAD}
+    rivals = [partial(redrive, **route, max_messages=rival_messages)]
+    monkeypatch.setattr(redrive_service, "CATCH_UP_MESSAGES", 2)
+
+    def overtake(**arguments):
+        if rivals:
+            rivals.pop()()
+        return publish(**arguments)
+
+    with patch.object(redrive_service, "publish", overtake):
+        assert redrive(**route, max_messages=8).redriven == redriven
+
+    redrive(**route)
+    assert stored_keys(JOBS) == list(range(20))
+
+
+def test_redrive_that_keeps_losing_is_refused_and_can_be_repeated():
+    add_dead_letters(range(3))
+    send = partial(Rest().call, "POST", f"{PATH}/redrive", Idempotency_Key="again")
+
+    with patch.object(redrive_service._Bulk, "_is_current", return_value=False):
+        refusal = send()
+
+    assert (refusal.status_code, refusal.json()["code"]) == (429, "redrive_running")
+    assert send().json()["redriven"] == 3
+
+
+def test_successor_gets_each_dead_letter_of_a_deleted_subscription_once(command: Command) -> None:
+    create_subscription(name=JOBS, subscription="green", kind=SubscriptionType.QUEUE, roles=["new"])
+    for topic, action in ((JOBS, "produce"), (DEAD, "consume")):
+        Rest().call("POST", f"{NAMESPACE}/{topic.name}/permissions/new", [action])
+    add_dead_letters(range(4))
+    add_dead_letters([9], "other")
+    green = f"{NAMESPACE}/jobs/subscriptions/green"
+    assert Rest("new").error("POST", f"{green}/redrive?fromSubscription=s") == (403, "subscription_forbidden")
+
+    first = next(letter for letter in stored(DEAD) if letter["key"] == "0")
+    Rest().call("POST", f"{PATH}/redriveSelected", selection(first))
+    Rest().call("DELETE", f"{PATH}?force=true")
+    assert Rest("new").call("POST", f"{green}/redrive?fromSubscription=s").json()["redriven"] == 3
+
+    add_dead_letters([4])
+    arguments = ("subscriptions", "redrive", str(JOBS), "-s", "green", "--from-subscription", "s")
+    assert [command(*arguments, "-o", "json").body["redriven"] for _ in range(2)] == [1, 0]
+    assert Rest().json(green)["msgBacklog"] == 4
+
+
 def test_invalid_selection_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     for subscription in ("s", "other", "s", "s"):
         add_dead_letters([1], subscription)

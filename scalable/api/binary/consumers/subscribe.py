@@ -9,6 +9,8 @@ from scalable.api.binary.consumers.segment import SegmentConsumer
 from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import Target, parse_topic
 from scalable.domain.errors import ConsumerClosed, FeatureUnsupported, ScalableError
+from scalable.metadata import dead_letters
+from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 
 CLASSIC_CONSUMERS: dict[int, type[Consumer]] = {
@@ -118,5 +120,16 @@ async def _close(connection: Connection, command: commands.CloseConsumer, consum
 
 @handles(commands.Unsubscribe)
 async def unsubscribe(connection: Connection, command: commands.Unsubscribe) -> None:
-    await require_consumer(connection, command.consumer_id).unsubscribe(force=command.force)
+    consumer = require_consumer(connection, command.consumer_id)
+
+    # Go's pattern consumer unsubscribes from each topic that is no longer listed, such as one that has been
+    # declared a dead-letter topic. Its request looks like the application's.
+    may_be_unintended = connection.is_go and consumer.command.durable and not command.force
+    if may_be_unintended and await node.call(dead_letters.is_declared, consumer.topic):
+        raise FeatureUnsupported(
+            feature="the Go client's Unsubscribe on a dead-letter topic",
+            remedy="Call UnsubscribeForce, or delete the subscription over REST.",
+        )
+
+    await consumer.unsubscribe(force=command.force)
     connection.send(commands.Success(request_id=command.request_id))

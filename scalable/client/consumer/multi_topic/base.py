@@ -41,7 +41,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.domain.subscriptions.checkpoint import Checkpoint
-from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX
+from scalable.domain.subscriptions.dead_letters import TOPIC_SUFFIX, are_selected
 
 MIN_RETRY_SECONDS = 0.1
 MAX_RETRY_SECONDS = 30 * 60.0
@@ -246,6 +246,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
             self._address,
             namespace,
             properties=properties,
+            with_dead_letters=False,
             client=self.name,
             on_change=self._follow_topics,
         )
@@ -296,9 +297,13 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         self._excluded.add(topic)
 
     def _should_subscribe(self, topic: TopicName) -> bool:
-        """Leave out the subscription's own dead letters, which would fail again."""
-        is_dead_letter_topic = topic.name.endswith(f"-{self.subscription}{TOPIC_SUFFIX}")
-        return not is_dead_letter_topic and topic not in self._excluded
+        """Leave out the subscription's own dead letters, which would fail again.
+
+        A node of version 0.9 also lists those of other subscriptions without being asked.
+        """
+        wants_dead_letters = are_selected(self._watch.properties)
+        unwanted_suffix = f"-{self.subscription}{TOPIC_SUFFIX}" if wants_dead_letters else TOPIC_SUFFIX
+        return not topic.name.endswith(unwanted_suffix) and topic not in self._excluded
 
     def _discard_state(self, number: int) -> None:
         """Discard any state kept for a closed per-topic consumer."""

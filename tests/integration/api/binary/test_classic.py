@@ -271,6 +271,17 @@ def test_redelivery_follows_the_acknowledgements_under_the_new_epoch(
     assert (describe(again), [each.consumer_epoch for each in again]) == ([(0, []), (2, [])], [1, 1])
 
 
+def test_go_client_must_force_the_deletion_of_a_dead_letter_subscription(live_node):
+    topic = make_topic("orders-billing-DLQ", segments=1)
+    with RawClient(live_node.binary_url, version=GO) as client:
+        subscribe(client, topic)
+
+        refusal = client.request(commands.Unsubscribe(consumer_id=1, request_id=6), commands.Error)
+
+        assert "UnsubscribeForce" in refusal.message
+        client.request(commands.Unsubscribe(consumer_id=1, request_id=7, force=True), commands.Success)
+
+
 def test_failover_consumers_learn_who_is_active(
     client: RawClient, live_node: LiveNode, topic: TopicRecord
 ) -> None:

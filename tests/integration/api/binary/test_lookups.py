@@ -212,6 +212,42 @@ def test_pattern_watch_reports_only_matching_topics(live_node: LiveNode, admin: 
         client.request(commands.WatchTopicListClose(request_id=2, watcher_id=7), commands.Success)
 
 
+def test_pattern_gets_only_the_dead_letter_topics_that_it_asks_for(live_node, admin):
+    prefix = f"persistent://{NAMESPACE}/"
+    for name in ("orders", "orders-billing-DLQ"):
+        admin.create_topic(name)
+    admin.create_topic("orders-failed", properties={"dead-letter-topic": "true"})
+    expected = {
+        ".*": {"orders"},
+        "(orders.*|audit-DLQ)": {"orders"},
+        "(?!other).*-DLQ": {"orders-billing-DLQ"},
+        "(orders|orders-failed)": {"orders", "orders-failed"},
+    }
+
+    def shorten(topics):
+        return {topic.removeprefix(prefix) for topic in topics}
+
+    def list_topics(**fields):
+        listing = commands.GetTopicsOfNamespace(request_id=2, namespace=NAMESPACE, **fields)
+        return shorten(client.request(listing, commands.GetTopicsOfNamespaceResponse).topics)
+
+    with RawClient(live_node.binary_url) as client:
+        assert list_topics() == {"orders"}
+        for pattern, names in expected.items():
+            watch = watch_pattern(prefix + pattern)
+            assert shorten(client.request(watch, commands.WatchTopicListSuccess).topics) == names
+            assert list_topics(topics_pattern=prefix + pattern) == names | {"orders"}
+
+        client.request(watch_pattern(f"{prefix}.*"), commands.WatchTopicListSuccess)
+        for name in ("orders-audit-DLQ", "parcels"):
+            admin.create_topic(name)
+        assert shorten(client.expect(commands.WatchTopicUpdate).new_topics) == {"parcels"}
+
+    path = f"{live_node.url}/admin/v2/namespaces/{NAMESPACE}/topics"
+    for query, count in (("?mode=PERSISTENT", 2), ("?mode=ALL&includeSystemTopic=false", 5), ("", 5)):
+        assert len(plain_http.request("GET", path + query, headers=live_node.headers).json()) == count
+
+
 @pytest.mark.parametrize("pattern", ["(?!a)(.*)*!", "(", "a" * 1_025], ids=["slow", "invalid", "long"])
 def test_unusable_pattern_is_refused(live_node: LiveNode, admin: Admin, pattern: str) -> None:
     admin.create_topic("a" * 100)

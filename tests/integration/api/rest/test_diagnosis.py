@@ -389,6 +389,22 @@ def test_dead_letter_problem_gives_their_size_until_they_are_discarded(rest: Res
     assert diagnose(rest) == []
 
 
+def test_subscription_left_by_a_namespace_consumer_is_named(rest, monkeypatch):
+    monkeypatch.setattr("scalable.domain.diagnosis.problems.RESTART_WAIT_SECONDS", 0)
+    letters = f"{ORDERS}-mail-DLQ"
+    for topic, names in ((ORDERS, ["archive", "mail"]), (letters, ["archive", "mail", "support"])):
+        call(rest, "PUT", topic)
+        for name in names:
+            call(rest, "PUT", f"{topic}/subscriptions/{name}")
+
+    (problem,) = diagnose(rest)
+    assert (problem["topic"], problem["subscription"]) == (f"{PATH}/orders-mail-DLQ", "archive")
+    assert problem["details"]["cause"] == "left_subscription"
+
+    call(rest, "DELETE", f"{letters}/subscriptions/archive")
+    assert diagnose(rest) == []
+
+
 def test_replication_does_not_handle_dead_letters(rest: Rest) -> None:
     fill(rest, f"{ORDERS}-mail-DLQ", 3)
     letters = topics.read(TopicName.resolve(f"{PATH}/orders-mail-DLQ"))

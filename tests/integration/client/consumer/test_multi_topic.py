@@ -13,11 +13,13 @@ from scalable.client import (
     AsyncCheckpointConsumer,
     AsyncMultiTopicQueueConsumer,
     AsyncMultiTopicStreamConsumer,
+    AsyncNamespaceWatch,
     AsyncProducer,
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     MultiTopicQueueConsumer,
     MultiTopicStreamConsumer,
+    ServiceAddress,
 )
 from scalable.domain.errors import (
     InvalidName,
@@ -255,6 +257,25 @@ async def test_dead_letter_topics_are_excluded(live_node: LiveNode, admin: Admin
         other = make(admin, space, "other")
         await eventually(lambda: other in workers.topics)
         assert workers.topics == {topic, other}
+
+
+async def test_dead_letter_topics_of_others_must_be_asked_for(live_node, admin, space):
+    marker = {"dead-letter-topic": "true"}
+    orders, named = make(admin, space, "orders"), make(admin, space, "orders-billing-DLQ")
+    marked, late = TopicName.resolve(f"{space}/failed"), make(admin, space, "late")
+    admin.create_topic(marked, properties=marker)
+    admin.publish_messages(orders, [{"value": "x", "properties": {"original-topic": str(late)}}])
+
+    async with (
+        queue(live_node, space) as archive,
+        queue(live_node, space, properties=marker) as handler,
+        AsyncNamespaceWatch(ServiceAddress(live_node.url, live_node.admin_token), space) as watch,
+    ):
+        assert (archive.topics, handler.topics) == ({orders, late}, {named, marked})
+        assert watch.topics == {orders, late, named, marked}
+
+        admin.set_properties(late, marker)
+        await eventually(lambda: late not in archive.topics and late in handler.topics)
 
 
 def test_blocking_consumers(live_node: LiveNode, admin: Admin, space: str) -> None:

@@ -44,6 +44,13 @@ const subscriptionField = (value, suggestions) => ({
   errorCodes: ["subscription_not_found", "subscription_type_mismatch"],
 });
 
+const successorField = {
+  name: "successor",
+  label: "Deliver to",
+  placeholder: "The same subscription",
+  help: "After a blue-green switch, enter the new subscription. The old one need not exist any more.",
+};
+
 const allSubscriptionsField = {
   name: "allSubscriptions",
   label: "Deliver to all subscriptions",
@@ -65,6 +72,7 @@ export const originFields = ({ target, subscription, foreign }) => [
     errorCodes: ["topic_not_found", "forbidden"],
   },
   subscriptionField(subscription),
+  successorField,
   allSubscriptionsField,
 ];
 
@@ -83,14 +91,16 @@ async function sourceFields() {
       help: `Defaults to ${topic.shortName}-SUBSCRIPTION-DLQ.`,
       errorCodes: ["topic_not_found", "forbidden"],
     },
+    successorField,
     allSubscriptionsField,
   ];
 }
 
 /** The form has a field for one end of the redrive. This topic is the other. */
-const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name }) => ({
+const route = ({ target = topic.name, subscription, successor = "", deadLetterTopic = topic.name }) => ({
   target,
-  subscription,
+  subscription: successor || subscription,
+  fromSubscription: successor ? subscription : undefined,
   deadLetterTopic,
 });
 
@@ -100,14 +110,15 @@ const route = ({ target = topic.name, subscription, deadLetterTopic = topic.name
  * @returns {Api.Request}
  */
 function request(values, action, { query, body }) {
-  const { target, subscription, deadLetterTopic } = route(values);
+  const { target, subscription, fromSubscription, deadLetterTopic } = route(values);
   const path = api.subscriptionPath(target, subscription, action);
   const allSubscriptions = String(Boolean(values.allSubscriptions));
-  return { method: "POST", path, query: { deadLetterTopic, allSubscriptions, ...query }, body };
+  const options = { deadLetterTopic, fromSubscription, allSubscriptions };
+  return { method: "POST", path, query: { ...options, ...query }, body };
 }
 
 function cli(values, ...options) {
-  const { target, subscription, deadLetterTopic } = route(values);
+  const { target, subscription, fromSubscription, deadLetterTopic } = route(values);
   return [
     "subscriptions",
     "redrive",
@@ -116,6 +127,7 @@ function cli(values, ...options) {
     subscription,
     "--dead-letter-topic",
     deadLetterTopic,
+    ...(fromSubscription ? ["--from-subscription", fromSubscription] : []),
     ...(values.allSubscriptions ? ["--all-subscriptions"] : []),
     ...options,
   ];
@@ -203,7 +215,8 @@ export async function openReasonRedrive(reason, example, onSent) {
     fields: originFields(origin),
     async preview(values) {
       const totals = await countMatches(values).finally(() => showProgress(null));
-      return [await redrivePeerWarning(values.target, values.subscription), describePreview(values, totals)];
+      const { target, subscription } = route(values);
+      return [await redrivePeerWarning(target, subscription), describePreview(values, totals)];
     },
     request: reasonRequest,
     cli: (values) => cli(values, "--reason", reason),
@@ -307,7 +320,7 @@ export function openSelectedRedrive(letters, onSent) {
     fields: groups ? [allSubscriptionsField] : originFields(findOrigin(letters)),
     async preview(values) {
       const warn = ({ target, subscription }) => redrivePeerWarning(target, subscription);
-      const warnings = await Promise.all(routes(values).map(warn));
+      const warnings = await Promise.all(routes(values).map(route).map(warn));
       return groups ? [warnings, routes(values).map(describeRoute)] : warnings[0];
     },
     request(values) {
