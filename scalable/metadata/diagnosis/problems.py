@@ -40,6 +40,7 @@ from scalable.domain.diagnosis.problems import (
     StatusFilter,
     Thresholds,
 )
+from scalable.domain.names import TENANT_PREFIX
 from scalable.domain.quotas import Quota
 from scalable.domain.replication import LinkState
 from scalable.domain.subscriptions.pauses import Pause
@@ -506,10 +507,12 @@ def read_left_subscriptions() -> list[tuple[Watched, str]]:
     )
     owners = namesakes.alias(target=name_dead_letter_topic(F)).filter(target=OuterRef("topic__name"))
 
+    # On an attached topic, Pulsar decides what a consumer gets.
+    local_topics = _user_topics().exclude(namespace__tenant__startswith=TENANT_PREFIX)
     candidates = Subscription.objects.filter(
         Exists(namesakes),
         ~Exists(owners),
-        topic__in=_user_topics().filter(IS_DECLARED),
+        topic__in=local_topics.filter(IS_DECLARED),
         paused_at=None,
         replicated=False,  # Its consumers may run on a peer.
     ).exclude(type="CHECKPOINT")

@@ -365,8 +365,7 @@ def _find_dead_letters(standbys: Mapping[str, Sharing]) -> Iterator[Finding]:
 def _find_left_subscriptions() -> Iterator[Finding]:
     """These replace the lag problems of the same subscriptions, whose advice is to start a consumer."""
     for (resource, thresholds), name in facts.read_left_subscriptions():
-        # On an attached topic, Pulsar decides what a consumer gets.
-        if thresholds.lag_seconds != OFF and not is_attached(resource.tenant):
+        if thresholds.lag_seconds != OFF:
             yield problems.describe_left_subscription(resource, name, thresholds)
 
 
