@@ -30,6 +30,7 @@ from scalable.client.producer.producer import (
     AsyncProducer,
     ThreadSubmitter,
 )
+from scalable.client.producer.sequences import INVALID_MESSAGE_ERRORS
 from scalable.client.producer.shutdown import exit_flusher
 from scalable.client.producer.validation import (
     OutgoingMessages,
@@ -304,7 +305,7 @@ class Producer(Generic[SentT]):
     def _raise_unseen_error(self) -> None:
         # Within a callback, the later callbacks have not had their turn to look at their errors.
         if self._client.existing() and not self._portal.callbacks.is_current:
-            self._submitter.buffer.unseen_errors.raise_first()
+            self._submitter.buffer.raise_untaken_error()
 
     def send(
         self,
@@ -356,6 +357,7 @@ class Producer(Generic[SentT]):
             DiskFull: The server's disk is almost full. Send the message again later.
             TopicLeased: A Pulsar producer has exclusive access to the topic.
             WritesPaused: An administrator has paused the writes. Send the message again later.
+            SequenceSkipped: A lower `sequence` was refused, and has not been sent again or given up.
             BatchTooLarge: The encoded message exceeds the server's batch size limit.
             ConnectionLost: The producer is closed.
             ScalableError: The producer has failed, for example with `TopicDeleted`.
@@ -397,18 +399,22 @@ class Producer(Generic[SentT]):
                 `flush` and `close` wait up to a minute for them.
         """
         portal, _, submitter = self._client.get()
-        entry = make_entry(
-            submitter.buffer.limits,
-            submitter.serializer,
-            key,
-            value,
-            properties,
-            event_time_ms,
-            sequence,
-            deliver_at,
-            deliver_after,
-            schema_version,
-        )
+        try:
+            entry = make_entry(
+                submitter.buffer.limits,
+                submitter.serializer,
+                key,
+                value,
+                properties,
+                event_time_ms,
+                sequence,
+                deliver_at,
+                deliver_after,
+                schema_version,
+            )
+        except INVALID_MESSAGE_ERRORS:
+            submitter.buffer.sequences.record_invalid(sequence)
+            raise
         if sequence is not None and self._process != current_process():
             require_no_inherited_sequence(self._name, [entry])
 
@@ -448,7 +454,7 @@ class Producer(Generic[SentT]):
             One future that resolves to all message ids, or fails with the first error.
         """
         portal, _, submitter = self._client.get()
-        entries = make_submitted(submitter.buffer.limits, submitter.serializer, messages)
+        entries = make_submitted(submitter.buffer.limits, submitter.serializer, messages, submitter.buffer.sequences)
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
 
@@ -490,6 +496,23 @@ class Producer(Generic[SentT]):
         """
         self._close(lambda: self._producer.close(timeout_seconds))
         self._raise_unseen_error()
+
+    @property
+    def refused_sequences(self) -> list[int]:
+        """The sequence ids of the messages that were refused for now, as by a pause or a quota, in order.
+
+        A higher id raises `SequenceSkipped` until these have been sent again or given up. That id then
+        counts as refused too.
+        """
+        return self._producer.refused_sequences
+
+    def give_up(self, *sequences: int) -> None:
+        """Continue without the refused messages that have these sequence ids. Other ids are ignored.
+
+        Do not send such a message later. Once a higher id is stored, the server takes it for a duplicate.
+        A message that can never be stored, for example because of its size, is given up without this call.
+        """
+        self._producer.give_up(*sequences)
 
     def checkpoint(self) -> Checkpoint:
         """Return a checkpoint that covers the confirmed batches.

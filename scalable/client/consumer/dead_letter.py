@@ -13,6 +13,7 @@ from scalable.client.admin.client import Admin
 from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.consumer.message import BaseMessage
 from scalable.client.credentials import Token
+from scalable.client.logs import RefusalFilter
 from scalable.client.names import resolve_topic
 from scalable.client.nodes import ServiceAddress, Urls
 from scalable.client.producer.producer import AsyncProducer
@@ -89,6 +90,7 @@ class DeadLetterPublisher:
         self._subscription = subscription
         self._is_default = is_default_topic(self.topic, source, subscription)
         self._stopping = asyncio.Event()
+        self._refusal_filter = RefusalFilter()
 
         self._producer: AsyncProducer | None = None
         self._connecting = asyncio.Lock()
@@ -108,18 +110,15 @@ class DeadLetterPublisher:
                 await self._send(producer, message, deliveries, reason)
             except Exception as error:
                 wait_seconds = requested_delay_seconds(error) + backoff.next_seconds()
-                logger.warning(
-                    "Could not publish a dead letter to %s: %s; retrying in %.2f s",
-                    self.topic,
-                    error,
-                    wait_seconds,
-                )
+                if self._refusal_filter.admit(type(error)):
+                    logger.warning("Could not publish a dead letter to %s: %s; retrying", self.topic, error)
                 self._on_result(self._describe(error))
 
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wait_seconds):
                         await self._stopping.wait()
             else:
+                self._refusal_filter.successes += 1
                 self._on_result(None)
                 return True
         return False

@@ -22,7 +22,7 @@ See docs/design/storage.md#producers.
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from heapq import heapreplace
@@ -335,6 +335,11 @@ class MessageAccumulator:
         """The URL of the node to send to, by segment id. The other segments use `HOME`."""
         self.in_flight_count = 0
 
+        self._refused_streams: dict[SegmentStream, Exception] = {}
+        """The streams that have failed explicit ids since the last `add`, each with its error."""
+        self.on_refused: Callable[[Exception, list[SendResult]], None] = lambda *_: None
+        """Gets the results of the entries that a change of the layout has put behind a refused id."""
+
     def limit_batch_size(self, max_bytes: int) -> None:
         """Cap the configured batch size at the server's limit."""
         self._limits = replace(self._limits, max_bytes=min(self._limits.max_bytes, max_bytes))
@@ -381,6 +386,11 @@ class MessageAccumulator:
         Entries with explicit sequence ids all use the keyed queue, because a segment requires increasing
         ids. So do all entries of a topic with one segment, which keeps them in one order.
         """
+        # After a refusal, the buffer accepts explicit ids only once all earlier ones have their results.
+        if self._refused_streams:
+            self._refused_streams.clear()
+            self.name_guard.on_rejected()
+
         starts = self._starts
         # A cache that saves routing every entry. Its key is the position of the entry's hash in `starts`.
         keyed_queues: dict[int, list[Entry]] = {}
@@ -585,13 +595,8 @@ class MessageAccumulator:
 
         if code in BLOCKED_CODES:
             # The block can end at any time, so later messages must fail too or they would overtake the batch.
-            self.name_guard.on_rejected()
-            later_entries: list[Entry] = []
-            for other_stream in self._streams.values():
-                if other_stream.overlaps(stream):
-                    later_entries += other_stream.abandon()
-            error = error_from_json(body)
-            return [SendResult(entry, error) for entry in (*batch.entries, *later_entries)]
+            overlapping = [other for other in self._streams.values() if other.overlaps(stream)]
+            return self._refuse(batch.entries, overlapping, error_from_json(body))
 
         # The first two kinds of error and `_RESEND_CODES` lead to a retry. Any other error is final.
         batch.record_error(code, body)
@@ -605,6 +610,18 @@ class MessageAccumulator:
 
         stream.requeue([batch])
         return []
+
+    def _refuse(
+        self, answered: list[Entry], streams: list[SegmentStream], error: Exception
+    ) -> list[SendResult]:
+        """Fail the `answered` entries, and all those that the streams have."""
+        entries = list(answered)
+        for stream in streams:
+            entries += stream.abandon()
+
+        if entries and entries[0].explicit_sequence:
+            self._refused_streams |= dict.fromkeys(streams, error)
+        return [SendResult(entry, error) for entry in entries]
 
     def _drop_duplicates(
         self, stream: SegmentStream, batch: Batch, body: Mapping[str, Any]
@@ -703,6 +720,22 @@ class MessageAccumulator:
                 self._move_unsent(stream.queue(keyless=keyless), keyless=keyless)
 
         self._sealed = [stream for stream in sealed if stream.in_flight]
+        if answered_streams and self._refused_streams:
+            self._refuse_rerouted()
+
+    def _refuse_rerouted(self) -> None:
+        """Fail the entries that a merge has moved to a segment which covers a refused id.
+
+        Once that segment had stored a higher id, it would confirm the refused message as a duplicate.
+        """
+        for refused, error in list(self._refused_streams.items()):
+            successors = [
+                stream
+                for stream in self._streams.values()
+                if stream.overlaps(refused) and not stream.in_flight
+            ]
+            if results := self._refuse([], successors, error):
+                self.on_refused(error, results)
 
     def _requeue_explicit(self, stream: SegmentStream) -> None:
         """Treat entries with explicit sequence ids as retries, so that they are sorted after a merge."""

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count, repeat
 from time import monotonic
 from typing import Any
@@ -23,11 +23,17 @@ from typing import Any
 from scalable.client.interrupts import suppress_errors
 from scalable.client.producer.accumulator import BLOCKED_ERRORS, SendResult
 from scalable.client.producer.batches import Entry, MessageId, Run, Submitted
-from scalable.client.producer.receipts import UnseenErrors, peek_error
-from scalable.client.producer.validation import MessageLimits, SequenceValidator
+from scalable.client.producer.receipts import AnyFuture, UnseenErrors, has_taken_error, peek_error
+from scalable.client.producer.sequences import SequenceValidator
+from scalable.client.producer.validation import MessageLimits
+from scalable.client.transactions.work import TransactionWork
+from scalable.domain.errors import SequenceSkipped
 
 _ALREADY_DONE = (asyncio.InvalidStateError, InvalidStateError)
 """Raised for a future that has timed out or that its owner has cancelled."""
+_REFUSED_FOR_NOW = (*BLOCKED_ERRORS, SequenceSkipped)
+MAX_EARLIER_FUTURES = 1_000
+"""How many futures with an untaken error a rejection inherits from the one that it replaces."""
 
 
 class BatchResults:
@@ -90,15 +96,41 @@ class Rejection:
     """One of `BLOCKED_ERRORS`, which the application has to see.
 
     An application that ignores the futures of `submit` would not notice that messages are missing, so its
-    next call raises the error once.
+    next call raises the error once. So does `flush`, unless the error was taken from all futures.
     """
 
     error: Exception
-    first_sequence: int
-    """The lowest sequence id among the rejected messages."""
-    reported: bool = False
-    rewound: bool = False
-    """Whether the buffer accepts the rejected sequence ids again."""
+    futures: list[AnyFuture] = field(default_factory=list)
+    """The futures of the rejected calls outside transactions."""
+    transactions: set[TransactionWork] = field(default_factory=set)
+    """The transactions of the other calls. Their commit raises the error, so a later one must not."""
+    is_reported: bool = False
+    is_settled: bool = False
+    """Whether the buffer accepts calls again."""
+
+    def add(self, entries: Sequence[Entry | Run]) -> None:
+        self.transactions |= {entry.transaction for entry in entries if entry.transaction is not None}
+        self.futures += {_future_of(entry) for entry in entries if entry.transaction is None}
+
+    def list_untaken(self) -> list[AnyFuture]:
+        if self.is_reported:
+            return []
+        return [future for future in self.futures if not has_taken_error(future, BLOCKED_ERRORS)]
+
+    def is_news_to(self, transaction: TransactionWork | None) -> bool:
+        """Return whether a new call, in this transaction or in none, has to raise the error."""
+        if self.is_reported or self.is_settled:
+            return False
+        if transaction in self.transactions:
+            return True
+        futures = self.futures
+        return bool(futures) and not any(has_taken_error(future, BLOCKED_ERRORS) for future in futures)
+
+    def report(self) -> Exception:
+        """Return the error, which no later call then raises."""
+        self.is_reported = True
+        self.futures = []
+        return self.error
 
 
 class SendBuffer:
@@ -130,7 +162,7 @@ class SendBuffer:
         self.added_messages = self._added_bytes = 0
         self._released_messages = self._released_bytes = 0
 
-        self._sequences = SequenceValidator()
+        self.sequences = SequenceValidator()
         self._inbox: deque[tuple[Submitted, Rejection | None]] = deque()
         """The accepted calls that the event loop has yet to collect, each with the rejection it knew of."""
         self._is_collect_scheduled = False
@@ -168,11 +200,15 @@ class SendBuffer:
     def try_add(self, entries: Submitted, handle: Any, call_soon: Callable[..., object]) -> bool:
         """Accept all entries, or return False if the caller must wait with `add`.
 
-        `call_soon` schedules a function on the event loop. Raises BatchInvalid for a wrong sequence id, an
-        unreported rejection, or the producer's failure.
+        `call_soon` schedules a function on the event loop. Raises the error of a wrong sequence id, a
+        rejection that the application has not noticed, or the producer's failure.
         """
-        if self._waiting_callers or not self._accept(entries, handle):
-            return False
+        try:
+            if self._waiting_callers or not self._accept(entries, handle):
+                return False
+        except _REFUSED_FOR_NOW:
+            self.sequences.record_unsent(entries)
+            raise
 
         if not self._is_collect_scheduled:
             self._is_collect_scheduled = True
@@ -185,35 +221,44 @@ class SendBuffer:
 
     async def add(self, entries: Submitted, handle: Any) -> None:
         """Wait for space and accept all entries. Callers are served in order."""
-        self.report_rejection()
         earlier_rejection = self.rejection
 
         self._waiting_callers += 1
         try:
+            self._raise_if_unnoticed(earlier_rejection, entries)
             async with self._turn:
                 while True:
                     # A rejection since this call began fails every waiter, even if it was already reported.
                     # Otherwise a waiter's messages would overtake the rejected ones.
-                    self.report_rejection(again=self.rejection is not earlier_rejection)
+                    if self.rejection is not None and self.rejection is not earlier_rejection:
+                        raise self.rejection.report()
                     if self._accept(entries, handle):
                         break
                     await self._progress.wait()
+        except _REFUSED_FOR_NOW:
+            self.sequences.record_unsent(entries)
+            raise
         finally:
             self._waiting_callers -= 1
 
         self.collect()
+
+    def _raise_if_unnoticed(self, rejection: Rejection | None, entries: Submitted) -> None:
+        if rejection is not None and rejection.is_news_to(entries[0].transaction):
+            raise rejection.report()
 
     def _accept(self, entries: Submitted, handle: Any) -> bool:
         """Put a call's entries in the inbox and return True, or return False if they do not fit."""
         if self.failure is not None:
             raise self.failure
 
-        # After a rejection, the application must first see the error. It may then reuse the rejected ids.
         rejection = self.rejection
-        if rejection is not None and not rejection.rewound:
-            self.report_rejection()
-            self._sequences.rewind(rejection.first_sequence)
-            rejection.rewound = True
+        if rejection is not None and not rejection.is_settled:
+            self._raise_if_unnoticed(rejection, entries)
+            # Other segments may still have higher ids, which must not get ahead of an id that is sent again.
+            if self.sequences.is_explicit and self.used_messages:
+                return False
+            rejection.is_settled = True
 
         now = monotonic()
         added_bytes = self._added_bytes
@@ -235,12 +280,12 @@ class SendBuffer:
         if exceeds_limit and used_messages > 0:
             return False
 
-        sequence_state = self._sequences.check(entries)
+        sequence_state = self.sequences.check(entries)
         state = sequence_state, self.added_messages + messages, added_bytes
         inbox = self._inbox
         call = entries, rejection
         # One line without a call, so that an interrupt cannot use up ids or space for unsent messages.
-        self._sequences.state, self.added_messages, self._added_bytes = state; inbox += [call]  # noqa: E702 # fmt: skip
+        self.sequences.state, self.added_messages, self._added_bytes = state; inbox += [call]  # noqa: E702 # fmt: skip
         return True
 
     def collect(self) -> None:
@@ -255,6 +300,8 @@ class SendBuffer:
             if self.rejection is None or self.rejection is known_rejection:
                 collected += entries
             else:  # The call came before this rejection, so its messages must not overtake the rejected ones.
+                self.sequences.record_refused(entries)
+                self.rejection.add(entries)
                 self.complete([SendResult(entry, self.rejection.error) for entry in entries])
 
         if collected and self.failure is not None:
@@ -298,23 +345,30 @@ class SendBuffer:
         self._progress.clear()
 
     def reject(self, error: Exception, outcomes: Sequence[SendResult]) -> None:
-        """Record that the topic has refused these entries, so that the application's next call raises."""
-        first_sequence = min(outcome.entry.sequence for outcome in outcomes)
-        # If the previous rejection's ids have not been made reusable yet, this rejection covers them too.
-        if self.rejection is not None and not self.rejection.rewound:
-            first_sequence = min(first_sequence, self.rejection.first_sequence)
-        self.rejection = Rejection(error, first_sequence)
+        """Record that the topic has refused these entries. Call this before `complete`."""
+        entries = [outcome.entry for outcome in outcomes]
+        rejection = Rejection(error)
+        rejection.add(entries)
 
-    def report_rejection(self, *, again: bool = False) -> None:
-        """Raise the latest rejection, unless it was already reported. With `again`, raise it even then."""
-        rejection = self.rejection
-        if rejection is not None and (again or not rejection.reported):
-            rejection.reported = True
-            raise rejection.error
+        if (previous := self.rejection) is not None:
+            rejection.futures += previous.list_untaken()[:MAX_EARLIER_FUTURES]
+            if not previous.is_settled:
+                rejection.transactions |= previous.transactions
+
+        self.rejection = rejection
+        self.sequences.record_refused(entries)
 
     def mark_rejection_reported(self) -> None:
         if (rejection := self.rejection) is not None:
-            rejection.reported = True
+            rejection.report()
+
+    def raise_untaken_error(self) -> None:
+        """Raise the first error that the application has not taken from its future. Any thread may do so."""
+        if (rejection := self.rejection) is not None and rejection.futures:
+            if rejection.list_untaken():
+                raise rejection.report()
+            rejection.report()  # The next flush need not look at the futures again.
+        self.unseen_errors.raise_first()
 
     def expire(self, added_before: float, make_error: Callable[[], Exception]) -> None:
         """Fail overdue futures. Their messages stay queued, so that no key has a gap."""
@@ -358,6 +412,12 @@ def _pending_of(entry: Any) -> Pending:
     """Return what stands for an entry's call in `SendBuffer._pending`."""
     handle = entry.handle
     return handle if type(handle) is BatchResults else entry
+
+
+def _future_of(entry: Entry | Run) -> AnyFuture:
+    handle = entry.handle
+    future: AnyFuture = handle.future if type(handle) is BatchResults else handle
+    return future
 
 
 def _fail_future(future: asyncio.Future[Any] | Future[Any], error: Exception) -> None:

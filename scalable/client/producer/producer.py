@@ -32,6 +32,7 @@ from scalable.client.producer.batches import BatchLimits, Entry, MessageId, Run,
 from scalable.client.producer.buffer import BatchResults, SendBuffer
 from scalable.client.producer.receipts import AsyncBatchReceipt, AsyncReceipt
 from scalable.client.producer.sender import Sender
+from scalable.client.producer.sequences import INVALID_MESSAGE_ERRORS
 from scalable.client.producer.shutdown import FLUSH_SECONDS, OpenProducer, describe_unconfirmed, exit_flusher
 from scalable.client.producer.tracing import trace_send
 from scalable.client.producer.validation import (
@@ -201,6 +202,18 @@ class AsyncProducer(Generic[SentT]):
         """
         return self._sender.last_sequence
 
+    @property
+    def refused_sequences(self) -> list[int]:
+        """The sequence ids that must be sent again or given up. See `Producer.refused_sequences`."""
+        self._detach_from_parent()
+        return self._buffer.sequences.list_open()
+
+    def give_up(self, *sequences: int) -> None:
+        """Continue without the refused messages that have these sequence ids. See `Producer.give_up`."""
+        self._detach_from_parent()
+        for sequence in sequences:
+            self._buffer.sequences.give_up(sequence)
+
     def checkpoint(self) -> Checkpoint:
         """Return a checkpoint that covers the confirmed batches. See `Producer.checkpoint`."""
         return self._history.checkpoint()
@@ -360,18 +373,22 @@ class AsyncProducer(Generic[SentT]):
             await self._ensure_open()
         self._home_loop.require()
 
-        entry = make_entry(
-            self._buffer.limits,
-            self._serializer,
-            key,
-            value,
-            properties,
-            event_time_ms,
-            sequence,
-            deliver_at,
-            deliver_after,
-            schema_version,
-        )
+        try:
+            entry = make_entry(
+                self._buffer.limits,
+                self._serializer,
+                key,
+                value,
+                properties,
+                event_time_ms,
+                sequence,
+                deliver_at,
+                deliver_after,
+                schema_version,
+            )
+        except INVALID_MESSAGE_ERRORS:
+            self._buffer.sequences.record_invalid(sequence)
+            raise
 
         delivered: asyncio.Future[MessageId] = self._loop.create_future()
         await self._add((entry,), delivered, transaction)
@@ -399,18 +416,22 @@ class AsyncProducer(Generic[SentT]):
             await self._ensure_open()
         self._home_loop.require()
 
-        entry = make_entry(
-            self._buffer.limits,
-            self._serializer,
-            key,
-            value,
-            properties,
-            event_time_ms,
-            sequence,
-            deliver_at,
-            deliver_after,
-            schema_version,
-        )
+        try:
+            entry = make_entry(
+                self._buffer.limits,
+                self._serializer,
+                key,
+                value,
+                properties,
+                event_time_ms,
+                sequence,
+                deliver_at,
+                deliver_after,
+                schema_version,
+            )
+        except INVALID_MESSAGE_ERRORS:
+            self._buffer.sequences.record_invalid(sequence)
+            raise
 
         future: asyncio.Future[MessageId] = AsyncReceipt(loop=self._loop)
         await self._add((entry,), future, transaction)
@@ -434,7 +455,7 @@ class AsyncProducer(Generic[SentT]):
     ) -> asyncio.Future[list[MessageId]]:
         """Queue messages without waiting for them to be stored. See `Producer.submit_batch`."""
         await self._ensure_open()
-        entries = make_submitted(self._buffer.limits, self._serializer, messages)
+        entries = make_submitted(self._buffer.limits, self._serializer, messages, self._buffer.sequences)
         future: AsyncBatchReceipt[list[MessageId]] = AsyncBatchReceipt(loop=self._loop)
         results = BatchResults(entries, future)
         future.known_ids = results.ids
@@ -512,6 +533,7 @@ class AsyncProducer(Generic[SentT]):
             async with asyncio.timeout(remaining_seconds):
                 await self._buffer.add(entries, handle)
         except TimeoutError:
+            self._buffer.sequences.record_unsent(entries)
             raise self._timeout("The buffer stayed full, so this message was not sent") from None
 
     def _accumulate(self, entries: list[Entry | Run]) -> None:
@@ -534,13 +556,13 @@ class AsyncProducer(Generic[SentT]):
 
         if self._buffer.failure is not None:
             raise self._buffer.failure
-        self._buffer.report_rejection()
         await self._raise_unseen_error()
 
     async def _raise_unseen_error(self) -> None:
-        if self._buffer.unseen_errors:
+        rejection = self._buffer.rejection
+        if self._buffer.unseen_errors or (rejection is not None and rejection.futures):
             await asyncio.sleep(0)  # The futures' callbacks may look at the errors.
-            self._buffer.unseen_errors.raise_first()
+            self._buffer.raise_untaken_error()
 
     def _send_now(self) -> None:
         self._buffer.collect()

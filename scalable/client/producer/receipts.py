@@ -51,6 +51,13 @@ def _is_seen(future: AnyFuture) -> bool:
     return getattr(future, "is_seen", True) or future.cancelled()
 
 
+def has_taken_error(future: AnyFuture, kinds: tuple[type[Exception], ...]) -> bool:
+    """Return whether the application has got such an error from the future, and not an earlier timeout."""
+    if not future.done() or future.cancelled():
+        return False
+    return _is_seen(future) and isinstance(peek_error(future), kinds)
+
+
 class UnseenErrors:
     """The failed futures that `flush` has yet to check, up to a limit. Any thread may use it."""
 

@@ -22,8 +22,9 @@ import msgspec
 
 from scalable.client.connection import Backoff, logger, race
 from scalable.client.history import ObservedHistory
+from scalable.client.logs import get_refusal_filter
 from scalable.client.nodes import ConnectionLost, ServiceAddress
-from scalable.client.producer.accumulator import BLOCKED_CODES, HOME, MessageAccumulator, Pacer
+from scalable.client.producer.accumulator import BLOCKED_CODES, HOME, MessageAccumulator, Pacer, SendResult
 from scalable.client.producer.batches import TRANSIENT_ERROR_CODES, make_publish
 from scalable.client.producer.buffer import SendBuffer
 from scalable.client.producer.connections import TARGET_FRAME_BYTES, Channel
@@ -77,6 +78,8 @@ class Sender:
         self.codec = codec
         self.history = history
         self.label = f"Producer {request.producer} on {request.topic}"
+        self.refusal_filter = get_refusal_filter(request.topic)
+        accumulator.on_refused = self._on_refused
 
         self.routes: Topology | None = None
         """The layout by which messages are routed. A send error can put it ahead of `_watched`."""
@@ -206,7 +209,7 @@ class Sender:
         )
 
         failures = [outcome for outcome in outcomes if isinstance(outcome.result, Exception)]
-        if failures:
+        if failures and self.refusal_filter.admit(frame.code):
             logger.warning("%s could not store %d messages: %s", self.label, len(failures), frame.reason)
         if outcomes and frame.code in BLOCKED_CODES:
             self.buffer.reject(error_from_json(body), outcomes)
@@ -218,6 +221,10 @@ class Sender:
             if newer_layout := with_successors(self.routes, epoch, successors):
                 self._reroute(newer_layout)
 
+        self.buffer.complete(outcomes)
+
+    def _on_refused(self, error: Exception, outcomes: list[SendResult]) -> None:
+        self.buffer.reject(error, outcomes)
         self.buffer.complete(outcomes)
 
     # Routing
@@ -406,6 +413,7 @@ class NodeSession(Channel):
         """Take back the permits of stored batches, and give the application their message ids."""
         sender = self._sender
         self.has_stored = True
+        sender.refusal_filter.successes += 1
 
         for receipt in receipts:
             self._free_bytes += self._in_flight_bytes.pop(receipt.request_id, 0)

@@ -21,6 +21,7 @@ from scalable.client.producer.batches import (
     Run,
     Submitted,
 )
+from scalable.client.producer.sequences import INVALID_MESSAGE_ERRORS, SequenceValidator
 from scalable.client.serializers import Serializer, TypedSerializer, ValueT, ValueT_co, serialize
 from scalable.client.tracing import find_tracer
 from scalable.domain.errors import BatchInvalid, MessageTooLarge, TooManyProperties
@@ -29,7 +30,6 @@ from scalable.domain.schemas import UNKNOWN_VERSION
 from scalable.wire.records.batch import (
     MAX_PROPERTIES,
     MAX_TEXT_BYTES,
-    NO_SEQUENCE,
     TOO_MANY_PROPERTIES,
     Codec,
     describe_if_oversized,
@@ -37,7 +37,7 @@ from scalable.wire.records.batch import (
 )
 
 COMPRESSIONS = tuple(codec.name.lower() for codec in Codec)
-MAX_SEQUENCE = MAX_TIME_MS = 2**63 - 1
+MAX_TIME_MS = 2**63 - 1
 HEADER_RESERVE_DIVISOR = 16
 """One sixteenth of a frame is reserved for headers."""
 SEQUENCES_PER_HASH = 1_000
@@ -79,37 +79,6 @@ class MessageLimits:
         self.record_bytes = frame_bytes - frame_bytes // HEADER_RESERVE_DIVISOR
 
 
-class SequenceValidator:
-    """Checks that explicit sequence ids increase and are set on all messages or on none."""
-
-    def __init__(self) -> None:
-        self.state: tuple[bool | None, int] = None, NO_SEQUENCE
-        """Whether the ids are explicit (None before the first message), and the last id."""
-
-    def check(self, entries: Submitted) -> tuple[bool | None, int]:
-        """Return the `state` after all entries, or raise BatchInvalid."""
-        is_explicit, last_sequence = self.state
-        if is_explicit is None:
-            is_explicit = entries[0].explicit_sequence
-
-        for entry in entries:
-            if entry.explicit_sequence is not is_explicit:
-                raise BatchInvalid(problem="sequence must be set on all messages of a producer or on none")
-            if is_explicit and not last_sequence < entry.sequence <= MAX_SEQUENCE:
-                raise BatchInvalid(
-                    problem=f"sequence must be greater than {last_sequence} and below 2**63, "
-                    f"got {entry.sequence}"
-                )
-            last_sequence = entry.sequence
-        return is_explicit, last_sequence
-
-    def rewind(self, sequence: int) -> None:
-        """Allow a rejected message to be sent again with its sequence id."""
-        is_explicit, last_sequence = self.state
-        if is_explicit:
-            self.state = is_explicit, min(last_sequence, sequence - 1)
-
-
 def require_no_inherited_sequence(name: str | None, entries: Submitted) -> None:
     """Reject a sequence id in a forked child, which does not send under the parent's producer name."""
     if name and any(entry.explicit_sequence for entry in entries):
@@ -129,7 +98,7 @@ def require_unused_sequence(entry: Entry | Run, last_sequence: int) -> None:
 
 
 def make_submitted(
-    limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages
+    limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages, sequences: SequenceValidator
 ) -> Submitted:
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
     # A list of pairs whose values are already bytes needs no encoding.
@@ -140,7 +109,7 @@ def make_submitted(
 
     # An iterator may reuse an object, so each message is encoded before the next one is requested.
     encoded = [
-        _encode_message(limits, serializer, message, position) for position, message in enumerate(messages)
+        _encode_message(limits, serializer, message, position, sequences) for position, message in enumerate(messages)
     ]
     run = _make_run(limits, encoded)
     if run is not None:
@@ -155,7 +124,7 @@ def make_submitted(
 
 
 def _encode_message(
-    limits: MessageLimits, serializer: Serializer | None, message: object, position: int
+    limits: MessageLimits, serializer: Serializer | None, message: object, position: int, sequences: SequenceValidator
 ) -> Entry | tuple[Any, bytes | None]:
     """Serialize a message. A plain pair stays a pair, so that it can still become part of a run."""
     if isinstance(message, (tuple, list)) and len(message) == 2:
@@ -167,7 +136,11 @@ def _encode_message(
         return key, value
 
     if isinstance(message, OutgoingMessage):
-        return make_entry(limits, serializer, *msgspec.structs.astuple(message))
+        try:
+            return make_entry(limits, serializer, *msgspec.structs.astuple(message))
+        except INVALID_MESSAGE_ERRORS:
+            sequences.record_invalid(message.sequence)
+            raise
     raise BatchInvalid(problem=f"item {position} must be a (key, value) pair or an OutgoingMessage")
 
 

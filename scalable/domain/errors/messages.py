@@ -78,6 +78,16 @@ class StreamBroken(Conflict):
     problem: str
 
 
+class SequenceSkipped(Conflict):
+    """Only the SDK raises it. Storing the higher id would make the refused message look like a duplicate."""
+
+    code = "sequence_skipped"
+    message_template = "Sequence {sequence} was not sent, because the refused sequence {refused} must go first."
+    hint_template = "Send the refused messages again in their order, or pass their ids to `give_up`."
+    sequence: int
+    refused: int
+
+
 class BatchTooLarge(TooLarge):
     code = "batch_too_large"
     message_template = "The uncompressed batch size of {size_bytes} bytes exceeds the limit of {limit_bytes}."

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from scalable.client.producer.accumulator import HOME, MessageAccumulator, SendResult
 from scalable.client.producer.batches import Batch, BatchLimits, Entry, MessageId, Run
+from scalable.client.producer.sequences import SequenceValidator
 from scalable.client.producer.validation import MessageLimits, make_entry, make_submitted
 from scalable.client.watch import Topology, with_successors
 from scalable.domain.errors import BatchTooLarge, ScalableError, SegmentTerminated, StreamBroken, TopicLeased
@@ -175,7 +176,7 @@ class RoutedSimulation(Simulation):
             pairs.append((key, b"%d" % self.number))
             self.sent.setdefault(key, []).append(pairs[-1][1])
             self.number += 1
-        self.accumulator.add(make_submitted(MessageLimits(100, 1_000), None, pairs))
+        self.accumulator.add(make_submitted(MessageLimits(100, 1_000), None, pairs, SequenceValidator()))
 
     def move_segments(self) -> None:
         nodes = list(self.links)
