@@ -16,6 +16,7 @@ from websockets.exceptions import ConnectionClosed, InvalidStatus, InvalidURI, W
 from websockets.protocol import State
 from websockets.typing import Subprotocol
 
+from scalable.client.cancellation import spawn
 from scalable.client.credentials import Credentials
 from scalable.client.fork import detach_in_children
 from scalable.client.history import ObservedHistory
@@ -480,7 +481,7 @@ class SpareSocket:
     ) -> AsyncIterator[None]:
         """Open a socket to the current node while the block runs. Close it unless `connect` has used it."""
         url = address.url
-        self._opening[url] = asyncio.create_task(self._open(address, kind, resource, *suffix))
+        self._opening[url] = spawn(self._open(address, kind, resource, *suffix))
         try:
             yield
         finally:
@@ -665,7 +666,7 @@ async def run_with_retries(session: Callable[[], Awaitable[None]], *, backoff: B
 
 async def race(*coroutines: Coroutine[Any, Any, None]) -> None:
     """Run coroutines concurrently until one finishes. Cancel the rest and propagate its exception."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    tasks = [spawn(coroutine) for coroutine in coroutines]
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:

@@ -6,6 +6,7 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from scalable.client.cancellation import finish
 from scalable.client.admin.client import Admin
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import PerProcess
@@ -14,6 +15,7 @@ from scalable.client.threads import DaemonExecutor
 
 MAX_CONCURRENT_REQUESTS = 16
 """The limit on concurrent requests per client, including those waiting for a split or merge."""
+CLOSE_GRACE_SECONDS = 5.0
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -77,7 +79,8 @@ class AsyncAdmin:
 
     async def close(self) -> None:
         """Close the connections."""
-        await self._run(self._admin.close)
+        # The call waits for a thread while all of them are busy.
+        await finish(self._run(self._admin.close), grace_seconds=CLOSE_GRACE_SECONDS)
 
     async def _run(self, call: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._threads.get(), call)

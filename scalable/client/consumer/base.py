@@ -24,6 +24,7 @@ from types import TracebackType
 from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, cast
 from weakref import WeakSet
 
+from scalable.client.cancellation import Turn, close_with_loop
 from scalable.client._utils import Yielder, require_new
 from scalable.client.connection import Backoff
 from scalable.client.consumer.demand import Demand
@@ -222,6 +223,8 @@ class BaseConsumer(ABC, Generic[MessageT]):
 
     _declared_options: ClassVar[type] = SubscriptionOptions
     _default_prefetch_messages: ClassVar[int] = DEFAULT_PREFETCH_MESSAGES
+    _closes_with_loop: ClassVar[bool] = True
+    """False for a part of another consumer, which closes it."""
     _address: ServiceAddress
 
     def __init__(self, subscription: str, serializer: Serializer | None, options: ConsumerOptions) -> None:
@@ -255,6 +258,7 @@ class BaseConsumer(ABC, Generic[MessageT]):
         """`_notify` sets this event and replaces it, so a waiter never has to clear it."""
         self._failure: BaseException | None = None
         self._state = State.NEW
+        self._forget_open: Callable[[], None] = lambda: None
         self.on_change: Callable[[], None] | None = None
         """Called in the event loop when a message may be available or the consumer stops.
 
@@ -347,9 +351,18 @@ class BaseConsumer(ABC, Generic[MessageT]):
         require_new("consumer", started=self._state is State.RUNNING, ended=has_ended)
         self._home_loop.bind()
         self._advance(State.RUNNING)
+        if self._closes_with_loop:
+            self._forget_open = close_with_loop(self._close_left_open, Turn.CONSUMER)
+
+    async def _close_left_open(self) -> None:
+        """Close at the end of the event loop, as after an exception, but without the key callbacks."""
+        if self._callbacks:
+            self._callbacks.is_closing = True
+        await self.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None)
 
     def _mark_closed(self) -> None:
         self._advance(State.CLOSED)
+        self._forget_open()
         if self._schemas is not None:
             self._schemas.close()
         # The failure wakes every waiting call, and makes later calls raise.

@@ -11,10 +11,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import NamedTuple, Protocol
 
+from scalable.client.cancellation import finish
 from scalable.domain.keyspace import bucket_hash, key_hash, segment_hash
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.key_ranges import KeyRange
 
+REVOKE_GRACE_SECONDS = 10.0
+"""How long the last `on_revoked` may continue after `close` was cancelled."""
 NESTED_RECEIVE = "on_assigned and on_revoked cannot receive messages. Return from the callback first."
 
 
@@ -177,4 +180,4 @@ class KeyCallbacks:
 
         # If a callback is closing the consumer, the `run` that has called it makes the remaining calls.
         if self._caller is not asyncio.current_task():
-            await self.run()
+            await finish(self.run(), grace_seconds=REVOKE_GRACE_SECONDS)

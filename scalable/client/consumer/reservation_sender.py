@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import NamedTuple
 
+from scalable.client.cancellation import spawn
 from scalable.client.connection import (
     RETRIABLE_ERRORS,
     Backoff,
@@ -199,7 +200,7 @@ class ReservationSender:
         return offsets
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run(), name=f"reservations of {self._membership.consumer}")
+        self._task = spawn(self._run(), name=f"reservations of {self._membership.consumer}")
 
     def stop(self, error: BaseException) -> None:
         """Fail the transactions whose acknowledgements are unconfirmed."""

@@ -19,6 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from scalable.client.cancellation import spawn
 from scalable.client.connection import (
     CLOSE_TIMEOUT_SECONDS,
     CLOSE_UNAUTHENTICATED,
@@ -211,7 +212,7 @@ class SharedConnection:
         self.is_connected = self._has_ended = False
 
         # The connection outlives its first producer, so it must not inherit that one's context.
-        self._task = asyncio.create_task(
+        self._task = spawn(
             self._run(address), name=f"producers at {address.url}", context=contextvars.Context()
         )
         self._task.add_done_callback(lambda _: self._end(ConnectionLost(1000, "the connection was closed")))

@@ -12,11 +12,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
+from functools import partial
 from math import inf
 from time import monotonic
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, get_args
 
+from scalable.client.cancellation import finish, spawn_client
 from scalable.client._utils import Yielder, require_new
 from scalable.client.connection import Backoff, logger, race, run_with_retries
 from scalable.client.credentials import Token, mask
@@ -165,8 +167,6 @@ class AsyncProducer(Generic[SentT]):
 
         self._closing = False
         """Whether the producer refuses new messages. It may still be flushing."""
-        self._stopping = False
-        """Whether the producer has cancelled its own task, which then does not flush."""
         self._abandoned = False
         """Whether the producer has ended with unconfirmed messages."""
         self._closed_error = ConnectionLost(1000, "the producer was closed")
@@ -242,7 +242,7 @@ class AsyncProducer(Generic[SentT]):
         self._home_loop.bind()
         self._loop = asyncio.get_running_loop()
         welcomed = self._welcomed = self._loop.create_future()
-        self._task = asyncio.create_task(self._run(), name=f"producer {self.name}")
+        self._task = spawn_client(self._run(), partial(self.close, FLUSH_SECONDS), name=f"producer {self.name}")
 
         try:
             async with self._backoff.within(timeout_seconds, self._address):
@@ -254,11 +254,13 @@ class AsyncProducer(Generic[SentT]):
                     await run_with_retries(self._register_schema, backoff=backoff, label=self._label)
         except BaseException:
             was_closed = self._closing
-            await self._stop()
-            if not was_closed:  # Nothing has been sent, so the application may call `start` again.
-                start_lock = self._starting  # Other calls may be waiting for it in `_ensure_open`.
-                self._reset(self.name)
-                self._starting = start_lock
+            try:
+                await finish(self._stop())
+            finally:
+                if not was_closed:  # Nothing has been sent, so the application may call `start` again.
+                    start_lock = self._starting  # Other calls may be waiting for it in `_ensure_open`.
+                    self._reset(self.name)
+                    self._starting = start_lock
             raise
 
         self._needs_start = False
@@ -329,11 +331,16 @@ class AsyncProducer(Generic[SentT]):
                 await self.close(FLUSH_SECONDS)
 
     async def close(self, timeout_seconds: float = 60.0) -> None:
-        """Flush pending messages and disconnect. See `Producer.close`."""
+        """Flush pending messages and disconnect. See `Producer.close`.
+
+        If the call is cancelled, the flush continues for up to 10 seconds.
+        """
         self._detach_from_parent()
         self._home_loop.require()
         self._closing = True
+        await finish(self._flush_and_stop(timeout_seconds), grace_seconds=FLUSH_SECONDS)
 
+    async def _flush_and_stop(self, timeout_seconds: float) -> None:
         try:
             await self.flush(timeout_seconds)
         except ConnectionLost as error:
@@ -345,7 +352,7 @@ class AsyncProducer(Generic[SentT]):
 
     async def _stop(self) -> None:
         """Cancel the background task without flushing, and fail the messages that remain."""
-        self._closing = self._stopping = True
+        self._closing = True
         try:
             if self._task is not None:
                 self._task.cancel()
@@ -594,23 +601,11 @@ class AsyncProducer(Generic[SentT]):
     # Connection
 
     async def _run(self) -> None:
-        """Run the background task. If something other than `_stop` cancels the task, flush first."""
         try:
             await race(self._serve(), self._expire_futures())
         except asyncio.CancelledError:
-            if not self._stopping:
-                await self._flush_after_cancellation()
+            self._fail(self._closed_error)  # After a second Ctrl-C, `_stop` does not run.
             raise
-
-    async def _flush_after_cancellation(self) -> None:
-        """Reconnect and flush. When it ends, `asyncio.run` cancels all tasks and then waits for them."""
-        try:
-            if self._buffer.used_messages:
-                with suppress(Exception):  # `_fail` reports the unconfirmed messages.
-                    async with asyncio.timeout(FLUSH_SECONDS):
-                        await race(self._serve(), self.flush(FLUSH_SECONDS))
-        finally:
-            self._fail(self._closed_error)
 
     async def _serve(self) -> None:
         """Send and reconnect until an error is permanent, and then stop the producer with that error."""

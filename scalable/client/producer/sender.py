@@ -20,6 +20,7 @@ from time import monotonic
 
 import msgspec
 
+from scalable.client.cancellation import spawn
 from scalable.client.connection import Backoff, logger, race
 from scalable.client.history import ObservedHistory
 from scalable.client.logs import get_refusal_filter
@@ -241,7 +242,7 @@ class Sender:
         self._backoffs = {url: backoff for url, backoff in self._backoffs.items() if url in self._remote_urls}
 
         for url in self._remote_urls - self._connectors.keys():
-            task = asyncio.create_task(self._stay_connected(url, self._sessions[HOME].token))
+            task = spawn(self._stay_connected(url, self._sessions[HOME].token))
             self._connectors[url] = task
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)

@@ -9,6 +9,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Self
 
+from scalable.client.cancellation import finish, spawn_client
 from scalable.client.connection import (
     FAILOVER_ERRORS,
     RETRIABLE_ERRORS,
@@ -50,6 +51,10 @@ RESPONSE_TIMEOUT_SECONDS = 10.0
 """How long a node may stay silent before the next node gets the request."""
 MAX_RETRY_SECONDS = 1.0
 """Short, because readers wait for as long as a transaction is open."""
+CLEANUP_SECONDS = 15.0
+"""How long ending a transaction may delay an exception or a cancellation. Its timeout is the fallback."""
+BEGIN_GRACE_SECONDS = 2.0
+"""How long a cancelled `begin` waits for its transaction, and then for the abort. It blocks no reader."""
 
 
 class _Multiplexer:
@@ -63,7 +68,7 @@ class _Multiplexer:
         self._responses: dict[int | None, asyncio.Future[TransactionStatus | Exception]] = {}
         self._answered_at = 0.0
         """When the node last sent any frame, on the event loop's clock."""
-        self._reader = asyncio.create_task(self._read(), name="transaction responses")
+        self._reader = spawn_client(self._read(), self.close, name="transaction responses")
 
     async def request(self, make_frame: Callable[[int], Frame]) -> TransactionStatus:
         request_id = next(self._request_ids)
@@ -193,6 +198,9 @@ class TransactionChannel:
     async def close(self) -> None:
         self._home_loop.require()
         self._is_closed = True
+        await finish(self._disconnect_when_idle(), grace_seconds=CLEANUP_SECONDS)
+
+    async def _disconnect_when_idle(self) -> None:
         async with self._connecting:
             await self._disconnect()
 
@@ -201,8 +209,6 @@ class TransactionChannel:
 
 ABORT_FLUSH_SECONDS = 1.0
 """How long an abort waits for work in flight, which the server would otherwise reject batch by batch."""
-CLEANUP_SECONDS = 15.0
-"""How long an abort may delay the exception that caused it. The transaction's timeout is the fallback."""
 
 
 class AsyncTransaction(BaseTransaction):
@@ -237,7 +243,11 @@ class AsyncTransaction(BaseTransaction):
         if error is None:
             await self.commit()
         else:
-            async with self._ending:
+            await finish(self._clean_up_if_open(), grace_seconds=CLEANUP_SECONDS)
+
+    async def _clean_up_if_open(self) -> None:
+        async with self._ending:
+            if self.state == "OPEN":
                 await self._clean_up()
 
     async def flush(self) -> None:
@@ -281,18 +291,22 @@ class AsyncTransaction(BaseTransaction):
             if self.state == "COMMITTED":
                 return
             await self._flush_or_abort()
-            await self._end(commit=True, timeout_seconds=self._retry_timeout_seconds)
+            ending = self._end(commit=True, timeout_seconds=self._retry_timeout_seconds)
+            await finish(ending, grace_seconds=CLEANUP_SECONDS)
 
     async def _flush_or_abort(self) -> None:
         try:
             await self.flush()
         except BaseException:
-            await self._clean_up()
+            await finish(self._clean_up())
             raise
 
     async def abort(self) -> None:
         """Discard the sends and have the acknowledged messages redelivered. See `Transaction.abort`."""
         self._channel.require_home()
+        await finish(self._abort_in_turn(), grace_seconds=CLEANUP_SECONDS)
+
+    async def _abort_in_turn(self) -> None:
         async with self._ending:
             await self._abort(self._retry_timeout_seconds)
 
@@ -418,12 +432,34 @@ class AsyncTransactionClient:
                 attempt_key=attempt_key,
             )
 
-        status = await self._channel.get().request(make_frame, self._retry_timeout_seconds)
+        # Other processes may have joined an attempt that has a key.
+        status = await self._request_begin(make_frame, is_shared=attempt_key is not None)
 
         work = TransactionWork(
             status.transaction_id, attempt=status.attempt, is_joined=attempt_key is not None
         )
         return self._wrap(work, expires_at=monotonic() + status.timeout_seconds)
+
+    async def _request_begin(
+        self, make_frame: Callable[[int], Frame], *, is_shared: bool
+    ) -> TransactionStatus:
+        """If the caller is cancelled, abort the new transaction, which nobody else could end."""
+        channel = self._channel.get()
+        if is_shared:
+            return await channel.request(make_frame, self._retry_timeout_seconds)
+
+        begun: list[TransactionStatus] = []
+
+        async def request() -> None:
+            begun.append(await channel.request(make_frame, self._retry_timeout_seconds))
+
+        try:
+            await finish(request(), grace_seconds=BEGIN_GRACE_SECONDS)
+        except asyncio.CancelledError:
+            for status in begun:
+                await finish(_abort_unused(channel, status.transaction_id))
+            raise
+        return begun[0]
 
     def join(self, transaction_id: str) -> AsyncTransaction:
         """Return an object for a transaction that began elsewhere. See `TransactionClient.join`."""
@@ -440,6 +476,16 @@ class AsyncTransactionClient:
     async def close(self) -> None:
         """Disconnect. Open transactions stay open until they time out."""
         await self._channel.get().close()
+
+
+async def _abort_unused(channel: TransactionChannel, transaction_id: str) -> None:
+    def make_frame(request_id: int) -> EndTransaction:
+        return EndTransaction(request_id=request_id, transaction_id=transaction_id, commit=False)
+
+    try:
+        await channel.request(make_frame, BEGIN_GRACE_SECONDS)
+    except Exception as error:
+        logger.info("Could not abort the unused transaction %s: %s", transaction_id, error)
 
 
 def _validate(timeout_seconds: object, label: object, epoch: object, attempt_key: object) -> None:

@@ -1,9 +1,9 @@
 """Store the messages that an ordered worker gives up on."""
 
-import asyncio
 from time import monotonic
 from typing import Any
 
+from scalable.client.cancellation import run_all
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, SingleTopicConsumer
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.message import Message
@@ -65,4 +65,4 @@ class DeadLetters:
                 await self._publishers.pop(source).close()
 
     async def close(self) -> None:
-        await asyncio.gather(*(publisher.close() for publisher in self._publishers.values()))
+        await run_all(publisher.close() for publisher in self._publishers.values())

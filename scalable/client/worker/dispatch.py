@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from time import monotonic
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
+from scalable.client.cancellation import hide, reveal
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import ConsumerControl
 from scalable.client.consumer.demand import PERIOD_SECONDS, Demand
@@ -116,16 +117,20 @@ class BaseDispatcher(ABC, Generic[ConsumerT]):
                 self.tasks.discard(task)
 
         task = asyncio.get_running_loop().create_task(run(), name=self._consumer.name)
+        hide(task)  # At the end of `asyncio.run`, the worker waits for its handlers as at any other stop.
         self.tasks.add(task)
 
     def cancel(self) -> int:
         """Cancel the tasks and return their number."""
         for call in self._handler.stuck.values():
             call.task.cancel()
+            reveal(call.task)
 
         tasks = self.tasks
         self.tasks = set()
         cancelled_tasks = [task for task in tasks if task.cancel()]
+        for task in cancelled_tasks:
+            reveal(task)  # The worker no longer waits for it, so the end of the event loop must.
         return len(cancelled_tasks)
 
 

@@ -44,6 +44,7 @@ from enum import Enum, auto
 from time import monotonic
 from typing import Any
 
+from scalable.client.cancellation import run_all
 from scalable.client.connection import logger, race, requested_delay_seconds
 from scalable.client.consumer.base import LastAttempt
 from scalable.client.consumer.message import Message
@@ -155,7 +156,7 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
             else:
                 attempt = attempt._replace(state="waiting", due_at=due_at)
             writes.append(_store_attempt(entry, attempt))
-        await asyncio.gather(*writes)
+        await run_all(writes)
 
     async def close(self) -> None:
         if self._dead_letters is not None:

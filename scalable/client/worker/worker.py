@@ -17,6 +17,7 @@ from time import monotonic
 from types import TracebackType
 from typing import Self
 
+from scalable.client.cancellation import finish, spawn
 from scalable.client._utils import require_new
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
@@ -41,11 +42,6 @@ CLOSE_SECONDS = 10.0
 """How long a stopping worker may take to store its last acknowledgements and attempts."""
 CLEAN_UP_SECONDS = 1.0
 """How long a stopping worker waits for the handlers that it has cancelled."""
-JOIN_SECONDS = 1.0
-"""How long a worker that is stopped during its start lets the consumer finish joining the subscription.
-
-If the join were cancelled, its keys would be blocked for the grace period of a disconnected consumer.
-"""
 EXIT_SECONDS = 15.0
 """How long stuck handlers may keep a useless process alive."""
 STUCK_EXIT_SECONDS = 30.0
@@ -194,13 +190,9 @@ class Worker:
         if self._stop_requested:
             return
 
-        supervisor = asyncio.create_task(self._dispatcher.supervise())
         signal_handling = self._handling_signals() if handle_signals else nullcontext()
         with signal_handling:
-            try:
-                await race(self._serve(), self._wait_for_stop())
-            finally:
-                unfinished_count = await self._shut_down(supervisor)
+            unfinished_count = await finish(self._serve_until_stopped(), on_cancel=self._stopping.set)
 
         if unfinished_count:
             raise ShutdownTimeout(
@@ -208,9 +200,24 @@ class Worker:
                 "which will be redelivered. If handlers need more time, raise the shutdown timeout."
             )
 
-    def stop(self) -> None:
-        """Begin a graceful shutdown and return at once. Any thread or handler may call this."""
+    async def _serve_until_stopped(self) -> int:
+        """Return the number of unfinished messages."""
+        supervisor = spawn(self._dispatcher.supervise())
+        try:
+            await race(self._serve(), _wait(self._stopping))
+        finally:
+            unfinished_count = await self._shut_down(supervisor)
+        return unfinished_count
+
+    def stop(self, *, wait_for_handlers: bool = True) -> None:
+        """Begin a graceful shutdown and return at once. Any thread or handler may call this.
+
+        Args:
+            wait_for_handlers: If false, give up on the running handlers, as a further SIGINT does.
+        """
         self._stop_requested = True
+        if not wait_for_handlers:
+            self._set_soon(self._impatient)
         self._set_soon(self._stopping)
 
     def _set_soon(self, event: asyncio.Event) -> None:
@@ -227,12 +234,6 @@ class Worker:
         self._started.set_result(None)
         if not self._stopping.is_set():
             await race(self._dispatcher.run(), self._raise_failure())
-
-    async def _wait_for_stop(self) -> None:
-        """Return when `stop` has been called. A consumer that is still starting gets a little more time."""
-        await self._stopping.wait()
-        if not self._started.done():
-            await asyncio.sleep(JOIN_SECONDS)
 
     async def _raise_failure(self) -> None:
         raise await ConsumerControl(self._consumer).wait_for_failure()
@@ -302,6 +303,7 @@ class Worker:
     def _handling_signals(self) -> Iterator[None]:
         """Stop the worker on SIGINT and SIGTERM within the block, and then restore the signal handlers."""
         process = current_process()
+        received: list[int] = []
 
         def on_signal(number: int, _: object) -> None:
             # A handler has forked, and its child has inherited this function. Give SIGTERM its earlier
@@ -312,9 +314,9 @@ class Worker:
                 return
 
             # Only Ctrl-C ends the wait, because a wrapper script can repeat the SIGTERM of a supervisor.
-            if self._stop_requested and number == signal.SIGINT:
-                self._set_soon(self._impatient)
-            self.stop()
+            is_impatient = bool(received) and number == signal.SIGINT
+            received.append(number)
+            self.stop(wait_for_handlers=not is_impatient)
 
         previous_handlers = {
             number: signal.signal(number, on_signal) for number in (signal.SIGINT, signal.SIGTERM)

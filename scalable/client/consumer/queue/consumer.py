@@ -17,6 +17,7 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import NamedTuple, Unpack
 
+from scalable.client.cancellation import finish, spawn
 from scalable.client.connection import logger
 from scalable.client.consumer.base import DEFAULT_TIMEOUT_SECONDS, SingleTopicConsumer, State
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
@@ -199,16 +200,16 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
                 self._run()
                 async with self._fetchers[0].backoff.within(timeout_seconds, self._address):
                     await self._wait_until_connected()
-            self._tasks.append(asyncio.create_task(self._enforce_deadlines(), name=f"consumer {self.name}"))
+            self._tasks.append(spawn(self._enforce_deadlines(), name=f"consumer {self.name}"))
         except BaseException:
-            await self._stop()
+            await finish(self._stop())
             raise
 
     def _run(self) -> None:
         """Start the background tasks that connect the sockets and follow the watch."""
         self._reservation_sender.start()
         self._add_fetchers()
-        self._tasks.append(asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}"))
+        self._tasks.append(spawn(self._propagate_watch_failure(), name=f"consumer {self.name}"))
 
     def _add_fetchers(self) -> None:
         """Start enough fetchers to attach every segment. Most topics need only one."""
@@ -217,7 +218,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             fetcher.preferred_node.set_url(self._preferred_url)
             self._fetchers.append(fetcher)
             self._fetcher_tasks.append(
-                asyncio.create_task(self._serve(fetcher.run), name=f"consumer {self.name}")
+                spawn(self._serve(fetcher.run), name=f"consumer {self.name}")
             )
 
     def _make_fetcher(self, socket: int) -> QueueFetcher:
@@ -247,6 +248,9 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         self._home_loop.require()
 
         self._advance(State.FLUSHING)
+        await finish(self._flush_and_leave(timeout_seconds))
+
+    async def _flush_and_leave(self, timeout_seconds: float) -> None:
         try:
             if self._failure is None and self._fetcher_tasks:
                 async with asyncio.timeout(timeout_seconds):
@@ -569,7 +573,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
         for claimed in self._receive_queue.dead_messages():
             location = claimed.message.message_id.segment_id, claimed.offset
             if location not in self._dead_letter_tasks:
-                self._dead_letter_tasks[location] = asyncio.create_task(
+                self._dead_letter_tasks[location] = spawn(
                     self._publish_dead_letter(dead_letters, claimed, location)
                 )
 

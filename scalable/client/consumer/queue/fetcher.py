@@ -19,6 +19,7 @@ from collections.abc import Callable, Coroutine
 from time import monotonic
 from typing import Any
 
+from scalable.client.cancellation import run_all
 from scalable.client.connection import (
     Backoff,
     Connection,
@@ -253,7 +254,7 @@ class QueueFetcher:
 
         self._next_connection = None
         self._old_sockets.clear()
-        await asyncio.gather(*closing)
+        await run_all(closing)
 
     def _on_welcome(self, connection: Connection) -> None:
         """Apply the server's first frame: the subscription's id, the timeout and the drained segments."""

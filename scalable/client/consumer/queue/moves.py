@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from scalable.client.cancellation import spawn
 from scalable.client.connection import Backoff, Connection, logger, race
 from scalable.client.consumer.queue.connector import QueueConnector, send_together
 from scalable.domain.keyspace import key_hash
@@ -104,7 +105,7 @@ class OldSocket:
         self.may_deliver = True
         self._is_finished = False
         self._wake = asyncio.Event()
-        self.task = asyncio.create_task(self._run(), name=f"old socket at {connection.welcome.node}")
+        self.task = spawn(self._run(), name=f"old socket at {connection.welcome.node}")
 
     def send(self, frame: QueueRequest) -> None:
         self._unsent.append(frame)
@@ -117,7 +118,7 @@ class OldSocket:
 
     async def abort(self) -> None:
         self.task.cancel()
-        await asyncio.gather(self.task, self._connection.close(), return_exceptions=True)
+        await asyncio.gather(self.task, spawn(self._connection.close()), return_exceptions=True)
 
     async def _run(self) -> None:
         try:

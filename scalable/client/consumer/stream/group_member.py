@@ -43,6 +43,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from time import monotonic
 
+from scalable.client.cancellation import finish, spawn
 from scalable.client.connection import (
     Connection,
     SpareSocket,
@@ -133,6 +134,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         self._route = LeaderRoute(address, self._membership)
         self._task: asyncio.Task[None] | None = None
         self._session_state = SessionState.OPEN
+        self._has_sent_registration = False
         self._is_registered = asyncio.Event()
         """Set once the current connection has received an assignment."""
 
@@ -222,15 +224,27 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             )
 
         self._reservation_sender.start()
-        self._task = asyncio.create_task(self._keep_session(), name=f"consumer {self.name}")
+        self._task = spawn(self._keep_session(), name=f"consumer {self.name}")
 
         try:
             async with self._backoff.within(timeout_seconds, self._address):
                 with self._poll_timer:
                     await self._wait_until_assigned()
-        except BaseException:
-            await self._stop()
+        except asyncio.CancelledError:
+            await finish(self._leave_unstarted(self._task))
             raise
+        except BaseException:
+            await finish(self._stop())
+            raise
+
+    async def _leave_unstarted(self, session: asyncio.Task[None]) -> None:
+        """The leader may already have assigned keys, which would stand still for the grace period."""
+        try:
+            if self._has_sent_registration:
+                self._advance(State.ABORTING)
+                await self._leave(session, LEAVE_SECONDS)
+        finally:
+            await self._stop()
 
     async def _wait_until_assigned(self) -> None:
         while self._membership.incarnation is None:
@@ -253,7 +267,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
         try:
             await self._revoke_keys()
         finally:
-            await self._flush_and_leave(timeout_seconds)
+            await finish(self._flush_and_leave(timeout_seconds))
 
     async def _flush_and_leave(self, timeout_seconds: float) -> None:
         """Wait for the unconfirmed acknowledgements, leave the subscription, and stop all tasks.
@@ -445,6 +459,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
 
     async def _register_and_serve(self, connection: Connection) -> None:
         """Register, and run the loops that share the connection until one of them ends or fails."""
+        self._has_sent_registration = True
         await connection.send(self._registration())
 
         loops = [
@@ -678,7 +693,7 @@ class GroupMember(SingleTopicConsumer[Message[ReceivedT]]):
             spare=self._spare,
         )
 
-        task = asyncio.create_task(self._serve(fetcher.run), name=f"{self.name} at {url}")
+        task = spawn(self._serve(fetcher.run), name=f"{self.name} at {url}")
         self._fetchers[url] = fetcher, task
 
     async def _close_unused_fetchers(self) -> None:
