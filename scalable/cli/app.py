@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 
-from scalable.cli.exit_codes import INTERRUPTED
+from scalable.cli.exit_codes import INTERRUPTED, TERMINATED
 
 
 def main() -> None:
@@ -14,6 +14,10 @@ def main() -> None:
     interruptible = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if interruptible:
         signal.signal(signal.SIGINT, _exit_interrupted)
+
+    # Linux drops a signal to a container's first process, unless that has a handler for it.
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, _exit_terminated)
 
     gc.set_threshold(100_000)  # Modules and batches of messages are many objects, but little garbage.
 
@@ -43,3 +47,7 @@ def main() -> None:
 def _exit_interrupted(*_: object) -> None:
     """Exit without raising, because an import could print or swallow KeyboardInterrupt."""
     os._exit(INTERRUPTED)
+
+
+def _exit_terminated(*_: object) -> None:
+    os._exit(TERMINATED)

@@ -13,4 +13,4 @@ DIFFERENT = 5
 INTERRUPTED = 130
 """Interrupted, or a confirmation was declined."""
 TERMINATED = 143
-"""`produce` or `messages import` stopped on SIGTERM, after the server confirmed the messages read so far."""
+"""Stopped by SIGTERM. For `produce` and `messages import`, the server confirmed the messages read so far."""

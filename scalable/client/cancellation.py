@@ -1,7 +1,7 @@
-"""Keep cancellations from interrupting an asyncio client's clean-up. See docs/design/failures.md#cancellation.
+"""Protect an asyncio client's clean-up from cancellations. See docs/design/failures.md#cancellation.
 
-* A client's background tasks are *hidden*: `asyncio.all_tasks` does not list them. A *sweep*, which cancels all
-  tasks as at the end of `asyncio.run`, therefore leaves the connections that the clean-up needs.
+* A client's background tasks are *hidden*: `asyncio.all_tasks` does not list them. A *sweep*, which cancels
+  all tasks as at the end of `asyncio.run`, therefore leaves the connections that the clean-up needs.
 * `finish` runs a clean-up in a hidden task, and passes the caller's cancellation on only afterwards.
 * Each event loop with open clients has one visible task. If a sweep cancels it, it closes the clients that
   the application has left open.
@@ -151,7 +151,7 @@ def _check_for_second_ctrl_c(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _is_second_ctrl_c(error: BaseException | None, loop: asyncio.AbstractEventLoop) -> bool:
-    """At the first Ctrl-C, `asyncio.run` cancels its main task. Only at a later one does its handler raise."""
+    """At the first Ctrl-C, `asyncio.run` cancels its main task. At a later one, its handler raises."""
     seen = set()
     while error is not None and id(error) not in seen:
         if isinstance(error, KeyboardInterrupt):
@@ -235,7 +235,9 @@ class _OpenClients:
 
         The wait is limited, because such a task may itself be waiting for all tasks.
         """
-        running = {task for task in asyncio.all_tasks() if task.cancelling() and task.get_name() != CLOSER_NAME}
+        running = {
+            task for task in asyncio.all_tasks() if task.cancelling() and task.get_name() != CLOSER_NAME
+        }
         while running:
             _, running = await asyncio.wait(running, timeout=APPLICATION_WAIT_SECONDS)
             if not any(task in _waiting for task in running):

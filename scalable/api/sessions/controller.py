@@ -132,6 +132,7 @@ class ControllerSession(SubscriptionSession):
         self.session_id = ""
         self._known_incarnation: int | None = None
         self._known_subscription_id: int | None = None
+        self._is_new_session = False
 
         # Set by the registration
         self._led: LedTopic | None = None
@@ -169,6 +170,7 @@ class ControllerSession(SubscriptionSession):
         self.session_id = hello.session_id
         self._known_incarnation = hello.incarnation
         self._known_subscription_id = hello.joined_subscription_id
+        self._is_new_session = hello.is_new_session
         self.incarnation = hello.incarnation or 0
 
         self._handler = self.spawn_detached(self.run_unless_deleted(self._handle_frames()))
@@ -350,9 +352,10 @@ class ControllerSession(SubscriptionSession):
             replicated=frame.replicated,
             incarnation=led.leader.incarnation,
             subscription_id=self._known_subscription_id,
+            is_new_session=self._is_new_session,
             subject=self.subject,
         )
-        if self._known_subscription_id is None:
+        if self._known_subscription_id is None or self._is_new_session:
             subscription = await node.call(find_or_create)
         else:
             # A returning consumer only reads, so its call can share statements with those of other consumers.

@@ -10,6 +10,7 @@ import click
 
 from scalable.cli.invocation import Invocation
 from scalable.cli.params import DURATION, MAX_DURATION_SECONDS, TOPIC, exclusive_option, import_object
+from scalable.cli.signals import exiting_on_sigterm
 from scalable.cli.terminal import escaping
 from scalable.cli.worker_pool import Scaling, WorkerPool
 from scalable.client import (
@@ -18,10 +19,13 @@ from scalable.client import (
     AsyncQueueConsumer,
     AsyncStreamConsumer,
     HandlerStuck,
+    ServiceAddress,
     ShutdownTimeout,
     Worker,
 )
+from scalable.client.consumer.base import SingleTopicConsumer
 from scalable.client.credentials import Token
+from scalable.client.producer.shutdown import exit_flusher
 from scalable.client.worker.worker import (
     DEFAULT_SHUTDOWN_TIMEOUT_SECONDS,
     DEFAULT_TIME_LIMIT_SECONDS,
@@ -126,7 +130,7 @@ def worker(
         raise click.UsageError("--min-processes must not exceed --max-processes.")
 
     # A pool does this too, so that a mistake shows even while it needs no process.
-    runner = _make_worker(options)
+    runner, _ = _make_worker(options)
 
     if max_processes is not None:
         scaling = Scaling(
@@ -154,14 +158,21 @@ def _run_pool(invocation: Invocation, options: WorkerOptions, scaling: Scaling) 
         partial(_make_worker, patient_options), scaling, shutdown_timeout_seconds=options.shutdown_timeout
     )
 
-    if not pool.run(invocation.admin):
+    if not pool.run(invocation.admin, ServiceAddress(options.url, options.token)):
         raise click.ClickException(
             "A process did not stop cleanly. Its unfinished messages will be redelivered."
         )
 
 
-def _make_worker(options: WorkerOptions) -> Worker:
-    """Import the handler, set up the log and return the worker. Raises UsageError."""
+def _make_worker(options: WorkerOptions) -> tuple[Worker, SingleTopicConsumer[Any]]:
+    """Import the handler, set up the log and return the worker with its consumer. Raises UsageError."""
+    with exiting_on_sigterm():  # The application's imports can take long.
+        made = _import_and_build(options)
+    exit_flusher.get().update_signal_handler()  # They may have started a producer, which left SIGTERM alone.
+    return made
+
+
+def _import_and_build(options: WorkerOptions) -> tuple[Worker, SingleTopicConsumer[Any]]:
     function = import_object(options.handler, "handler", "module:function")
     logging.basicConfig(
         level=logging.INFO,
@@ -186,7 +197,7 @@ def _make_worker(options: WorkerOptions) -> Worker:
         consumer = CONSUMERS[options.kind](
             options.url, options.topic, options.subscription, options.token, **given
         )
-        return Worker(
+        runner = Worker(
             consumer,
             function,
             concurrency=options.concurrency,
@@ -196,3 +207,4 @@ def _make_worker(options: WorkerOptions) -> Worker:
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from error
+    return runner, consumer

@@ -6,8 +6,8 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from scalable.client.cancellation import finish
 from scalable.client.admin.client import Admin
+from scalable.client.cancellation import finish
 from scalable.client.credentials import Token, mask
 from scalable.client.fork import PerProcess
 from scalable.client.nodes import Urls

@@ -454,7 +454,9 @@ class Producer(Generic[SentT]):
             One future that resolves to all message ids, or fails with the first error.
         """
         portal, _, submitter = self._client.get()
-        entries = make_submitted(submitter.buffer.limits, submitter.serializer, messages, submitter.buffer.sequences)
+        entries = make_submitted(
+            submitter.buffer.limits, submitter.serializer, messages, submitter.buffer.sequences
+        )
         if self._process != current_process():
             require_no_inherited_sequence(self._name, entries)
 

@@ -24,8 +24,8 @@ from types import TracebackType
 from typing import Any, ClassVar, Generic, Literal, NamedTuple, Self, TypeVar, cast
 from weakref import WeakSet
 
-from scalable.client.cancellation import Turn, close_with_loop
 from scalable.client._utils import Yielder, require_new
+from scalable.client.cancellation import Turn, close_with_loop
 from scalable.client.connection import Backoff
 from scalable.client.consumer.demand import Demand
 from scalable.client.consumer.key_callbacks import KeyCallbacks
@@ -58,7 +58,15 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.checkpoint import Checkpoint
 from scalable.domain.subscriptions.pending import AttemptState
-from scalable.wire.frames import FOLLOWS_PAUSES, MAX_RANGES, PROTOCOL_VERSION, CheckpointBody, Hello, Register
+from scalable.wire.frames import (
+    FOLLOWS_PAUSES,
+    MAX_RANGES,
+    NEW_SESSION,
+    PROTOCOL_VERSION,
+    CheckpointBody,
+    Hello,
+    Register,
+)
 from scalable.wire.load import MAX_TIME_MS
 from scalable.wire.records.header import peek_uncompressed_bytes
 
@@ -670,6 +678,8 @@ class Membership:
     session_id: str = field(default_factory=lambda: uuid.uuid4().hex)
     inherited_ids: JoinedIds | None = None
     """The ids pinned by the consumer that this one restarts. A restart must not recreate a subscription."""
+    is_newcomer: bool = False
+    """Whether `inherited_ids` are those of another process, whose session this consumer does not continue."""
     history: ObservedHistory = field(default_factory=ObservedHistory)
     """The database state that the consumer has seen, by which a reconnect detects a restore or failover."""
 
@@ -680,9 +690,13 @@ class Membership:
     def hello(self, *, window_bytes: int | None = None) -> Hello:
         """Build the handshake frame. The server rejects it if the pinned ids no longer match."""
         incarnation, subscription_id = self.inherited_ids or (self.incarnation, self.subscription_id)
+        client = f"python {FOLLOWS_PAUSES}"
+        if self.is_newcomer and self.subscription_id is None:
+            client += f" {NEW_SESSION}"
+
         return Hello(
             protocol=PROTOCOL_VERSION,
-            client=f"python {FOLLOWS_PAUSES}",
+            client=client,
             session_id=self.session_id,
             consumer=self.consumer,
             incarnation=incarnation,

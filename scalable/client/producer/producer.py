@@ -18,8 +18,8 @@ from time import monotonic
 from types import TracebackType
 from typing import Any, Generic, Literal, Self, get_args
 
-from scalable.client.cancellation import finish, spawn_client
 from scalable.client._utils import Yielder, require_new
+from scalable.client.cancellation import finish, spawn_client
 from scalable.client.connection import Backoff, logger, race, run_with_retries
 from scalable.client.credentials import Token, mask
 from scalable.client.errors import SendTimeout
@@ -242,7 +242,9 @@ class AsyncProducer(Generic[SentT]):
         self._home_loop.bind()
         self._loop = asyncio.get_running_loop()
         welcomed = self._welcomed = self._loop.create_future()
-        self._task = spawn_client(self._run(), partial(self.close, FLUSH_SECONDS), name=f"producer {self.name}")
+        self._task = spawn_client(
+            self._run(), partial(self.close, FLUSH_SECONDS), name=f"producer {self.name}"
+        )
 
         try:
             async with self._backoff.within(timeout_seconds, self._address):

@@ -98,7 +98,10 @@ def require_unused_sequence(entry: Entry | Run, last_sequence: int) -> None:
 
 
 def make_submitted(
-    limits: MessageLimits, serializer: Serializer | None, messages: OutgoingMessages, sequences: SequenceValidator
+    limits: MessageLimits,
+    serializer: Serializer | None,
+    messages: OutgoingMessages,
+    sequences: SequenceValidator,
 ) -> Submitted:
     """Validate the messages of a batch call. Keyed pairs become one run, and anything else entries."""
     # A list of pairs whose values are already bytes needs no encoding.
@@ -109,7 +112,8 @@ def make_submitted(
 
     # An iterator may reuse an object, so each message is encoded before the next one is requested.
     encoded = [
-        _encode_message(limits, serializer, message, position, sequences) for position, message in enumerate(messages)
+        _encode_message(limits, serializer, message, position, sequences)
+        for position, message in enumerate(messages)
     ]
     run = _make_run(limits, encoded)
     if run is not None:
@@ -124,7 +128,11 @@ def make_submitted(
 
 
 def _encode_message(
-    limits: MessageLimits, serializer: Serializer | None, message: object, position: int, sequences: SequenceValidator
+    limits: MessageLimits,
+    serializer: Serializer | None,
+    message: object,
+    position: int,
+    sequences: SequenceValidator,
 ) -> Entry | tuple[Any, bytes | None]:
     """Serialize a message. A plain pair stays a pair, so that it can still become part of a run."""
     if isinstance(message, (tuple, list)) and len(message) == 2:

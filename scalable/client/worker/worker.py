@@ -17,8 +17,8 @@ from time import monotonic
 from types import TracebackType
 from typing import Self
 
-from scalable.client.cancellation import finish, spawn
 from scalable.client._utils import require_new
+from scalable.client.cancellation import finish, spawn
 from scalable.client.connection import logger, race
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, MessageT
 from scalable.client.consumer.demand import PERIOD_SECONDS

@@ -82,7 +82,9 @@ class SequenceSkipped(Conflict):
     """Only the SDK raises it. Storing the higher id would make the refused message look like a duplicate."""
 
     code = "sequence_skipped"
-    message_template = "Sequence {sequence} was not sent, because the refused sequence {refused} must go first."
+    message_template = (
+        "Sequence {sequence} was not sent, because the refused sequence {refused} must go first."
+    )
     hint_template = "Send the refused messages again in their order, or pass their ids to `give_up`."
     sequence: int
     refused: int

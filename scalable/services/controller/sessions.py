@@ -234,18 +234,22 @@ def find_or_create(
     kind: SubscriptionType = SubscriptionType.STREAM,
     incarnation: int | None = None,
     subscription_id: int | None = None,
+    is_new_session: bool = False,
     subject: Subject | None = None,
 ) -> SubscriptionRecord:
     """Return the subscription for a joining consumer.
 
     It is created if necessary. A reconnecting consumer passes the `subscription_id`, so that it can neither
-    recreate a deleted subscription nor join a new one with the same name.
+    recreate a deleted subscription nor join a new one with the same name. So does a new process of a worker
+    pool, with `is_new_session`.
 
     Raises TopicNotFound, InvalidName, SubscriptionTypeMismatch, SubscriptionNotExclusive, TopicDeleted,
     SubscriptionNotFound, SubscriptionForbidden, InvalidParameter or LimitExceeded.
     """
-    if subscription_id is None:
+    if subscription_id is None or is_new_session:
         limits.check_client(name, "consumerSessions")
+
+    if subscription_id is None:
         record = create_subscription(
             name=name,
             subscription=subscription,

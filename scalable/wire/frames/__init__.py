@@ -6,6 +6,7 @@ below list the control frames that each socket accepts.
 
 from scalable.wire.frames.base import (
     FOLLOWS_PAUSES,
+    NEW_SESSION,
     PROTOCOL_VERSION,
     SUBPROTOCOL,
     TOKEN_SUBPROTOCOL_PREFIX,
@@ -124,6 +125,7 @@ __all__ = [
     "MAX_ATTACHED",
     "MAX_PRODUCERS",
     "MAX_RANGES",
+    "NEW_SESSION",
     "PARTS",
     "PROTOCOL_VERSION",
     "PUBLISH",

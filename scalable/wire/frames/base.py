@@ -66,6 +66,8 @@ SUBPROTOCOL = "scalable.v1"
 TOKEN_SUBPROTOCOL_PREFIX = "bearer."
 FOLLOWS_PAUSES = "follows-pauses"
 """A word in `Hello.client`. A pause's preview counts what a client without it may have prefetched."""
+NEW_SESSION = "new-session"
+"""A word in `Hello.client`. The consumer names a subscription by its id, but has not joined it yet."""
 
 
 class Observed(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -129,6 +131,11 @@ class Hello(Frame, frozen=True, tag="hello"):
     def follows_pauses(self) -> bool:
         """Whether the consumer obeys `Lease.paused` and `QueuePaused`."""
         return FOLLOWS_PAUSES in self.client
+
+    @property
+    def is_new_session(self) -> bool:
+        """Whether the consumer counts against the limit on sessions although it has a `subscription_id`."""
+        return NEW_SESSION in self.client
 
 
 class Close(Frame, frozen=True, tag="close", omit_defaults=True):

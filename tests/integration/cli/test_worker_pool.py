@@ -1,13 +1,19 @@
 """`worker --max-processes` follows a suggestion that the tests dictate."""
 
+import logging
+import os
 import signal
+import subprocess
+import sys
 from contextlib import ExitStack, suppress
 
 import psutil
 import pytest
 
+from scalable.cli import worker_pool
 from scalable.cli.root import run
-from scalable.client import Admin, Producer
+from scalable.client import Admin, Producer, ServiceAddress, SubscriptionNotFound
+from scalable.domain.names import TopicName
 from scalable.models import SubscriptionStats
 from scalable.services.stats.collector import collect_stats
 from tests.support.client.worker_command import HANDLER, WorkerCommand
@@ -181,3 +187,90 @@ def test_killed_pool_leaves_no_process_behind(shop):
 
     wait_until(lambda: has_ended(worker), "the end of the process")
     assert len(pool.list_calls()) == 1
+
+
+@pytest.mark.slow
+def test_pool_without_processes_stops_when_its_subscription_is_deleted(shop, monkeypatch):
+    shop.subscribe(suggested=0)
+    look_up, polls = worker_pool.find_ids, []
+
+    async def delete_after_look_up(*arguments):
+        polls.append(await look_up(*arguments))
+        shop.admin.delete_subscription(TOPIC, "billing")
+        return polls[-1]
+
+    monkeypatch.setattr(worker_pool, "find_ids", delete_after_look_up)
+    monkeypatch.setattr(worker_pool, "POLL_SECONDS", 0.05)
+    scaling = worker_pool.Scaling(
+        topic=TopicName.parse(TOPIC),
+        subscription="billing",
+        min_processes=0,
+        max_processes=2,
+        scale_down_delay_seconds=0,
+    )
+    pool = worker_pool.WorkerPool(None, scaling, shutdown_timeout_seconds=1)
+
+    with pytest.raises(SubscriptionNotFound):
+        pool.run(lambda: Admin(shop.node.url, shop.token), ServiceAddress(shop.node.url, shop.token))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["queue", pytest.param("stream", marks=pytest.mark.nightly)])
+def test_replacement_of_a_crashed_process_does_not_recreate_the_subscription(shop, kind):
+    pool = shop.start("--max-processes=1", f"--type={kind}")
+    shop.send("1 600")
+    wait_until(lambda: pool.list_calls("started"))
+    (worker,) = pool.list_workers()
+    assert os.getpgid(worker.pid) == pool.process.pid, "Ctrl-Z suspends only the terminal's process group"
+
+    pool.process.send_signal(signal.SIGSTOP)
+    worker.kill()
+    shop.admin.delete_subscription(TOPIC, "billing", force=True)
+    pool.process.send_signal(signal.SIGCONT)
+
+    assert pool.wait() == 1
+    assert "Subscription billing does not exist" in pool.log
+    assert shop.admin.list_subscriptions(TOPIC) == []
+
+
+TERMINATED_IMPORT = """
+import signal
+try:
+    signal.raise_signal(signal.SIGTERM)
+except BaseException:
+    pass
+
+def handle(message): ...
+"""
+
+
+@pytest.mark.parametrize("options", [[], ["--max-processes=2"]])
+def test_sigterm_during_the_import_of_the_handler_ends_the_worker(tmp_path, monkeypatch, options):
+    module = f"terminated_{len(options)}"
+    (tmp_path / f"{module}.py").write_text(TERMINATED_IMPORT)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(logging, "basicConfig", lambda **_: None)
+
+    with pytest.raises(SystemExit, match="0"):
+        run(
+            ["--url=http://127.0.0.1:1", "--token=t", "worker", TOPIC, f"{module}:handle", "-sjobs", *options]
+        )
+
+
+FIRST_PROCESS = """
+import os, signal, sys
+from scalable.cli import app
+
+class Interrupter:
+    def find_spec(self, name, *_):
+        if name == "scalable.cli.root":
+            signal.raise_signal(signal.SIGTERM)
+
+os.getpid = lambda: 1
+sys.meta_path.insert(0, Interrupter())
+app.main()
+"""
+
+
+def test_first_process_of_a_container_handles_sigterm_before_its_imports():
+    assert subprocess.call([sys.executable, "-c", FIRST_PROCESS]) == 143

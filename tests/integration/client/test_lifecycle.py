@@ -18,7 +18,6 @@ from scalable.client import (
 from scalable.client.nodes import ConnectionLost
 from scalable.wire.frames import Frame, Leave
 from tests.support.processes import LiveNode
-from tests.support.waiting import eventually
 
 Make = Callable[[str, str, str], Any]
 MEMBERS: dict[str, Make] = {
@@ -50,10 +49,9 @@ async def test_client_cannot_be_restarted(live_node: LiveNode, topic: str, kind:
 
 
 @pytest.mark.parametrize("kind", MEMBERS)
-async def test_cancelled_start_keeps_the_assignment_for_a_restart(
+async def test_cancelled_start_gives_its_keys_back(
     live_node: LiveNode, admin: Admin, topic: str, kind: str
 ) -> None:
-    """The cancellation coincides with a frame, which wakes the task that would send `leave`."""
     member = MEMBERS[kind](live_node.url, topic, live_node.admin_token)
     starting = asyncio.create_task(member.start())
 
@@ -61,14 +59,10 @@ async def test_cancelled_start_keeps_the_assignment_for_a_restart(
         member.on_change = None
         starting.cancel()
 
-    def connected() -> list[bool | None]:
-        return [each["connected"] for each in admin.get_subscription(topic, member.subscription)["consumers"]]
-
     member.on_change = cancel_once
     with pytest.raises(asyncio.CancelledError):
         await starting
-    await eventually(lambda: not any(connected()))
-    assert connected() == [False]
+    assert admin.get_subscription(topic, member.subscription)["consumers"] == []
 
 
 class Session:

@@ -9,6 +9,7 @@ import pytest
 from scalable.client import ServiceAddress
 from scalable.client.watch import Watch
 from scalable.domain.errors import TopicDeleted
+from tests.support.client.tasks import list_tasks
 
 
 class FailingWatch(Watch[int]):
@@ -29,7 +30,8 @@ def watch() -> FailingWatch:
 
 async def run_until_failure(started: FailingWatch) -> None:
     await started.start()
-    await asyncio.wait(asyncio.all_tasks() - {asyncio.current_task()}, timeout=10)
+    if tasks := list_tasks():
+        await asyncio.wait(tasks, timeout=10)
 
 
 async def test_abandoned_watch_leaves_no_unretrieved_exception(

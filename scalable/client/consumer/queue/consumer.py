@@ -217,9 +217,7 @@ class AsyncQueueConsumer(SingleTopicConsumer[QueueMessage[ReceivedT]]):
             fetcher = self._make_fetcher(len(self._fetchers))
             fetcher.preferred_node.set_url(self._preferred_url)
             self._fetchers.append(fetcher)
-            self._fetcher_tasks.append(
-                spawn(self._serve(fetcher.run), name=f"consumer {self.name}")
-            )
+            self._fetcher_tasks.append(spawn(self._serve(fetcher.run), name=f"consumer {self.name}"))
 
     def _make_fetcher(self, socket: int) -> QueueFetcher:
         return QueueFetcher(

@@ -12,6 +12,7 @@ from scalable.client import Admin, AsyncMultiTopicQueueConsumer, AsyncMultiTopic
 from scalable.domain.names import TopicName
 from tests.support.client.namespaces import make, space
 from tests.support.client.proxy import TcpProxy
+from tests.support.client.tasks import list_tasks
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
 
@@ -74,7 +75,7 @@ async def test_no_messages_are_lost_during_topic_churn(
 ) -> None:
     random = Random(kind)
     make_consumer = AsyncMultiTopicStreamConsumer if kind == "stream" else AsyncMultiTopicQueueConsumer
-    tasks = len(asyncio.all_tasks())
+    tasks = len(list_tasks())
     async with TcpProxy(live_node.url) as proxy, AsyncExitStack() as stack:
         urls = (proxy.url, live_node.url)
         readers = [
@@ -107,7 +108,7 @@ async def test_no_messages_are_lost_during_topic_churn(
             await reader.consumer.flush()
         await stack.aclose()
         await asyncio.gather(*reading)
-    await eventually(lambda: len(asyncio.all_tasks()) <= tasks)
+    await eventually(lambda: len(list_tasks()) <= tasks)
     async with make_consumer(
         live_node.url, space, "sub", live_node.admin_token, properties=PROPERTIES
     ) as late:

@@ -363,7 +363,10 @@ async def test_close_is_idempotent_and_concurrent(live_node: LiveNode, topic: st
 
 
 @pytest.mark.slow
-async def test_cancelled_close_fails_pending_messages(live_node: LiveNode, topic: str) -> None:
+async def test_cancelled_close_fails_pending_messages_after_its_grace_time(
+    live_node: LiveNode, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("scalable.client.producer.producer.FLUSH_SECONDS", 0.05)
     async with TcpProxy(live_node.url) as proxy:
         producer = AsyncProducer(proxy.url, topic, live_node.admin_token)
         await producer.start()

@@ -310,6 +310,10 @@ def test_consumer_reconnects_when_new_sessions_are_refused() -> None:
     find_or_create(name=topic.name, subscription="group", subscription_id=subscription_id)
     with pytest.raises(LimitExceeded, match="consumerSessions"):
         find_or_create(name=topic.name, subscription="group")
+    with pytest.raises(LimitExceeded, match="consumerSessions"):
+        find_or_create(
+            name=topic.name, subscription="group", subscription_id=subscription_id, is_new_session=True
+        )
 
 
 def test_storage_limit_covers_all_namespaces_of_a_tenant(

@@ -328,6 +328,27 @@ def test_producer_may_repeat_its_own_message_after_a_rejection() -> None:
     assert outcome.result.duplicate
 
 
+def test_merge_lets_no_higher_explicit_id_cover_a_refused_one() -> None:
+    sim = Simulation(seed=3)
+    sim.server.change_layout(OperationKind.SPLIT, [0])
+    sim.update_layout()
+    accumulator, failed = sim.accumulator, []
+    accumulator.on_refused = lambda _, results: failed.extend(result.entry.sequence for result in results)
+
+    hashes = enumerate([0, 0xFFFF])
+    accumulator.add([Entry("k", b"", hash16, sequence=n, explicit_sequence=True) for n, hash16 in hashes])
+    refused, in_flight = sorted(accumulator.take(1.0), key=lambda batch: batch.first_sequence)
+    accumulator.on_send_error(
+        refused.segment_id, refused.request_id, "topic_leased", TopicLeased().to_json(), 0
+    )
+
+    sim.server.change_layout(OperationKind.MERGE, [1, 2])
+    accumulator.set_topology(sim.server.topology())
+    accumulator.on_send_error(in_flight.segment_id, in_flight.request_id, "segment_terminated", {}, 0)
+
+    assert (failed, list(accumulator.take(2.0))) == ([1], [])
+
+
 def test_uncertain_batch_is_not_retried_after_name_conflict() -> None:
     sim = Simulation(seed=3)
     sim.add()

@@ -8,6 +8,7 @@ import pytest
 from scalable.client.producer.accumulator import SendResult
 from scalable.client.producer.batches import Entry, MessageId, Run
 from scalable.client.producer.buffer import SendBuffer
+from scalable.client.producer.receipts import AsyncReceipt
 from scalable.domain.errors import DiskFull
 
 
@@ -81,3 +82,45 @@ async def test_message_that_races_with_a_rejection_fails_too() -> None:
     assert harness.try_add(Future())
     harness.buffer.collect()
     assert len(harness.entries) == 2
+
+
+def make_explicit(sequence: int) -> list[Entry]:
+    return [Entry("k", b"", 0, 1, sequence=sequence, explicit_sequence=True)]
+
+
+async def test_refused_id_is_sent_again_only_after_the_later_ids_have_results() -> None:
+    harness, error = Harness(), DiskFull()
+    buffer = harness.buffer
+    for sequence in (1, 2):
+        await buffer.add(make_explicit(sequence), Future())
+    refused, in_flight = harness.entries
+    buffer.reject(error, [SendResult(refused, error)])
+    buffer.complete([SendResult(refused, error)])
+
+    resending = asyncio.create_task(buffer.add(make_explicit(1), Future()))
+    await asyncio.sleep(0)
+    assert not resending.done()
+    buffer.complete([SendResult(in_flight, MessageId(1, 0, 0))])
+    await resending
+
+
+@pytest.mark.parametrize("ending", ["ignored", "cancelled", "timed out"])
+async def test_rejection_is_raised_if_it_was_not_taken_from_every_future(ending: str) -> None:
+    harness, error = Harness(), DiskFull()
+    taken, other = AsyncReceipt(), AsyncReceipt()
+    for future in (taken, other):
+        await harness.buffer.add([Entry("k", b"", 0, 1)], future)
+    if ending == "cancelled":
+        other.cancel()
+    elif ending == "timed out":
+        other.set_exception(TimeoutError())
+        other.exception()
+
+    for entry in reversed(harness.entries):  # Two segments answer one after the other.
+        harness.buffer.reject(error, [SendResult(entry, error)])
+        harness.buffer.complete([SendResult(entry, error)])
+    assert taken.exception() is error
+
+    with pytest.raises(DiskFull):
+        harness.buffer.raise_untaken_error()
+    harness.buffer.raise_untaken_error()
