@@ -192,17 +192,17 @@ def test_killed_pool_leaves_no_process_behind(shop):
 @pytest.mark.slow
 def test_pool_without_processes_stops_when_its_subscription_is_deleted(shop, monkeypatch):
     shop.subscribe(suggested=0)
-    look_up, polls = worker_pool.find_ids, []
+    look_up = worker_pool.find_ids
 
     async def delete_after_look_up(*arguments):
-        polls.append(await look_up(*arguments))
+        ids = await look_up(*arguments)
         shop.admin.delete_subscription(TOPIC, "billing")
-        return polls[-1]
+        return ids
 
     monkeypatch.setattr(worker_pool, "find_ids", delete_after_look_up)
     monkeypatch.setattr(worker_pool, "POLL_SECONDS", 0.05)
     scaling = worker_pool.Scaling(
-        topic=TopicName.parse(TOPIC),
+        topic=TopicName(*TOPIC.split("/")),
         subscription="billing",
         min_processes=0,
         max_processes=2,

@@ -8,7 +8,7 @@ import pytest
 from scalable.client.producer.accumulator import SendResult
 from scalable.client.producer.batches import Entry, MessageId, Run
 from scalable.client.producer.buffer import SendBuffer
-from scalable.client.producer.receipts import AsyncReceipt
+from scalable.client.producer.receipts import AsyncReceipt, peek_error
 from scalable.domain.errors import DiskFull
 
 
@@ -71,12 +71,12 @@ async def test_failure_reaches_current_and_future_waiters(space_freed: bool) -> 
 
 
 async def test_message_that_races_with_a_rejection_fails_too() -> None:
-    harness, error, racing = Harness(), DiskFull(), Future[MessageId]()
+    harness, error, racing = Harness(), DiskFull(), AsyncReceipt()
     await harness.add(1)
     assert harness.try_add(racing)
     harness.buffer.reject(error, [SendResult(harness.entries[0], error)])
     harness.buffer.collect()
-    assert racing.exception(0) is error
+    assert peek_error(racing) is error
     with pytest.raises(DiskFull):
         harness.try_add(Future())
     assert harness.try_add(Future())
