@@ -233,7 +233,7 @@ class WorkerPool:
                 self._ids = child.joined_ids
                 self._has_seen_subscription = True
 
-        refusal = None
+        refusal: ScalableError | None = None
         for child in ended:
             self._children.remove(child)
             child.pipe.close()

@@ -152,7 +152,7 @@ def _check_for_second_ctrl_c(loop: asyncio.AbstractEventLoop) -> None:
 
 def _is_second_ctrl_c(error: BaseException | None, loop: asyncio.AbstractEventLoop) -> bool:
     """At the first Ctrl-C, `asyncio.run` cancels its main task. At a later one, its handler raises."""
-    seen = set()
+    seen: set[int] = set()
     while error is not None and id(error) not in seen:
         if isinstance(error, KeyboardInterrupt):
             for frame, _ in walk_tb(error.__traceback__):

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from scalable.client.admin.client import Admin
+from scalable.client.cancellation import spawn
 from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.interrupts import raise_if_interrupted
 from scalable.client.nodes import ServiceAddress
@@ -80,7 +81,7 @@ class SchemaLoader:
         for index, schema_key in enumerate(map(find_schema_key, messages)):
             if schema_key not in self._decoders or schema_key in self._outdated:
                 if self._task is None:
-                    self._task = asyncio.create_task(self._load(schema_key))
+                    self._task = spawn(self._load(schema_key))
                 return messages[:index]
         return messages
 

@@ -7,6 +7,7 @@ from scalable.client.cancellation import run_all
 from scalable.client.consumer.base import BaseConsumer, ConsumerControl, SingleTopicConsumer
 from scalable.client.consumer.dead_letter import DeadLetterPublisher, validate_max_deliveries
 from scalable.client.consumer.message import Message
+from scalable.client.logs import RefusalFilter
 from scalable.client.names import resolve_topic
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.dead_letters import shorten_reason
@@ -31,6 +32,7 @@ class DeadLetters:
         """When each publisher was last used. Like the publishers, this is by source topic."""
         self._in_flight = 0
         """How many dead letters are being published, by all publishers together."""
+        self.refusal_filter = RefusalFilter()
 
         if isinstance(consumer, SingleTopicConsumer):
             self._make_publisher(consumer.topic)  # Reject an unusable name before any message fails.
@@ -54,6 +56,7 @@ class DeadLetters:
         self._in_flight += 1
         try:
             await self._publishers[source].publish_once(message, self.max_deliveries, shorten_reason(reason))
+            self.refusal_filter.successes += 1
         finally:
             self._in_flight -= 1
 

@@ -200,7 +200,8 @@ class UnorderedDispatcher(BaseDispatcher[QueueConsumers]):
         except (DeadLetterFailed, LastAttemptShared, StoredBatchLost) as error:
             if self._control.failure is not None or needs_operator(error):
                 raise
-            logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
+            if not isinstance(error, DeadLetterFailed):  # The consumer logs that, but not at each attempt.
+                logger.error("Worker %s continues after an error: %s", self._consumer.name, error)
         else:
             self._start(message)
 

@@ -562,7 +562,8 @@ class OrderedDispatcher(BaseDispatcher[StreamConsumers]):
         try:
             await dead_letters.publish(message, retry.error)
         except DeadLetterFailed as error:
-            logger.error("Could not dead-letter %s: %s", describe(message), error)
+            if dead_letters.refusal_filter.admit((message.topic, type(error.__cause__))):
+                logger.error("Could not dead-letter %s: %s", describe(message), error)
             if needs_operator(error):
                 self._error = error
 
