@@ -11,6 +11,7 @@ from typing import Generic, Literal, Self, TypeVar
 
 import msgspec
 
+from scalable.client.cancellation import finish, spawn_client
 from scalable.client.connection import Backoff, Connection, logger, open_connection, run_with_retries
 from scalable.client.fork import current_process, require_process
 from scalable.client.history import ObservedHistory
@@ -92,7 +93,7 @@ class Watch(Generic[State]):
         """
         require_process(self._process, "watch")
         self._home_loop.bind()
-        self._task = asyncio.create_task(self._run(), name=f"watch {self._resource}")
+        self._task = spawn_client(self._run(), self.close, name=f"watch {self._resource}")
         # Mark the exception as retrieved, so asyncio does not log it if the watch is never awaited.
         self._task.add_done_callback(_retrieve_exception)
 
@@ -111,7 +112,7 @@ class Watch(Generic[State]):
 
         if self._task is not None:
             self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await finish(asyncio.wait([self._task]))
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -11,6 +11,7 @@ from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Generic, TypeVar
 
+from scalable.client.cancellation import finish, run_all, spawn
 from scalable.client.connection import Backoff, logger, requested_delay_seconds
 from scalable.client.consumer.base import (
     DEFAULT_TIMEOUT_SECONDS,
@@ -59,6 +60,7 @@ class TopicMember(SingleTopicConsumer[Any]):
     """The part of a multi-topic consumer that reads one topic."""
 
     control: ConsumerControl[Any]
+    _closes_with_loop = False
 
     def share(self, prefetch: SharedPrefetch, poll_timer: PollTimer, worker: WorkerLoop | None) -> None:
         """Use the limits of the whole consumer. Progress on any topic shows that the application is alive."""
@@ -121,13 +123,13 @@ class TopicSupervisor(Generic[ConsumerT]):
         self._consumer: ConsumerT | None = None
         self._backoff = Backoff(first_seconds=2 * MIN_RETRY_SECONDS, limit_seconds=MAX_RETRY_SECONDS)
 
-        self._task = asyncio.create_task(self._run(), name=f"consumer of {topic}")
+        self._task = spawn(self._run(), name=f"consumer of {topic}")
         self._leave_task: asyncio.Task[None] | None = None
 
     def leave(self, timeout_seconds: float) -> asyncio.Task[None]:
         """Start a task that flushes acknowledgements and closes the consumer."""
         if self._leave_task is None:
-            self._leave_task = asyncio.create_task(self._leave(timeout_seconds), name=f"leave {self.topic}")
+            self._leave_task = spawn(self._leave(timeout_seconds), name=f"leave {self.topic}")
         return self._leave_task
 
     async def wait_closed(self) -> None:
@@ -360,9 +362,12 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
                     await supervisor.attempted.wait()
 
             self._raise_failure()
-            self._task = asyncio.create_task(self._propagate_watch_failure(), name=f"consumer {self.name}")
+            self._task = spawn(self._propagate_watch_failure(), name=f"consumer {self.name}")
+        except asyncio.CancelledError:
+            await finish(self._stop(LEAVE_SECONDS))
+            raise
         except BaseException:
-            await self._stop(0.0)
+            await finish(self._stop(0.0))
             raise
 
     async def close(self, timeout_seconds: float = 10.0) -> None:
@@ -374,7 +379,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
         try:
             await self._revoke_keys()
         finally:
-            await self._stop(timeout_seconds)
+            await finish(self._stop(timeout_seconds))
 
     async def _stop(self, timeout_seconds: float) -> None:
         self._advance(State.LEAVING)
@@ -387,7 +392,7 @@ class BaseMultiTopicConsumer(BaseConsumer[MessageT], Generic[MessageT, ConsumerT
 
         for topic in tuple(self._supervisors):
             self._leave(topic, timeout_seconds)
-        await asyncio.gather(*(supervisor.wait_closed() for supervisor in self._closing_topics.values()))
+        await run_all(supervisor.wait_closed() for supervisor in self._closing_topics.values())
         self._mark_closed()
 
     async def _propagate_watch_failure(self) -> None:

@@ -30,6 +30,7 @@ from scalable.domain.errors import (
 )
 from scalable.domain.names import TopicName
 from tests.support.client.namespaces import make, space
+from tests.support.client.tasks import list_tasks
 from tests.support.processes import LiveNode
 from tests.support.waiting import eventually
 
@@ -208,7 +209,7 @@ def connections(node: LiveNode) -> int:
 @pytest.mark.slow
 async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin: Admin, space: str) -> None:
     make(admin, space, "lasting")
-    before = len(asyncio.all_tasks())
+    before = len(list_tasks())
     async with stream(live_node, space) as consumer, queue(live_node, space) as workers:
         last = make(admin, space, "last")
         await eventually(lambda: last in consumer.owned_segments)
@@ -218,7 +219,7 @@ async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin:
         both = (consumer, workers)
         await eventually(lambda: all(last not in each.topics for each in both))
         await eventually(lambda: not any(each.closing_topics for each in both))
-        held, tasks = connections(live_node), len(asyncio.all_tasks())
+        held, tasks = connections(live_node), len(list_tasks())
         for number in range(6):
             name = f"passing-{number % 2}"
             await asyncio.to_thread(make, admin, space, name)
@@ -226,10 +227,10 @@ async def test_topic_churn_leaks_no_tasks_or_sockets(live_node: LiveNode, admin:
                 await eventually(lambda: len(consumer.topics) > 1)
             await asyncio.to_thread(admin.delete_topic, f"topic://{space}/{name}", force=True)
         await eventually(lambda: all(len(each.topics) == 1 and not each.closing_topics for each in both))
-        await eventually(lambda: len(asyncio.all_tasks()) <= tasks)
+        await eventually(lambda: len(list_tasks()) <= tasks)
         await eventually(lambda: connections(live_node) <= held)
         assert not consumer.topic_errors
-    await eventually(lambda: len(asyncio.all_tasks()) <= before)
+    await eventually(lambda: len(list_tasks()) <= before)
 
 
 async def test_name_takeover_and_namespace_deletion_stop_consumers(
