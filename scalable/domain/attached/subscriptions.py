@@ -1,7 +1,7 @@
 """What a user's change does to a subscription in Pulsar, and whether Pulsar has made it."""
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from scalable.domain.attached.topics import (
     OWN_SUBSCRIPTION_PREFIX,
@@ -77,14 +77,22 @@ def is_passed(segment: Segment, time_ms: int | None) -> bool:
     return time_ms is None or (not segment.is_active and segment.sealed_at_ms <= time_ms)
 
 
-def may_skip(subscription: RemoteSubscription, layout: Layout, time_ms: int | None) -> bool:
-    """Return whether a move can pass messages that are not acknowledged. Pulsar does not tell their times."""
+def may_skip(
+    subscription: RemoteSubscription, layout: Layout, time_ms: int | None, *, partition_ids: Collection[int]
+) -> bool:
+    """Return whether a move can pass messages that are not acknowledged. Pulsar does not tell their times.
+
+    `partition_ids` are the old partitions of a migrated topic. Their creation time is that of the migration,
+    so their messages can have any earlier time.
+    """
     if time_ms is None:
         return True
-    return any(
-        cursor.msg_backlog > 0 and layout.segments[segment_id].created_at_ms < time_ms
-        for segment_id, cursor in subscription.segments.items()
-    )
+
+    for segment_id, cursor in subscription.segments.items():
+        earliest_ms = 0 if segment_id in partition_ids else layout.segments[segment_id].created_at_ms
+        if cursor.msg_backlog > 0 and earliest_ms < time_ms:
+            return True
+    return False
 
 
 def list_replayed(layout: Layout, time_ms: int | None) -> list[Segment]:

@@ -228,7 +228,7 @@ class PulsarSubscription:
         )
 
     def _list_harm(self, time_ms: int | None) -> Iterator[str]:
-        if rules.may_skip(self._state, self._layout, time_ms):
+        if rules.may_skip(self._state, self._layout, time_ms, partition_ids=self._remote.old_partitions):
             skipped = (
                 "The waiting messages" if time_ms is None else "Any waiting messages from before this time"
             )
