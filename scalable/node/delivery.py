@@ -127,6 +127,11 @@ class DeliveryStages:
         return self._allowance is not None
 
     @property
+    def rate_limit(self) -> int | None:
+        """The subscription's own limit, in messages per second."""
+        return allowance.messages_per_second if (allowance := self._allowance) else None
+
+    @property
     def _allowance(self) -> Allowance | None:
         return node.rate_limits.find(self._subscription.subscription_id) if self._subscription else None
 
@@ -207,9 +212,12 @@ class DeliveryStages:
             return False
         return self._subscription is None or batch.target != self._subscription.name
 
-    def record(self, sent: Sequence[Sent]) -> None:
-        """Count a delivery towards the rate limits and the statistics."""
-        self._spend(sent)
+    def record(self, sent: Sequence[Sent], *, has_limit_changed: bool = False) -> None:
+        """Count a delivery towards the rate limits and the statistics.
+
+        A delivery whose size was chosen for another `rate_limit` does not count towards the new one.
+        """
+        self._spend(sent, has_limit_changed=has_limit_changed)
         self._count(sent)
         if self._reader:
             audited_reads.deliveries.note(self._reader, self._topic, self._incarnation)
@@ -285,11 +293,11 @@ class DeliveryStages:
             if replica_filter and replica_filter.budget.is_spent:
                 return
 
-    def _spend(self, sent: Sequence[Sent]) -> None:
+    def _spend(self, sent: Sequence[Sent], *, has_limit_changed: bool = False) -> None:
         """Count a delivery towards the rate limits."""
         _, messages, sizes = zip(*sent, strict=True)
         self._throttle.spend(sum(messages), sum(sizes))
-        if allowance := self._allowance:
+        if not has_limit_changed and (allowance := self._allowance):
             allowance.spend(self, sum(messages))
 
     def _count(self, sent: Sequence[Sent]) -> None:

@@ -46,6 +46,7 @@ class Allowance:
         self._shares: dict[object, _Share] = {}
         self._turn = asyncio.Lock()
         self._waiting_count = 0
+        self._has_given_share = False
 
     async def wait(self, consumer: object) -> None:
         """Return when it is the consumer's turn, and set a share aside for it."""
@@ -57,10 +58,15 @@ class Allowance:
                 fair_share = self._slice_messages // (self._waiting_count + len(self._shares))
                 self.share_messages = max(1, min(available, fair_share))
                 self._shares[consumer] = _Share(self.share_messages, monotonic() + SHARE_SECONDS)
+                self._has_given_share = True
         finally:
             self._waiting_count -= 1
 
     def spend(self, consumer: object, messages: int) -> None:
+        # Such a delivery began under the previous limit. At this one, its debt could last for minutes.
+        if not self._has_given_share:
+            return
+
         self._shares.pop(consumer, None)
         self._credit -= messages
         self._used_at = monotonic()
@@ -103,7 +109,11 @@ class Allowance:
     async def _book(self, messages: int, past_seconds: float) -> float:
         """Book messages, and return when the last slice of all bookings starts."""
         ahead_seconds = await self._call(
-            rate_limits.book, self._subscription_id, messages, past_seconds=past_seconds
+            rate_limits.book,
+            self._subscription_id,
+            messages,
+            messages_per_second=self.messages_per_second,
+            past_seconds=past_seconds,
         )
         return monotonic() + ahead_seconds - self._slice_messages / self.messages_per_second
 

@@ -83,6 +83,7 @@ class PendingSession:
         """
         # A paused subscription claims nothing, but must go on storing acknowledgements and failures.
         room_messages = 0
+        rate_limit = self._stages.rate_limit
         if not self._stages.is_paused:
             room_messages, _ = self._stages.measure_room()
         request = msgspec.structs.replace(request, max_messages=min(room_messages, request.max_messages))
@@ -110,7 +111,8 @@ class PendingSession:
         if read.error:
             logger.warning("Cannot read pending messages of %s: %s", self._topic, read.error.reason)
         if read.deliveries:
-            self._stages.record([_measure_sent(delivery) for delivery in read.deliveries])
+            sent = [_measure_sent(delivery) for delivery in read.deliveries]
+            self._stages.record(sent, has_limit_changed=self._stages.rate_limit != rate_limit)
 
         claims = read.list_claims()
         wait_ms = response.wait_ms

@@ -14,6 +14,7 @@ from scalable.models import AuditEvent, ClientConnection, RateBooking, Subscript
 from scalable.services.controller.sessions import register_node
 from scalable.services.diagnosis import runs
 from scalable.services.stats.collector import collect_stats
+from tests.support.locks import race
 from tests.support.rest.client import NAMESPACE, Rest
 
 pytestmark = pytest.mark.core
@@ -38,8 +39,11 @@ def limit(rest: Rest, rate: int) -> None:
     assert response.status_code == 204, response.content
 
 
-def book(messages: int) -> float:
-    return rate_limits.book(Subscription.objects.get(name="billing").pk, messages, past_seconds=0)
+def book(messages: int, known_rate: int | None = None) -> float:
+    row = Subscription.objects.get(name="billing")
+    return rate_limits.book(
+        row.pk, messages, messages_per_second=known_rate or row.rate_limit, past_seconds=0
+    )
 
 
 def test_limit_is_shown_and_only_its_changes_are_audited(rest: Rest) -> None:
@@ -60,6 +64,21 @@ def test_repeated_request_keeps_the_bookings_and_a_new_limit_cancels_them(rest: 
     limit(rest, 1)
     assert book(0) > 3_000
     limit(rest, 2)
+    assert book(0) <= 0
+
+
+@pytest.mark.parametrize("known_rate", [10_000, 6])
+def test_node_that_knows_only_the_previous_limit_books_no_long_time(rest, known_rate):
+    limit(rest, 5)
+    assert book(1_250, known_rate) < 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_booking_that_waits_for_a_change_of_the_limit_lapses(rest):
+    limit(rest, 1)
+    subscription_id = Subscription.objects.get(name="billing").pk
+
+    race(lambda: rate_limits.write(subscription_id, 10_000), lambda: book(3_600))
     assert book(0) <= 0
 
 
