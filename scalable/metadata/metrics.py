@@ -104,12 +104,18 @@ class SubscriptionLag(NamedTuple):
     name: str
     type: str
     lag_ms: int
-    suggested_consumers: int
     pending_messages: int
     blocked_keys: int
     failing_keys: int
     is_paused: bool
     counts_entries: bool
+
+
+class SuggestedConsumers(NamedTuple):
+    topic: str
+    name: str
+    type: str
+    consumers: int
 
 
 def read_totals() -> Totals:
@@ -188,27 +194,36 @@ def most_lagging(*, limit: int) -> list[SubscriptionLag]:
         "name",
         "type",
         "stats__lag_ms",
-        "stats__suggested_consumers",
         "stats__pending_messages",
         "stats__blocked_keys",
         "stats__failing_keys",
         IsNull(F("paused_at"), False),
         "topic__stats__counts_entries",
-        "pk",
-        "replicated",
+    )
+    return [
+        SubscriptionLag(f"{TOPIC_SCHEME}{tenant}/{namespace}/{topic}", *values)
+        for tenant, namespace, topic, *values in columns[:limit]
+    ]
+
+
+def list_suggestions() -> list[SuggestedConsumers]:
+    """Return the suggestions of all subscriptions whose messages are counted, except for system topics."""
+    rows = Subscription.objects.filter(stats__has_lag=True).exclude(topic__namespace__tenant=SYSTEM_TENANT)
+    path = "topic__namespace__tenant", "topic__namespace__name", "topic__name"
+    columns: Any = rows.exclude(topic__stats__counts_entries=True).values_list(
+        *path, "name", "type", "stats__suggested_consumers", "pk", "replicated"
     )
 
-    page = list(columns[:limit])
-    sharing_by_id = standby.read_sharing([key for *_, key, replicated in page if replicated])
+    measured = list(columns)
+    sharing_by_id = standby.read_sharing([key for *_, key, replicated in measured if replicated])
 
-    lags = []
-    for tenant, namespace, topic, *values, subscription_id, _ in page:
-        lag = SubscriptionLag(f"{TOPIC_SCHEME}{tenant}/{namespace}/{topic}", *values)
+    suggestions = []
+    for tenant, namespace, topic, name, kind, consumers, subscription_id, _ in measured:
         sharing = sharing_by_id.get(subscription_id)
-        if sharing and not sharing.expects_consumers:
-            lag = lag._replace(suggested_consumers=0)
-        lags.append(lag)
-    return lags
+        is_standby = sharing is not None and not sharing.expects_consumers
+        topic_name = f"{TOPIC_SCHEME}{tenant}/{namespace}/{topic}"
+        suggestions.append(SuggestedConsumers(topic_name, name, kind, 0 if is_standby else consumers))
+    return suggestions
 
 
 def segment_rates(

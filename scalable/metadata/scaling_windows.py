@@ -3,11 +3,13 @@
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from scalable.domain.access import Scope
 from scalable.domain.names import NamespaceName, SettingScope, TopicName
+from scalable.domain.suggestions import ConsumerLimits
 from scalable.metadata.access import TopicSelector, visible_namespaces
+from scalable.models import Subscription, Topic
 
 _HAS_SCHEDULES = Q(auto_scale_policy__schedules__0__isnull=False) | Q(
     auto_scale_policy__oneTimeSchedules__0__isnull=False
@@ -61,9 +63,39 @@ def list_capped_topics(
     namespace: NamespaceName, segments: int, *, is_recurring: bool
 ) -> list[tuple[TopicName, int]]:
     """Return the topics whose own maximum is below `segments`, in name order and each with that maximum."""
-    rows = TopicSelector(None, namespace, "").select(None).filter(auto_scale_policy__maxSegments__lt=segments)
+    rows = _select_topics(namespace).filter(auto_scale_policy__maxSegments__lt=segments)
     if is_recurring:  # A topic's own recurring windows replace those of its namespace.
         rows = rows.exclude(auto_scale_policy__has_key="schedules")
 
     maxima = rows.order_by("name").values_list("name", "auto_scale_policy__maxSegments")
     return [(TopicName(namespace.tenant, namespace.namespace, name), maximum) for name, maximum in maxima]
+
+
+def list_with_own_schedules(namespace: NamespaceName) -> list[str]:
+    """Name the topics whose own recurring windows replace those of the namespace."""
+    rows = _select_topics(namespace).filter(auto_scale_policy__has_key="schedules")
+    return list(rows.values_list("name", flat=True))
+
+
+def list_disabled(namespace: NamespaceName) -> list[str]:
+    """Name the topics whose own policy turns autoscaling off."""
+    rows = _select_topics(namespace).filter(auto_scale_policy__enabled=False)
+    return list(rows.values_list("name", flat=True))
+
+
+def read_consumer_limits(scope: SettingScope, names: Collection[str]) -> dict[str, set[ConsumerLimits]]:
+    """Return the distinct limits of the scope's subscriptions with these names, by name."""
+    rows = Subscription.objects.filter(topic__in=_select_topics(scope), name__in=names)
+    levels = "consumer_limits", "topic__consumer_limits", "topic__namespace__consumer_limits"
+
+    limits: dict[str, set[ConsumerLimits]] = {}
+    for name, *overrides in rows.order_by().values_list("name", *levels).distinct():
+        limits.setdefault(name, set()).add(ConsumerLimits.resolve(*overrides))
+    return limits
+
+
+def _select_topics(scope: SettingScope) -> QuerySet[Topic]:
+    selector = (
+        TopicSelector(scope, None, "") if isinstance(scope, TopicName) else TopicSelector(None, scope, "")
+    )
+    return selector.select(None)

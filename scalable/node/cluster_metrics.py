@@ -28,7 +28,7 @@ from scalable.services.migration.requests import list_unfinished
 from scalable.services.replication.failover import measure_source_lags
 from scalable.services.replication.remote import read_token_validity
 from scalable.services.reports import capacity
-from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics
+from scalable.services.stats.metrics import StorageMetrics, read_lags, read_storage_metrics, read_suggestions
 from scalable.services.webhooks.lifecycle import list_webhooks
 from scalable.storage.pulsar import cluster as pulsar_cluster
 from scalable.storage.pulsar.catalog import stored_bytes
@@ -231,10 +231,12 @@ def lag_metrics() -> Iterator[Metric]:
         if subscription.counts_entries:  # The other figures need counts of messages.
             continue
 
-        suggested.add_metric(labels, subscription.suggested_consumers)
         if subscription.type == "STREAM":
             for name, gauge in pending.items():
                 gauge.add_metric(labels, getattr(subscription, name))
+
+    for suggestion in read_suggestions():
+        suggested.add_metric([suggestion.topic, suggestion.name, suggestion.type], suggestion.consumers)
     yield from (lag, suggested, paused, *pending.values())
 
 

@@ -11,11 +11,12 @@ import msgspec
 from django.db import transaction
 
 from scalable.domain.access import Subject
-from scalable.domain.autoscale.policy import read_one_time_schedules
+from scalable.domain.autoscale import window_effects
+from scalable.domain.autoscale.policy import AutoScalePolicy, read_one_time_schedules
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules
-from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound, SubscriptionNotFound
-from scalable.domain.names import NamespaceName, SettingScope, TopicName
-from scalable.metadata import audit, scaling_windows, subscriptions
+from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound, SubscriptionNotFound, TopicNotFound
+from scalable.domain.names import NamespaceName, SettingScope, TopicName, is_attached
+from scalable.metadata import attached, audit, scaling_windows, subscriptions
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.audit import AuditRecord
 from scalable.metadata.clock import database_now, milliseconds
@@ -39,6 +40,8 @@ class ScalingWindow:
     has_ended: bool
     last_start_ms: int | None
     next_start_ms: int | None
+    warnings: list[str]
+    """Why the window does less than it asks for."""
 
 
 def list_windows(
@@ -48,8 +51,8 @@ def list_windows(
     schedules = list(_find_schedules(subject, selector, min(offset + limit, MAX_SCOPES)))
     now_ms = milliseconds(database_now())
     windows = [
-        _describe(scope, schedule, is_enabled, now_ms)
-        for scope, schedule, is_enabled in schedules[offset : offset + limit]
+        _describe(scope, schedule, policy, now_ms)
+        for scope, schedule, policy in schedules[offset : offset + limit]
     ]
 
     targets = {str(window.scope) for window in windows if window.scope}
@@ -86,35 +89,61 @@ def _has_timing(override: Mapping[str, Any], schedule: Schedule) -> bool:
 
 def _find_schedules(
     subject: Subject, selector: TopicSelector, limit: int
-) -> Iterator[tuple[SettingScope | None, Schedule, bool]]:
-    """Yield (scope, schedule, whether the scope has autoscaling on) for each schedule of each scope."""
+) -> Iterator[tuple[SettingScope | None, Schedule, AutoScalePolicy]]:
+    """Yield each schedule of each scope, with the scope and its policy."""
     if not (selector.topic or selector.search):
         policy = policies.resolve_auto_scale_policy().policy
         for schedule in dict.fromkeys(policy.all_schedules):
-            yield None, schedule, policy.enabled
+            yield None, schedule, policy
 
     for record in scaling_windows.list_scopes(visible_scopes(subject=subject), selector, limit=limit):
         with suppress(*policies.MALFORMED_POLICY_ERRORS):  # One corrupt policy must not hide the others.
             policy = policies.resolve_auto_scale_policy(record.topic_policy, record.namespace_policy).policy
             for schedule in dict.fromkeys(_read_schedules(record.own_policy)):
-                yield record.scope, schedule, policy.enabled
+                yield record.scope, schedule, policy
 
 
 def _read_schedules(override: Mapping[str, Any]) -> tuple[Schedule, ...]:
     return (*parse_schedules(override.get("schedules", ())), *read_one_time_schedules(override))
 
 
-def _describe(scope: SettingScope | None, schedule: Schedule, is_enabled: bool, now_ms: int) -> ScalingWindow:
+def _describe(
+    scope: SettingScope | None, schedule: Schedule, policy: AutoScalePolicy, now_ms: int
+) -> ScalingWindow:
     last_start_ms = schedule.last_start_ms(now_ms)
+    has_ended = schedule.has_ended(now_ms)
     return ScalingWindow(
         scope,
         schedule,
-        is_enabled=is_enabled,
+        is_enabled=policy.enabled,
         is_open=last_start_ms is not None and now_ms < last_start_ms + schedule.duration_seconds * 1000,
-        has_ended=schedule.has_ended(now_ms),
+        has_ended=has_ended,
         last_start_ms=last_start_ms,
         next_start_ms=schedule.next_start_ms(now_ms),
+        warnings=[] if has_ended else list(_explain(scope, schedule, policy)),
     )
+
+
+def _explain(scope: SettingScope | None, schedule: Schedule, policy: AutoScalePolicy) -> Iterator[str]:
+    """Say why the window does less than it asks for. `policy` is that of the scope."""
+    if isinstance(scope, TopicName) and _is_scaled_by_pulsar(scope):
+        yield "The window adds no segments, because Pulsar scales this topic."
+    else:
+        yield from window_effects.explain_segments(
+            schedule, policy, is_inherited=not isinstance(scope, TopicName)
+        )
+
+    if scope is not None and schedule.min_consumers:
+        limits = scaling_windows.read_consumer_limits(scope, list(schedule.min_consumers))
+        yield from window_effects.explain_consumers(schedule, limits)
+
+
+def _is_scaled_by_pulsar(name: TopicName) -> bool:
+    with suppress(TopicNotFound):
+        return is_attached(name.tenant) and bool(
+            attached.read_pulsar_policies([subscriptions.get_incarnation(name)])
+        )
+    return False
 
 
 def set_window(
@@ -127,6 +156,7 @@ def set_window(
     Raises TopicNotFound, NamespaceNotFound, ScalingWindowNotFound, ScalingWindowEnded, MalformedPolicy,
     PolicyInvalid, AlreadyExists or SubscriptionNotFound.
     """
+    window_effects.require_minimum(schedule)
     if isinstance(scope, TopicName) and schedule.min_consumers:
         incarnation = subscriptions.get_incarnation(scope)
         existing = {record.name for record in subscriptions.list_for_topics([incarnation])}
@@ -134,6 +164,21 @@ def set_window(
             raise SubscriptionNotFound(subscription=unknown[0])
 
     _replace(scope, replaces, schedule, keeps_others=create_only or replaces is not None)
+
+
+def explain_window(*, scope: SettingScope, schedule: Schedule) -> list[str]:
+    """Say why a new window would do less than it asks for. Raises TopicNotFound or NamespaceNotFound."""
+    warnings = list(_explain(scope, schedule, policies.effective_policy(scope=scope).policy))
+    if not isinstance(scope, NamespaceName):
+        return warnings
+
+    if schedule.cron:
+        reason = "These topics have their own recurring windows instead"
+        warnings += window_effects.explain_skipped(scaling_windows.list_with_own_schedules(scope), reason)
+    if schedule.min_segments > 1:
+        reason = "These topics get no segments, because their autoscaling is off"
+        warnings += window_effects.explain_skipped(scaling_windows.list_disabled(scope), reason)
+    return warnings
 
 
 def find_capped_topics(*, scope: SettingScope, schedule: Schedule) -> list[tuple[TopicName, int]]:

@@ -50,6 +50,7 @@ def _serialize_window(window: ScalingWindow) -> rest.ScalingWindow:
         "ended": window.has_ended,
         "lastOpeningMs": window.last_start_ms,
         "nextOpeningMs": window.next_start_ms,
+        "warnings": window.warnings,
     }
 
 
@@ -57,7 +58,7 @@ class SetWindowQuery(CreateOnlyQuery):
     """`replaces` is the id of a window to remove in the same step.
 
     With `replaces` or `createOnly`, the request fails if another window has the name.
-    `preview` changes nothing, and lists the topics whose own maximum would cap the window.
+    `preview` changes nothing, and says where the window would do less than it asks for.
     """
 
     replaces: FilterText | None = None
@@ -96,6 +97,7 @@ def set_scaling_window(
             {"topic": topic.path, "maxSegments": maximum} for topic, maximum in capped[:MAX_CAPPED_TOPICS]
         ],
         "total": len(capped),
+        "warnings": scaling_windows.explain_window(scope=scope, schedule=body),
     }
 
 

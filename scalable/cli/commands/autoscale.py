@@ -3,7 +3,7 @@
 import math
 from datetime import datetime
 from functools import partial
-from typing import Any, get_args
+from typing import Any, cast, get_args
 
 import click
 
@@ -122,6 +122,8 @@ def set_policy(
     ignored = admin.get_effective_policy(target).get("ignored", {})
     for name in filter(ignored.__contains__, policy):
         invocation.output.note(f"{name} is ignored. {ignored[name]}")
+    if policy.get("schedules") or policy.get("oneTimeSchedules"):
+        _note_warnings(invocation, _fetch_own_windows(admin, target))
 
 
 @autoscale.command("list-schedules")
@@ -129,6 +131,7 @@ def set_policy(
 @with_admin
 def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) -> None:
     """List scaling windows with their last and next opening."""
+    windows = _fetch_windows(admin, target)
     rows = [
         {
             **window,
@@ -138,9 +141,17 @@ def list_schedules(invocation: Invocation, admin: Admin, target: Target | None) 
             "last": format_timestamp(window["lastOpeningMs"]),
             "next": format_timestamp(window["nextOpeningMs"]),
         }
-        for window in _fetch_windows(admin, target)
+        for window in windows
     ]
     invocation.output.rows(rows, WINDOW_COLUMNS, empty="No scaling windows.")
+    _note_warnings(invocation, windows)
+
+
+def _note_warnings(invocation: Invocation, windows: list[rest.ScalingWindow]) -> None:
+    for window in windows:
+        label = f"{window['name'] or window['id']} of {window['scope'] or 'the server'}"
+        for warning in window.get("warnings", ()):
+            invocation.output.note(f"{label}: {warning}")
 
 
 def _describe_status(window: rest.ScalingWindow) -> str:
@@ -230,7 +241,8 @@ def set_schedule(
 
     starts_at = at.isoformat(timespec="minutes") if at else None
     duration_seconds = math.ceil(duration)
-    admin.set_scaling_window(
+    send = partial(
+        admin.set_scaling_window,
         target,
         name,
         cron=cron,
@@ -240,6 +252,8 @@ def set_schedule(
         min_segments=min_segments,
         min_consumers=min_consumers,
     )
+    effect = cast("rest.ScalingWindowPreview", send(preview=True))
+    send()
 
     opening = {"startsAt": starts_at} if starts_at else {"cron": cron}
     schedule = {
@@ -251,6 +265,14 @@ def set_schedule(
         **({"minConsumers": min_consumers} if min_consumers else {}),
     }
     invocation.output.done(f"Set the window {name} of {target}", **target_field(target), schedule=schedule)
+
+    for warning in effect.get("warnings", ()):
+        invocation.output.warn(warning)
+    if effect["total"]:
+        capped = ", ".join(f"{row['topic']} ({row['maxSegments']})" for row in effect["cappedTopics"][:5])
+        invocation.output.warn(
+            f"Topics whose own maxSegments caps the window: {effect['total']}, such as {capped}."
+        )
 
 
 @autoscale.command("remove-schedule")

@@ -1,7 +1,7 @@
 """Admin operations for simulations, scaling windows and the scaling activity across topics."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 from scalable.client.admin.http import (
     Json,
@@ -80,7 +80,8 @@ class AutoscaleAdmin(RestClient):
         min_consumers: Mapping[str, int] | None = None,
         time_zone: str = "UTC",
         replaces: str | None = None,
-    ) -> None:
+        preview: bool = False,
+    ) -> rest.ScalingWindowPreview | None:
         """Add a scaling window, or replace the one with this name. Pass either `cron` or `starts_at`.
 
         A topic's recurring windows hide those of its namespace. One-time windows apply in addition.
@@ -95,10 +96,12 @@ class AutoscaleAdmin(RestClient):
             min_consumers: The fewest consumers to suggest while it is open, by subscription.
             time_zone: The IANA time zone of `cron` or `starts_at`.
             replaces: The id of a window to remove in the same step.
+            preview: Change nothing, and return where the window would do less than it asks for.
 
         Raises:
             MalformedBody: The cron expression, date, time zone or duration is invalid.
-            MalformedPolicy: The scope already has 20 windows of this kind that have not ended.
+            MalformedPolicy: The window asks for nothing, or the scope already has 20 windows of this kind
+                that have not ended.
             PolicyInvalid: `min_segments` is above the policy's `maxSegments`.
             ScalingWindowEnded: The one-time window lies in the past.
             ScalingWindowNotFound: No window has the id `replaces`.
@@ -115,7 +118,11 @@ class AutoscaleAdmin(RestClient):
         }
 
         params = {} if replaces is None else {"replaces": replaces}
-        self._call("POST", scope_path(scope, "scalingWindows"), params=params, json=body)
+        if preview:
+            params["preview"] = "true"
+
+        response = self._call("POST", scope_path(scope, "scalingWindows"), params=params, json=body)
+        return cast("rest.ScalingWindowPreview", decode_body(response)) if preview else None
 
     def remove_scaling_window(self, scope: SettingScope | str, window_id: str) -> None:
         """Remove a window, given its id from `list_scaling_windows`. Raises ScalingWindowNotFound."""

@@ -231,7 +231,7 @@ def _read_coverage(topics: stats.Topics, steps: range, now_ms: int) -> _Coverage
 #
 # Their size does not depend on the number of segments.
 
-MAX_SUMMARY_SUBSCRIPTIONS = 1_000
+MAX_LAGGING_SUBSCRIPTIONS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,7 +246,8 @@ def topic_summary(*, name: TopicName) -> StatsSummary:
     """Measure a topic now, without waiting for the collector. Raises TopicNotFound."""
     incarnation = subscriptions.get_incarnation(name)
     criteria = SubscriptionFilter(sort="backlog", descending=True)
-    stored = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
+    # Autoscalers read their suggestion here, so no subscription may be left out.
+    stored = stats.list_subscriptions([incarnation], criteria, limit=None)
     measured = measure([incarnation], now_ms=milliseconds(database_now())).get(incarnation)
     if measured is None:
         raise TopicNotFound(topic=str(name))
@@ -280,7 +281,7 @@ def _wake_if_due(summary: SubscriptionSummary, levels: SubscriptionLevels) -> Su
 def lagging_subscriptions(*, incarnation: int) -> dict[str, SubscriptionSummary]:
     """Return the last measurement of a topic's lagging subscriptions, by name."""
     criteria = SubscriptionFilter(lagging=True)
-    summaries = stats.list_subscriptions([incarnation], criteria, limit=MAX_SUMMARY_SUBSCRIPTIONS)
+    summaries = stats.list_subscriptions([incarnation], criteria, limit=MAX_LAGGING_SUBSCRIPTIONS)
     return {summary.name: summary for summary in summaries}
 
 

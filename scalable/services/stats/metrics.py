@@ -12,7 +12,7 @@ from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange, find_readable
 from scalable.metadata import attached, quotas, subscriptions, topics
 from scalable.metadata import metrics as metric_metadata
-from scalable.metadata.metrics import ClusterCounters, SubscriptionLag, Totals
+from scalable.metadata.metrics import ClusterCounters, SubscriptionLag, SuggestedConsumers, Totals
 from scalable.metadata.quotas import QuotaRecord
 from scalable.metadata.subscriptions import SubscriptionRecord
 from scalable.metadata.topics import TopicRecord
@@ -166,6 +166,11 @@ def _read_attached_subscriptions(incarnations: Sequence[int]) -> dict[int, list[
 def read_lags() -> list[SubscriptionLag]:
     """Return the last measurements of the subscriptions with the highest lag."""
     return metric_metadata.most_lagging(limit=settings.SCALABLE_METRICS_TOPICS * SUBSCRIPTIONS_PER_TOPIC)
+
+
+def read_suggestions() -> list[SuggestedConsumers]:
+    """Return all suggestions, because an autoscaler needs its own also while the consumers keep up."""
+    return metric_metadata.list_suggestions() if settings.SCALABLE_METRICS_TOPICS else []
 
 
 # Storage and quotas

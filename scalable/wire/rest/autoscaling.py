@@ -64,7 +64,7 @@ class ScalingWindow(TypedDict):
 
     `scope` is the namespace or topic that defines it, or null for the server's default. `id` changes with
     every edit. `enabled` is false if that scope has autoscaling off. The openings are those of `cron`, so
-    the last one can precede the window's creation.
+    the last one can precede the window's creation. `warnings` say why it does less than it asks for.
     """
 
     id: str
@@ -82,6 +82,7 @@ class ScalingWindow(TypedDict):
     ended: bool
     lastOpeningMs: int | None
     nextOpeningMs: int | None
+    warnings: NotRequired[list[str]]
 
 
 class ScalingWindowPage(Page):
@@ -98,10 +99,14 @@ class CappedTopic(TypedDict):
 
 
 class ScalingWindowPreview(TypedDict):
-    """The first 100 of the `total` topics whose own maximum caps a window."""
+    """The first 100 of the `total` topics whose own maximum caps a window.
+
+    `warnings` give the other reasons why the window would do less than it asks for.
+    """
 
     cappedTopics: list[CappedTopic]
     total: int
+    warnings: NotRequired[list[str]]
 
 
 class Annotation(TypedDict):

@@ -38,6 +38,10 @@ def test_window_keeps_the_minimums_that_a_command_leaves_out(transactional_db, c
     assert "--min-consumers or both" in set_window().err
     assert "such as billing=8" in set_window("--min-consumers", "8").err
     assert "biling" in set_window("--min-consumers", "biling=8").err
+    assert "no effect" in set_window("--min-consumers", "billing=0").err
+    command("settings", "set", TOPIC, "maxConsumers", "4")
+    assert "maxConsumers is 4" in set_window("--min-consumers", "billing=8").err
+    assert "maxConsumers is 4" in command("autoscale", "list-schedules", TOPIC).err
 
     set_window("--min-consumers", "billing=8", "--min-consumers", "audit=2")
     set_window("--min-segments", "4")

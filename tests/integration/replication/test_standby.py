@@ -14,7 +14,7 @@ from django.db.models import F
 from scalable import replicator
 from scalable.domain.access import Scope
 from scalable.domain.subscriptions.dead_letters import default_topic
-from scalable.metadata.metrics import most_lagging
+from scalable.metadata.metrics import list_suggestions
 from scalable.models import Problem, Subscription, SubscriptionReplication, TopicStats
 from scalable.services import message_ttl
 from scalable.services.access import grants
@@ -104,7 +104,7 @@ def assert_standby(site: Site) -> None:
     found = summary(site)
     assert (found["standby"], found["lagging"], found["suggestedConsumers"]) == (True, False, 0)
     with site:
-        assert [lag.suggested_consumers for lag in most_lagging(limit=9) if lag.name == "s"] == [0]
+        assert [each.consumers for each in list_suggestions() if each.name == "s"] == [0]
 
 
 def read_recorded_suggestion(site: Site) -> int:

@@ -98,7 +98,11 @@ def test_preview_names_the_topics_that_cap_a_window(rest: Rest) -> None:
         rest.call("POST", f"{NAMESPACE}/{name}/autoScalePolicy", policy)
 
     preview = rest.call("POST", f"{DEFAULT}/scalingWindows?preview=true", WINDOW).json()
-    assert preview == {"cappedTopics": [{"topic": "public/default/small", "maxSegments": 2}], "total": 1}
+    assert preview == {
+        "cappedTopics": [{"topic": "public/default/small", "maxSegments": 2}],
+        "total": 1,
+        "warnings": ["These topics have their own recurring windows instead: own."],
+    }
     assert rest.json("/admin/v2/scalable-windows")["windows"] == []
 
     rest.call("POST", f"{DEFAULT}/scalingWindows", WINDOW)

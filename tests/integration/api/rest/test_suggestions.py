@@ -10,9 +10,10 @@ from scalable.domain.stats import Rates, Traffic
 from scalable.domain.usage import BusyTopic, NodeUsage
 from scalable.metadata.clock import database_now, milliseconds
 from scalable.models import Node, Subscription, SubscriptionStats, Topic, TopicStats
+from scalable.node import cluster_metrics
 from scalable.services import quotas
 from scalable.services.diagnosis import runs
-from scalable.services.stats import collector
+from scalable.services.stats import collector, metrics
 from scalable.storage.registry import get_storage
 from scalable.storage.types import SegmentKey
 from tests.support.rest.changes import CHANGES, apply, change
@@ -311,3 +312,46 @@ def test_window_starts_and_stops_the_consumers_of_an_idle_topic(queue, rest, pat
 )
 def test_window_with_a_slip_is_refused(queue, rest, counts, status):
     assert rest.error("POST", WINDOWS, window_in_an_hour(queue, minConsumers=counts))[0] == status
+
+
+def test_window_that_asks_for_nothing_is_refused(queue, rest):
+    assert "no effect" in rest.call("POST", WINDOWS, window_in_an_hour(queue)).json()["reason"]
+
+
+def test_preview_and_list_say_why_a_window_does_less_than_it_asks_for(queue, rest):
+    def explain(path=WINDOWS, **fields):
+        return " ".join(
+            rest.call("POST", f"{path}?preview=true", window_in_an_hour(queue, **fields)).json()["warnings"]
+        )
+
+    set_limit("minConsumers", 2)
+    set_limit("maxConsumers", 4)
+    apply(change("orders", "autoScalePolicy", {"minSegments": 2}))
+    assert explain(minSegments=3, minConsumers={"billing": 4}) == ""
+    assert "minSegments is always 2" in explain(minSegments=2)
+    assert "minConsumers is always at least 2" in explain(minConsumers={"billing": 2})
+
+    namespace_windows = "/admin/v2/namespaces/public/default/scalingWindows"
+    assert "maxConsumers is 4." in explain(namespace_windows, minConsumers={"billing": 8})
+    assert "no subscription has that name" in explain(namespace_windows, minConsumers={"biling": 8})
+
+    rest.call("POST", f"{ORDERS}/autoScalePolicy", {"enabled": False})
+    assert "autoscaling is off." in explain(minSegments=3)
+    assert "autoscaling is off: orders." in explain(namespace_windows, minSegments=3)
+
+    rest.call("POST", WINDOWS, window_in_an_hour(queue, minConsumers={"billing": 8}))
+    (window,) = rest.json("/admin/v2/scalable-windows")["windows"]
+    assert window["warnings"] == ["The window asks for 8 consumers of billing, but maxConsumers is 4."]
+
+
+def test_suggestion_is_published_however_many_subscriptions_exist(queue, rest, settings, monkeypatch):
+    monkeypatch.setattr(metrics, "SUBSCRIPTIONS_PER_TOPIC", 1)
+    monkeypatch.setattr(collector, "MAX_LAGGING_SUBSCRIPTIONS", 1)
+    settings.SCALABLE_METRICS_TOPICS = 1
+    rest.call("PUT", f"{ORDERS}/subscriptions/audit?type=QUEUE")
+    queue.measure()
+
+    lag, suggested, *_ = cluster_metrics.lag_metrics()
+    assert len(lag.samples) == 1
+    assert {sample.labels["subscription"] for sample in suggested.samples} == {"audit", "billing"}
+    assert len(rest.json(f"{ORDERS}/stats/summary")["subscriptions"]) == 2

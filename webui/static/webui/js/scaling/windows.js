@@ -181,8 +181,9 @@ function openEditor(existing, onSuccess) {
     submitsEarly: true,
     async preview(values) {
       /** @type {Api.ScalingWindowPreview} */
-      const capped = await api.send({ ...request(values), query: { preview: true } });
-      return describeCaps(capped);
+      const effect = await api.send({ ...request(values), query: { preview: true } });
+      const warnings = (effect.warnings ?? []).map((title) => banner({ tone: "warning", title }));
+      return effect.total > 0 || warnings.length > 0 ? [describeCaps(effect), ...warnings] : null;
     },
     send: (values) => api.send(request(values)).catch(explainViolations),
     cli: ({
@@ -258,6 +259,7 @@ const windowCell = (entry) =>
       { class: "muted" },
       `${entry.description} (${entry.timeZone}), keep at least ${describeMinimums(entry)} for ${DURATION.format(entry.durationSeconds)}.`,
     ),
+    (entry.warnings ?? []).map((text) => h("p", { class: "small" }, pill("Limited", "warning"), " ", text)),
   );
 
 /** @param {Api.ScalingWindow} window */
