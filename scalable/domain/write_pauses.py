@@ -25,6 +25,9 @@ class WritePause(NamedTuple):
     actor: str
     reason: str
 
+    def applies_to(self, roles: Collection[str]) -> bool:
+        return self.role == EVERY_ROLE or self.role in roles
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WritePausePlan:

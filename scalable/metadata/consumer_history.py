@@ -49,7 +49,8 @@ _FIND_CHANGED = """
 SELECT DISTINCT subscription.topic_id FROM scalable_subscription subscription
 JOIN scalable_subscriptionstats stats ON stats.subscription_id = subscription.id
 LEFT JOIN (
-    SELECT subscription_id, count(DISTINCT client.name) FROM scalable_clientconnection client
+    SELECT subscription_id, count(DISTINCT (client.name, client.client_id))
+    FROM scalable_clientconnection client
     JOIN scalable_node node ON node.id = client.node_id
     WHERE node.heartbeat_at >= statement_timestamp() - make_interval(secs => %s) GROUP BY 1
 ) AS connected USING (subscription_id)

@@ -1,7 +1,8 @@
 """Queries for the producers, queue consumers and Pulsar consumers that are connected to any node.
 
-Connections with the same name count as one client, because a client can have several sockets. The lists keep
-consumers with different roles apart, so that none can hide behind the name of another.
+Connections with the same name and client id count as one client, because a client can have several sockets.
+Only a queue's consumers have a client id. The lists keep consumers with different roles apart, so that none
+can hide behind the name of another.
 """
 
 import uuid
@@ -11,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 from django.conf import settings
-from django.db.models import Count, Q, QuerySet
+from django.db.models import Count, Func, Q, QuerySet, TextField
 from psycopg.types.json import Json
 
 from scalable.db import prepared
@@ -22,16 +23,19 @@ MAX_LISTED = 1_000
 NO_SUBSCRIPTION = 0
 """The subscription id of Pulsar's readers, which keep their own positions."""
 
+CLIENT = Func("name", "client_id", function="ROW", output_field=TextField())
+"""What the connections of one client share. Count its distinct values."""
+
 _CLIENTS = """
 SELECT client.subscription_id, client.name, min(client.connected_at_ms),
        max(client.client_version), max(client.address), client.reader_group,
        array_remove(array_agg(DISTINCT segment.id), NULL),
-       CASE WHEN client.subscription_id IS NULL THEN '' ELSE client.role END
+       CASE WHEN client.subscription_id IS NULL THEN '' ELSE client.role END, client.client_id
   FROM scalable_clientconnection AS client JOIN scalable_node AS node ON node.id = client.node_id
   LEFT JOIN LATERAL unnest(client.segment_ids) AS segment (id) ON true
  WHERE node.heartbeat_at >= clock_timestamp() - make_interval(secs => %(node_timeout_seconds)s)
    AND client.incarnation = %(incarnation)s AND NOT client.is_evicted AND {condition}
- GROUP BY 1, 2, client.reader_group, 8 ORDER BY 2, 8 LIMIT {limit}
+ GROUP BY 1, 2, client.reader_group, 8, 9 ORDER BY 2, 8, 3, 9 LIMIT {limit}
 """
 
 
@@ -50,6 +54,7 @@ class ConnectionRecord:
     segment_ids: Sequence[int] = ()
     is_key_shared: bool = False
     role: str = ""
+    client_id: str = ""
 
 
 _COLUMNS = ", ".join(field.name for field in fields(ConnectionRecord))
@@ -70,6 +75,7 @@ class ConnectedClient(NamedTuple):
     segment_ids: Sequence[int] = ()
     role: str = ""
     """Empty for a producer."""
+    client_id: str = ""
 
 
 class ClientCounts(NamedTuple):
@@ -95,15 +101,16 @@ def read_evictions(node_id: uuid.UUID) -> dict[uuid.UUID, bool]:
     return dict(ClientConnection.objects.filter(node_id=node_id).values_list("pk", "is_evicted"))
 
 
-def has_connection(incarnation: int, *, subscription_id: int, name: str, connected_at_ms: int) -> bool:
-    rows = _select(incarnation, subscription_id)
-    return rows.filter(name=name, connected_at_ms=connected_at_ms, is_evicted=False).exists()
+def find_client_ids(incarnation: int, *, subscription_id: int, name: str, connected_at_ms: int) -> set[str]:
+    """Return the client ids of the consumers with this name that have opened a connection at this time."""
+    rows = _select(incarnation, subscription_id).filter(name=name, is_evicted=False)
+    return set(rows.filter(connected_at_ms=connected_at_ms).values_list("client_id", flat=True))
 
 
-def evict(incarnation: int, *, subscription_id: int, name: str) -> None:
+def evict(incarnation: int, *, subscription_id: int, name: str, client_id: str) -> None:
     """Tell the nodes to close a consumer's present connections."""
     rows = ClientConnection.objects.filter(incarnation=incarnation, subscription_id=subscription_id)
-    rows.filter(name=name).update(is_evicted=True)
+    rows.filter(name=name, client_id=client_id).update(is_evicted=True)
 
 
 def write_at_entry_limit(node_id: uuid.UUID, connection_ids: Collection[uuid.UUID]) -> None:
@@ -129,7 +136,7 @@ def count_clients(incarnation: int, *, subscription_id: int | None = None) -> Cl
     """Count the clients that are connected to a topic, or only to one of its subscriptions."""
     counts = _select(incarnation, subscription_id).aggregate(
         producers=Count("name", distinct=True, filter=Q(subscription_id=None)),
-        queue_consumers=Count("name", distinct=True, filter=~Q(subscription_id=None)),
+        queue_consumers=Count(CLIENT, distinct=True, filter=~Q(subscription_id=None)),
     )
     return ClientCounts(**counts)
 
@@ -158,8 +165,10 @@ def list_producers(incarnation: int) -> list[ConnectedClient]:
     return PRODUCERS(incarnation=incarnation, node_timeout_seconds=settings.SCALABLE_NODE_TIMEOUT_SECONDS)
 
 
-def has_producer(incarnation: int, *, name: str, role: str) -> bool:
-    return _select(incarnation).filter(subscription_id=None, name=name, role=role).exists()
+def has_producer(incarnation: int, *, name: str, role: str | None = None) -> bool:
+    """Return whether a producer with this name is connected. Without `role`, that of any role counts."""
+    rows = _select(incarnation).filter(subscription_id=None, name=name)
+    return (rows if role is None else rows.filter(role=role)).exists()
 
 
 def list_consumers(

@@ -374,7 +374,7 @@ class Totals:
 
 
 def list_subscriptions(
-    topics: Topics, criteria: SubscriptionFilter, *, limit: int, offset: int = 0
+    topics: Topics, criteria: SubscriptionFilter, *, limit: int | None, offset: int = 0
 ) -> list[SubscriptionSummary]:
     """Return a page of the topics' subscriptions, with a constant number of queries."""
     column = F(_SUMMARY_COLUMNS[criteria.sort])
@@ -384,7 +384,8 @@ def list_subscriptions(
     if criteria.sort == "deadLetters":
         rows = rows.alias(dead_letters=count_dead_letters(topics))
     rows = rows.order_by(order, "name", "pk").defer("stats__acknowledged")
-    page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset : offset + limit])
+    end = None if limit is None else offset + limit
+    page = list(rows.annotate(is_running=_HAS_RUNNING_JOB)[offset:end])
 
     consumer_counts = count_consumers([row.pk for row in page], {row.topic_id for row in page})
     sharing_by_id = standby.read_sharing([row.pk for row in page if row.replicated])
@@ -508,8 +509,10 @@ def count_consumers(subscription_ids: Iterable[int], incarnations: Iterable[int]
     registered = ConsumerRegistration.objects.filter(subscription__in=subscription_ids)
     connected = presence.live_connections().filter(incarnation__in=incarnations)
     counts: dict[Any, int] = {}
-    for rows in (registered, connected):
-        counts.update(rows.values_list("subscription_id").annotate(count=Count("name", distinct=True)))
+    counts.update(registered.values_list("subscription_id").annotate(count=Count("*")))
+    counts.update(
+        connected.values_list("subscription_id").annotate(count=Count(presence.CLIENT, distinct=True))
+    )
     return counts
 
 

@@ -76,6 +76,7 @@ class ClientConnection(models.Model):
     """A connection to a node. It counts only while that node is alive.
 
     `subscription_id` is null for a producer, and 0 for a reader, which has a `reader_group` instead.
+    `client_id` tells the consumers of a queue apart, which may share a name. It is empty for other clients.
     The topic and the subscription are not foreign keys, so that connecting never waits for their locks.
     Deleting either closes the connection, which removes the row. So does setting `is_evicted`.
     """
@@ -89,6 +90,7 @@ class ClientConnection(models.Model):
     client_version = models.CharField(max_length=255, db_default="", blank=True)
     address = models.CharField(max_length=255, db_default="", blank=True)
     role = models.TextField(db_default="", blank=True)
+    client_id = models.TextField(db_default="", blank=True)
     segment_ids = ArrayField(models.BigIntegerField(), db_default=[], blank=True)
     reader_group = models.CharField(max_length=255, db_default="", blank=True)
     is_key_shared = models.BooleanField(db_default=False)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import astuple, dataclass
 from typing import Protocol
 
+from cachetools import LRUCache
 from django.conf import settings
 from django.db import Error
 
@@ -274,6 +275,7 @@ connection_registry = ConnectionRegistry()
 # The database lists this node's clients, so that every node can see them.
 
 PRESENCE_RECONCILE_SECONDS = 5.0
+MAX_RECENT_NAMES = 1_000
 
 
 class PresenceTracker:
@@ -287,6 +289,8 @@ class PresenceTracker:
         self._call = call
 
         self._connections: dict[Connection, ConnectionRecord] = {}
+        self._last_times_ms: LRUCache[tuple[int | None, str], int] = LRUCache(MAX_RECENT_NAMES)
+        """When a queue consumer last connected, by subscription id and name."""
         self._inserts = WriteBatcher(self._insert_all)
         self._deletes = WriteBatcher(self._delete_all)
 
@@ -305,24 +309,31 @@ class PresenceTracker:
         client_version: str = "",
         address: str = "",
         role: str = "",
+        client_id: str = "",
         reader_group: str = "",
         segment_ids: Sequence[int] = (),
         is_key_shared: bool = False,
         is_at_entry_limit: Callable[[], bool] | None = None,
     ) -> None:
         """Record a producer, or a consumer if `subscription_id` is set."""
+        connected_at_ms = round(time.time() * 1_000)
+        if client_id:  # An operator names a consumer by this time, and namesakes often start together.
+            connected_at_ms = max(connected_at_ms, self._last_times_ms.get((subscription_id, name), 0) + 1)
+            self._last_times_ms[subscription_id, name] = connected_at_ms
+
         record = ConnectionRecord(
             uuid.uuid4(),
             incarnation,
             subscription_id,
             name,
-            round(time.time() * 1_000),
+            connected_at_ms,
             client_version,
             address,
             reader_group,
             list(segment_ids),
             is_key_shared,
             role,
+            client_id,
         )
 
         self._connections[socket] = record

@@ -10,6 +10,7 @@ The 5 in those keys is the topic's *incarnation*: its id, which changes if it is
 import asyncio
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterable, Iterator, KeysView
 from contextlib import contextmanager
 from types import TracebackType
@@ -69,6 +70,11 @@ def creation_key(incarnation: int, subscription: str) -> str:
 def queue_key(subscription_id: int, segment_id: int) -> str:
     """Fires when a queue's claimable messages change other than by an append."""
     return f"queue:{subscription_id}:{segment_id}"
+
+
+def producer_name_key(incarnation: int, name: str) -> str:
+    """Fires when a producer on another node wants this name. The poll does not cover it."""
+    return f"producer-name:{incarnation}:{zlib.crc32(name.encode())}"
 
 
 def producers_key(incarnation: int) -> str:

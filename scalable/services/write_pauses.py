@@ -95,7 +95,7 @@ def remove_ended() -> None:
 def require_unpaused(*, incarnation: int, subject: Subject) -> None:
     """Raise WritesPaused if an append would. Only the append's own check is a fence."""
     for pause in write_pauses.list_current(incarnation):
-        if pause.role in {EVERY_ROLE, *subject.roles}:
+        if pause.applies_to(subject.roles):
             raise WritesPaused(role=pause.role, until_ms=pause.until_ms, note=pause.reason)
 
 

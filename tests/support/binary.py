@@ -2,9 +2,11 @@
 
 import socket
 import ssl
+import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from typing import Self, TypeVar
 from urllib.parse import urlsplit
 
@@ -80,6 +82,23 @@ class RawClient:
     def request(self, command: Message, kind: type[M], entry: bytes = b"") -> M:
         self.send(command, entry)
         return self.expect(kind)
+
+    @contextmanager
+    def answering_pings(self) -> Iterator[None]:
+        """Answer pings in the background, as a living client does. The node must send nothing else."""
+        stop = threading.Event()
+
+        def answer() -> None:
+            while not stop.wait(0.05):
+                self.request(commands.Ping(), commands.Pong)
+
+        with ThreadPoolExecutor(1) as pool:
+            answering = pool.submit(answer)
+            try:
+                yield
+            finally:
+                stop.set()
+            answering.result()
 
     def read_to_end(self) -> Sequence[Message]:
         """Wait until the node disconnects, and return what it sent before."""

@@ -45,6 +45,10 @@ NEVER_REFUSED = (commands.Ack, commands.AuthResponse, commands.CloseConsumer, co
 """The requests that wait even if the role's queue is full, because a refusal would undo finished work."""
 PING_SECONDS = 15.0
 SILENCE_SECONDS = 60.0
+PROBE_SECONDS = 5.0
+"""How long a client may stay silent after a ping, while another one wants its place. Pulsar has the same."""
+MAX_PROBE_SECONDS = 15.0
+PROBE_STEP_SECONDS = 0.05
 REFRESH_SECONDS = 30.0
 """How long before a token expires the client is asked for a new one."""
 FINISH_SECONDS = 10.0
@@ -78,6 +82,7 @@ class Connection(Lifetime):
         self._waiting_since: float | None = None
         """Since when the connection has been waiting for the client's next frame, if it is."""
         self._ended = asyncio.Event()
+        self.pong_count = 0
 
         self._is_authenticated = False
         self._can_refresh = False
@@ -131,6 +136,35 @@ class Connection(Lifetime):
     def table(self, kind: type[R]) -> dict[int, R]:
         """Return the resources of one kind by the client's ids. Those in it are closed after a disconnect."""
         return self._tables.setdefault(kind, {})
+
+    async def probe(self) -> bool:
+        """Return whether the client is still there. If it stays silent after a ping, disconnect it.
+
+        A client that has lost its connection behind a NAT gateway returns long before the node notices the
+        loss. A connection that has no answer because the node is behind with its frames counts as alive.
+        """
+        pong_count = self.pong_count
+        self.send(commands.Ping())
+
+        # Count steps instead of reading the clock, so that a busy event loop does not look like silence.
+        silent_steps = 0
+        for _ in range(round(MAX_PROBE_SECONDS / PROBE_STEP_SECONDS)):
+            waiting_since = self._waiting_since
+            await asyncio.sleep(PROBE_STEP_SECONDS)
+            if self.is_closed or self.pong_count > pong_count:
+                break
+
+            was_silent = waiting_since is not None and waiting_since == self._waiting_since
+            silent_steps = silent_steps + 1 if was_silent else 0
+            if silent_steps * PROBE_STEP_SECONDS >= PROBE_SECONDS:
+                self.fail(FrameInvalid(problem=f"a ping had no answer within {PROBE_SECONDS:g} seconds"))
+                break
+        return not self.is_closed
+
+    def detach_request(self) -> None:
+        """Stop counting the calling request towards `MAX_REQUESTS`. Closing its resource must end it."""
+        if task := asyncio.current_task():
+            self._end_request(task)
 
     def log(self, event: str, error: ScalableError) -> None:
         """Log a refusal, or that the node closes something."""
@@ -414,4 +448,4 @@ def ping(connection: Connection, command: commands.Ping) -> None:
 
 @handles(commands.Pong)
 def pong(connection: Connection, command: commands.Pong) -> None:
-    """Do nothing. Any frame shows that the client is alive."""
+    connection.pong_count += 1

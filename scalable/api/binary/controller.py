@@ -169,16 +169,22 @@ class Member(Lifetime):
                 led = await node.leader.lead(self.topic, node_id=node.id)
 
         self._registry_key = led.leader.incarnation, self.group_name(), self.name
-        previous = _by_name.get(self._registry_key)
-        is_name_taken = previous is not None and not previous.is_leaving and not previous.connection.is_closed
-        # Two clients with one name would take the session from each other for ever.
-        if is_name_taken:
-            raise ConsumerBusy(subscription=self.command.subscription)
+        # A loop, because another new member can take the name during the probe.
+        while (previous := _by_name.get(self._registry_key)) and previous._has_client:
+            if previous.connection is not self.connection:
+                await previous.connection.probe()
+            # Two clients with one name would take the session from each other for ever.
+            if previous._has_client and _by_name.get(self._registry_key) is previous:
+                raise ConsumerBusy(subscription=self.command.subscription)
         _by_name[self._registry_key] = self
 
         await self.record(is_member=True)
         await self.serve(led.leader)
         self._start_closing()
+
+    @property
+    def _has_client(self) -> bool:
+        return not self.is_leaving and not self.connection.is_closed
 
     async def record(self, *, is_member: bool) -> None:
         """Store whether the client is a member. The client of a member cannot recreate a deleted topic."""

@@ -5,6 +5,7 @@ from typing import Any
 
 from scalable.domain import errors
 from scalable.domain.errors import ScalableError
+from scalable.domain.names import SEGMENT_SCHEME
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.protobuf import Message
 
@@ -88,6 +89,19 @@ _RESPONSES: dict[type[Message], type[Any]] = {
     commands.ConsumerStats: commands.ConsumerStatsResponse,
 }
 """The commands whose own response carries the error. The others get an Error."""
+_PASSING_CONFLICTS = (
+    errors.ConsumerStalled,
+    errors.CursorReset,
+    errors.EpochMismatch,
+    errors.GenerationSuperseded,
+    errors.LeaseLost,
+    errors.ReadOnly,
+    errors.SegmentClaimed,
+    errors.SegmentNotOwned,
+    errors.SessionSuperseded,
+    errors.UpgradeIncomplete,
+)
+"""What can fail one attempt to subscribe, but not a later one. The Go client gives up after NOT_ALLOWED."""
 _TEMPORARY = {ServerError.SERVICE_NOT_READY, ServerError.TOO_MANY_REQUESTS}
 _ECHOED = ("request_id", "session_id", "watch_id", "consumer_id", "txnid_least_bits", "txnid_most_bits")
 
@@ -100,6 +114,17 @@ def server_error(error: ScalableError) -> ServerError:
 def is_temporary(error: ScalableError) -> bool:
     """Return whether the same request may succeed later."""
     return server_error(error) in {*_TEMPORARY, ServerError.UNKNOWN}
+
+
+def _is_passing(request: Message, error: ScalableError) -> bool:
+    """Return whether a consumer must try again, although the error's usual code would close it for good."""
+    if not isinstance(request, commands.Subscribe | commands.ScalableTopicSubscribe):
+        return False
+
+    # A split or a pruned segment does not end the topic of a client that reads all segments.
+    if isinstance(error, errors.SegmentNotFound | errors.SegmentTerminated):
+        return not request.topic.startswith(SEGMENT_SCHEME)
+    return isinstance(error, _PASSING_CONFLICTS)
 
 
 def describe(error: ScalableError) -> str:
@@ -115,7 +140,7 @@ def error_reply(request: Message, error: ScalableError) -> Message | None:
         return None
 
     kind = _RESPONSES.get(type(request), commands.Error)
-    code = server_error(error)
+    code = ServerError.SERVICE_NOT_READY if _is_passing(request, error) else server_error(error)
     if kind is commands.EndTxnResponse and code in _TEMPORARY:
         # Java repeats the request only after this code. Flink would give up, and lose the messages.
         code = ServerError.COORDINATOR_NOT_FOUND

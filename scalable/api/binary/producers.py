@@ -14,7 +14,7 @@ from uuid import UUID
 
 from scalable.api.binary import schemas
 from scalable.api.binary.bundles import Bundle
-from scalable.api.binary.connection import Connection
+from scalable.api.binary.connection import PROBE_SECONDS, Connection
 from scalable.api.binary.deduplication import (
     Deduplicator,
     SequenceDeduplicator,
@@ -27,6 +27,7 @@ from scalable.api.binary.handlers import handles
 from scalable.api.binary.names import choose_stored_name, parse_topic, transaction_id
 from scalable.api.binary.records import Route
 from scalable.api.binary.topics import find_topic
+from scalable.api.binary.write_pauses import wait_until_resumed
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import known_error
 from scalable.api.sessions.producer import (
@@ -41,8 +42,9 @@ from scalable.domain.exclusive_access import AccessMode
 from scalable.domain.names import NamespaceName, TopicName
 from scalable.metadata import presence, topics
 from scalable.metadata.producers import is_leased
-from scalable.node import fairness
+from scalable.node import fairness, pubsub
 from scalable.node.appender import BATCH_MEMORY_BYTES
+from scalable.node.notifier import notifier, producer_name_key
 from scalable.node.runtime import node
 from scalable.pulsar.protocol import commands
 from scalable.pulsar.protocol.frames import Head
@@ -58,6 +60,9 @@ from scalable.utils.futures import wait_for_result
 MAX_REQUEST_BATCHES = 512
 CLOSE_SECONDS = 15.0
 """How long CLOSE_PRODUCER waits for the producer's entries. By default, the Java client gives up after 30."""
+REMOTE_PROBE_SECONDS = PROBE_SECONDS + 3
+"""How long a producer waits for another node to find out that the holder of its name is gone."""
+REMOTE_POLL_SECONDS = 0.5
 ENTRY_ERRORS = (
     errors.InvalidRequest,
     errors.TooLarge,
@@ -141,6 +146,11 @@ class Producer:
 
         self._opened = asyncio.Event()
         self._is_ready = False
+        self._turn = AsyncExitStack()
+        """Holds the producer's turn to join while it opens."""
+        self._has_waited = False
+        """Whether the client has been told to wait for the end of a pause."""
+        self._has_sent_early = False
         self._moving: asyncio.Task[None] | None = None
         self._key: tuple[int, str] | None = None
         """The producer's key in `_by_name`, once it has its name."""
@@ -158,9 +168,9 @@ class Producer:
                 if previous.fenced_by is not None:
                     raise errors.ProducerFenced(problem=describe(previous.fenced_by))
 
-            async with AsyncExitStack() as turn:
-                await turn.enter_async_context(take_turn(is_abandoned=self._is_abandoned))
-                reply = await self._open(command, turn)
+            async with self._turn:
+                await self._take_turn()
+                reply = await self._open(command)
             if self._closing is not None:
                 raise errors.Unavailable(reference="producer closed while opening")
         except BaseException:
@@ -173,10 +183,18 @@ class Producer:
         self._session.spawn(self._store_entries())
         self._connection.send(reply)
 
+        # An old client mistakes "not ready" for a success. It must send the ignored entries again, or its
+        # next ones would leave a gap.
+        if self._has_sent_early:
+            self.end_producer(errors.Unavailable(reference="entries sent while the writes were paused"))
+
     def _is_abandoned(self) -> bool:
         return self._closing is not None or self._connection.is_closed
 
-    async def _open(self, command: commands.Producer, turn: AsyncExitStack) -> commands.ProducerSuccess:
+    async def _take_turn(self) -> None:
+        await self._turn.enter_async_context(take_turn(is_abandoned=self._is_abandoned))
+
+    async def _open(self, command: commands.Producer) -> commands.ProducerSuccess:
         connection = self._connection
         session = self._session
         topic, segment_id, _ = self._target
@@ -187,9 +205,8 @@ class Producer:
             connection, topic, Permission.PRODUCE, create=segment_id is None, recreate=command.epoch == 0
         )
         # A producer that has lost its connection may lack receipts. It can resend until a pause refuses it.
-        if command.epoch == 0 or self._id in connection.paused_producer_ids:
+        if command.epoch == 0:
             await node.call(write_pauses.require_unpaused, incarnation=incarnation, subject=session.subject)
-            connection.paused_producer_ids.discard(self._id)
         record, has_policy = await node.call(self._prepare_topic, is_shared=is_shared)
 
         name = command.producer_name or generate_name(has_policy=has_policy)
@@ -203,10 +220,19 @@ class Producer:
         )
 
         if not is_shared:
-            await turn.aclose()  # The lease may take long, and other clients must not wait for that.
+            await self._turn.aclose()  # The lease may take long, and other clients must not wait for that.
+            # Without the epoch of its lease, a producer could not resume the lease of its dead connection.
+            namesake = _by_name.get((incarnation, stored_name))
+            if namesake and not command.HasField("topic_epoch") and await self._is_gone(namesake):
+                await namesake.close()
+
             access = self._access = ExclusiveAccess(connection, command, incarnation, stored_name)
             session.lease_id, reply.topic_epoch = await access.acquire(is_abandoned=self._is_abandoned)
             session.spawn(access.keep(session.lease_id, is_storing=lambda: bool(self._waiting)))
+
+        # This follows the lease, so that an exclusive producer keeps its place during a pause.
+        if self._id in connection.paused_producer_ids:
+            await self._wait_for_resume(incarnation, reply)
 
         needs_unique_name = is_shared and deduplicator_class is SequenceDeduplicator
         await self._claim(incarnation, stored_name, is_named=is_named, everywhere=needs_unique_name)
@@ -224,6 +250,34 @@ class Producer:
         self._deduplicator = deduplicator_class(session, stored_mark, routes=segment_id is None)
         reply.last_sequence_id = self._deduplicator.last_sequence_id
         return reply
+
+    async def _wait_for_resume(self, incarnation: int, reply: commands.ProducerSuccess) -> None:
+        """Keep the request open while the writes are paused, as if the producer were waiting for a lease.
+
+        Each refusal would double the client's wait, up to a minute. Each admission would restart the C++
+        client's send timeout, which would thus never expire.
+        """
+        connection = self._connection
+        subject = self._session.subject
+        try:
+            await node.call(write_pauses.require_unpaused, incarnation=incarnation, subject=subject)
+        except errors.WritesPaused:
+            await self._turn.aclose()
+            connection.detach_request()
+            connection.send(
+                commands.ProducerSuccess(
+                    request_id=reply.request_id,
+                    producer_name=reply.producer_name,
+                    schema_version=reply.schema_version,
+                    producer_ready=False,
+                )
+            )
+
+            self._has_waited = True
+            await wait_until_resumed(incarnation, subject, is_abandoned=self._is_abandoned)
+            await self._take_turn()
+
+        connection.paused_producer_ids.discard(self._id)
 
     def _prepare_topic(self, *, is_shared: bool) -> tuple[topics.TopicRecord, bool]:
         """Return the topic and whether it has the deduplication policy. Raise what would fail each send."""
@@ -254,7 +308,7 @@ class Producer:
             has_same_role = holder._connection.subject.role == self._connection.subject.role
             has_reconnected = has_same_role and not is_named  # Only then does a generated name come back.
             may_replace = has_reconnected or self._access is not None or holder._is_abandoned()
-            if not may_replace:
+            if not may_replace and not await self._is_gone(holder):
                 raise errors.ProducerBusy(producer=name)
 
             holder.end_producer(errors.ProducerBusy(producer=name))
@@ -264,9 +318,37 @@ class Producer:
         self._key = incarnation, name
 
         if everywhere and is_named:
-            connected = await node.call(presence.list_producers, incarnation)
-            if any(producer.name == name for producer in connected):
-                raise errors.ProducerBusy(producer=name)
+            await self._wait_for_other_nodes(incarnation, name)
+            self._session.spawn(self._probe_on_request(incarnation, name))
+
+    async def _is_gone(self, holder: Producer) -> bool:
+        """Return whether the client of the producer that has this one's name has left."""
+        if holder._connection is not self._connection and not holder._is_abandoned():
+            await self._turn.aclose()  # Other clients must not wait for the holder's.
+            await holder._connection.probe()
+        return holder._is_abandoned()
+
+    async def _wait_for_other_nodes(self, incarnation: int, name: str) -> None:
+        """Raise ProducerBusy if another node has a producer with this name, whose client is still there."""
+        if not await node.call(presence.has_producer, incarnation, name=name):
+            return
+
+        await self._turn.aclose()
+        pubsub.notify_other_nodes([producer_name_key(incarnation, name)])
+        for _ in range(round(REMOTE_PROBE_SECONDS / REMOTE_POLL_SECONDS)):
+            await asyncio.sleep(REMOTE_POLL_SECONDS)
+            if self._is_abandoned():
+                break
+            if not await node.call(presence.has_producer, incarnation, name=name):
+                return
+        raise errors.ProducerBusy(producer=name)
+
+    async def _probe_on_request(self, incarnation: int, name: str) -> None:
+        """Check the connection whenever a producer on another node asks for the name, until cancelled."""
+        with notifier.watch(producer_name_key(incarnation, name)) as watch:
+            while True:
+                await watch.wait()
+                await self._connection.probe()
 
     async def _create_subscription(self, subscription: str) -> None:
         topic = self._target.topic
@@ -362,6 +444,7 @@ class Producer:
     def send(self, waiting: Waiting) -> Coroutine[Any, Any, None] | None:
         """Queue an entry. Return a coroutine that waits until there is room for more."""
         if not self._is_ready or self._moving is not None:
+            self._has_sent_early |= self._has_waited
             return None
 
         self._waiting.append(waiting)

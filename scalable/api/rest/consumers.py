@@ -23,10 +23,14 @@ api = Router("Subscriptions")
 
 
 class DisconnectQuery(Query):
-    """`consumer` and `registeredAtMs` name a session as the subscription's `consumers` list it."""
+    """`consumer` and `registeredAtMs` name a session as the subscription's `consumers` list it.
+
+    `clientId` is needed only if two consumers of a queue have both in common.
+    """
 
     consumer: Annotated[str, Meta(min_length=1, max_length=255, pattern=r"^[^\x00]*$")]
     registered_at_ms: TimeMs
+    client_id: Annotated[str, Meta(max_length=255)] | None = None
     preview: bool = False
 
 
@@ -47,6 +51,7 @@ def disconnect_consumer(
         subscription=subscription,
         consumer=query.consumer,
         registered_at_ms=query.registered_at_ms,
+        client_id=query.client_id,
         subject=subject,
     )
     if preview is None:

@@ -368,6 +368,7 @@ def serialize_subscription_stats(stats: SubscriptionStats, sessions: SessionLook
                 "clientVersion": None if client is None else client.client_version,
                 "address": origin.address or None,
                 "role": origin.role or None,
+                "clientId": None,
                 "standby": consumer.standby,
                 "segmentIds": list(consumer.segment_ids),
             }
@@ -408,6 +409,7 @@ def _serialize_client(client: ConnectedClient) -> rest.ConsumerStats:
         "clientVersion": client.client_version or None,
         "address": client.address or None,
         "role": client.role or None,
+        "clientId": client.client_id or None,
         "standby": False,
         "segmentIds": list(client.segment_ids),
     }

@@ -39,7 +39,6 @@ from scalable.domain.access import Subject
 from scalable.domain.commit_order import CommitOrderLog, LogWindow
 from scalable.domain.entries import EntryId
 from scalable.domain.errors import (
-    ConsumerBusy,
     CursorReset,
     SessionSuperseded,
     SubscriptionNotFound,
@@ -505,17 +504,11 @@ class SoleMember(Member):
         *,
         accepts_standbys: bool,
     ) -> None:
-        """Become the active member if there is none, or else a standby.
-
-        Raises ConsumerBusy if there is an active member, unless both that member and this one accept
-        standbys.
-        """
+        """Become the active member if there is none, or else a standby. `find_rival` must have found none."""
         active_member = _find_active(subscription)
-        if active_member is not None and not (accepts_standbys and active_member._accepts_standbys):
-            raise ConsumerBusy(subscription=subscription.name)
 
         super().__init__(topic, subscription, name, fail)
-        self._accepts_standbys: bool = accepts_standbys
+        self.accepts_standbys: bool = accepts_standbys
         self._is_active = asyncio.Event()
         self._has_waited = False
         if active_member is None:
@@ -559,6 +552,14 @@ class SoleMember(Member):
         finally:
             if next_member := _find_active(self._subscription):
                 next_member._is_active.set()
+
+
+def find_rival(subscription: SubscriptionRecord, *, accepts_standbys: bool) -> SoleMember | None:
+    """Return the active member that keeps a new one out, which it does unless both accept standbys."""
+    active_member = _find_active(subscription)
+    if active_member is None or (accepts_standbys and active_member.accepts_standbys):
+        return None
+    return active_member
 
 
 def _find_active(subscription: SubscriptionRecord) -> SoleMember | None:

@@ -25,6 +25,7 @@ from scalable.domain.access import Subject
 from scalable.domain.errors import FrameInvalid, GenerationSuperseded, ScalableError, SegmentNotOwned
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.claimants import derive_client_id, to_claimant
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, parse_transaction_id
 from scalable.metadata.pending import read_member
@@ -112,6 +113,8 @@ class ReservationSession(SubscriptionSession):
     restarts = True
     """Whether an abort restarts a stream's delivery. If not, the consumer sends the messages again itself."""
     _ownership: OwnershipVerifier
+    _claimant: str
+    """Under which a queue has stored the consumer's claims."""
 
     def __init__(self, sink: Sink, subject: Subject, topic: TopicName, subscription_name: str) -> None:
         super().__init__(sink, subject, topic, subscription_name)
@@ -134,6 +137,7 @@ class ReservationSession(SubscriptionSession):
             subject=self.subject,
         )
         self._ownership = OwnershipVerifier(self.subscription, consumer, hello.session_id)
+        self._claimant = to_claimant(consumer, derive_client_id(hello.session_id))
         self.follow(self.subscription.incarnation)
 
     async def receive(self, frame: Frame) -> None:
@@ -223,7 +227,7 @@ class ReservationSession(SubscriptionSession):
             subscription=self.subscription,
             requests=verified_requests,
             restarts=self.restarts,
-            consumer=self._ownership.consumer,
+            consumer=self._claimant,
         )
 
         # `errors` has an item only for each verified request. Merge them with the refusals, in request order.

@@ -330,6 +330,7 @@ def resume(invocation: Invocation, admin: Admin, topic: TopicName, subscription:
     type=click.IntRange(0),
     help="End only the session with this registeredAtMs, so that the command can be repeated.",
 )
+@click.option("--client-id", help="Choose among a queue's consumers with the same name.")
 @preview_option
 @yes_option
 @with_admin
@@ -340,6 +341,7 @@ def disconnect(
     subscription: str,
     consumer: str,
     registered_at_ms: int | None,
+    client_id: str | None,
     preview: bool,
     yes: bool,
 ) -> None:
@@ -349,13 +351,25 @@ def disconnect(
     """
     if registered_at_ms is None:
         consumers = admin.get_subscription(topic, subscription)["consumers"]
-        times_ms = [row["registeredAtMs"] for row in consumers if row["consumerName"] == consumer]
-        if not times_ms:
+        rows = [
+            row
+            for row in consumers
+            if row["consumerName"] == consumer and client_id in {None, row.get("clientId")}
+        ]
+        if not rows:
             raise ConsumerNotFound(subscription=subscription, consumer=consumer)
-        registered_at_ms = times_ms[0]
+        if len(rows) > 1:
+            choices = "\n".join(map(_describe_namesake, rows))
+            raise click.UsageError(f"{len(rows)} consumers are named {consumer}. Choose one:\n{choices}")
+        registered_at_ms, client_id = rows[0]["registeredAtMs"], rows[0].get("clientId")
 
     send = partial(
-        admin.disconnect_consumer, topic, subscription, consumer, registered_at_ms=registered_at_ms
+        admin.disconnect_consumer,
+        topic,
+        subscription,
+        consumer,
+        registered_at_ms=registered_at_ms,
+        client_id=client_id,
     )
     effect = cast("rest.DisconnectPreview", send(preview=True))
     if preview:
@@ -372,6 +386,12 @@ def disconnect(
     invocation.output.done(
         f"Disconnected {consumer}", topic=str(topic), subscription=subscription, consumer=consumer
     )
+
+
+def _describe_namesake(row: rest.ConsumerStats) -> str:
+    client_id, joined_at_ms = row.get("clientId"), row["registeredAtMs"]
+    option = f"--client-id {client_id}" if client_id else f"--registered-at-ms {joined_at_ms}"
+    return f"  {option}  ({row['address'] or 'unknown host'}, since {format_timestamp(joined_at_ms)})"
 
 
 @subscriptions.command("set-rate-limit")

@@ -145,6 +145,7 @@ class SubscriptionAdmin(RestClient):
         consumer: str,
         *,
         registered_at_ms: int,
+        client_id: str | None = None,
         preview: bool = False,
     ) -> rest.DisconnectPreview | None:
         """End a consumer's session, and give its keys and unacknowledged messages to the others.
@@ -156,6 +157,7 @@ class SubscriptionAdmin(RestClient):
             subscription: The subscription name.
             consumer: The `consumerName` that `get_subscription` lists.
             registered_at_ms: Its `registeredAtMs`, so that a repeated call cannot end the next session.
+            client_id: Its `clientId`, in case a namesake has joined in the same millisecond.
             preview: Return the effect without applying it.
 
         Raises:
@@ -164,6 +166,7 @@ class SubscriptionAdmin(RestClient):
         params: Json = {
             "consumer": consumer,
             "registeredAtMs": registered_at_ms,
+            **({"clientId": client_id} if client_id else {}),
             "preview": str(preview).lower(),
         }
         response = self._call("POST", _path(topic, subscription, "disconnect"), params=params)

@@ -4,6 +4,7 @@ One transaction takes the consumer's messages away, and fences its acknowledgeme
 topic's leader nor the consumer's nodes, which close the connections when they learn of it.
 
 A request names the session by the time at which it began, so a repeat cannot end the consumer's next one.
+A queue's consumers can share a name, and on different nodes even that time. Their client ids then differ.
 """
 
 from dataclasses import dataclass
@@ -12,9 +13,10 @@ from django.db import transaction
 
 from scalable import events
 from scalable.domain.access import Subject
-from scalable.domain.errors import ConsumerNotFound, SubscriptionNotFound
+from scalable.domain.errors import ConsumerNotFound, InvalidParameter, SubscriptionNotFound
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.claimants import to_claimant
 from scalable.metadata import disconnections, presence, subscriptions
 from scalable.metadata.stats_schedule import schedule_measurement_on_commit
 from scalable.metadata.subscriptions import ConsumerRecord, SubscriptionRecord
@@ -38,18 +40,27 @@ class DisconnectPreview:
 
 @transaction.atomic
 def disconnect(
-    *, name: TopicName, subscription: str, consumer: str, registered_at_ms: int, subject: Subject
+    *,
+    name: TopicName,
+    subscription: str,
+    consumer: str,
+    registered_at_ms: int,
+    subject: Subject,
+    client_id: str | None = None,
 ) -> None:
     """Give a consumer's keys and messages to the others. Raises the errors of `preview_disconnect`."""
     locked = subscriptions.lock(_find(name, subscription).subscription_id)
-    _check(name, locked, consumer, registered_at_ms, subject)
+    roles.require(subject, name, locked)
+    client_id = _identify(locked, consumer, registered_at_ms, client_id)
 
     # Published first, so that a node rather closes the connections than gives them the messages again.
-    presence.evict(locked.incarnation, subscription_id=locked.subscription_id, name=consumer)
+    presence.evict(
+        locked.incarnation, subscription_id=locked.subscription_id, name=consumer, client_id=client_id
+    )
     events.publish(events.ConnectionsEvicted())
 
     if locked.type is SubscriptionType.QUEUE:
-        _revoke_claims(locked, consumer)
+        _revoke_claims(locked, to_claimant(consumer, client_id))
     else:
         _remove_member(locked, consumer)
 
@@ -62,33 +73,42 @@ def disconnect(
 
 
 def preview_disconnect(
-    *, name: TopicName, subscription: str, consumer: str, registered_at_ms: int, subject: Subject
+    *,
+    name: TopicName,
+    subscription: str,
+    consumer: str,
+    registered_at_ms: int,
+    subject: Subject,
+    client_id: str | None = None,
 ) -> DisconnectPreview:
     """Describe what `disconnect` would do.
 
-    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden or
-    ConsumerNotFound.
+    Raises TopicNotFound, InvalidName, SubscriptionNotFound, SubscriptionForbidden, ConsumerNotFound, or
+    InvalidParameter if the request fits several consumers.
     """
     record = _find(name, subscription)
-    _check(name, record, consumer, registered_at_ms, subject)
+    roles.require(subject, name, record)
+    client_id = _identify(record, consumer, registered_at_ms, client_id)
 
     subscription_id = record.subscription_id
     clients = presence.list_consumers(record.incarnation, subscription_id=subscription_id)
-    pulsar_names = {client.name for client in clients.get(subscription_id, ()) if client.client_version}
-    names = {client.name for client in clients.get(subscription_id, ())}
-    names.update(subscriptions.consumers(subscription_id))
+    versions = {
+        to_claimant(client.name, client.client_id): client.client_version
+        for client in clients.get(subscription_id, ())
+    }
+    claimant = to_claimant(consumer, client_id)
     unreachable_names = subscriptions.disconnected_consumers(subscription_id)
-    other_names = names - {consumer, *unreachable_names}
+    others = {*versions, *subscriptions.consumers(subscription_id)} - {claimant, *unreachable_names}
 
     warnings = []
-    if not other_names:
+    if not others:
         warnings.append("No other consumer is connected, so the messages wait until one joins.")
     if consumer in unreachable_names:
         warnings.append(
             "The consumer has lost its connection, and cannot be told. If it is still running, it may process"
             " its prefetched messages beside the others until its grace period ends."
         )
-    elif consumer in pulsar_names:
+    elif versions.get(claimant):
         warnings.append(
             "Pulsar's client subscribes again at once, even if its application hangs. Restart such an"
             " application."
@@ -97,9 +117,9 @@ def preview_disconnect(
     claimed_count = None
     if record.type is SubscriptionType.QUEUE:
         claimed_count = get_storage().count_claimed(
-            incarnation=record.incarnation, subscription=record.name, consumer=consumer
+            incarnation=record.incarnation, subscription=record.name, consumer=claimant
         )
-    return DisconnectPreview(claimed_count, len(other_names), warnings)
+    return DisconnectPreview(claimed_count, len(others), warnings)
 
 
 def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
@@ -110,13 +130,10 @@ def _find(name: TopicName, subscription: str) -> SubscriptionRecord:
     return record
 
 
-def _check(
-    name: TopicName, record: SubscriptionRecord, consumer: str, registered_at_ms: int, subject: Subject
-) -> None:
-    roles.require(subject, name, record)
-
+def _identify(record: SubscriptionRecord, consumer: str, registered_at_ms: int, client_id: str | None) -> str:
+    """Return the client id of the one session that a request names. Only a queue's consumers have one."""
     if record.type is SubscriptionType.QUEUE:
-        has_session = presence.has_connection(
+        client_ids = presence.find_client_ids(
             record.incarnation,
             subscription_id=record.subscription_id,
             name=consumer,
@@ -124,16 +141,24 @@ def _check(
         )
     else:
         sessions = subscriptions.consumer_records(record.subscription_id)
-        has_session = ConsumerRecord(consumer, registered_at_ms) in sessions
+        client_ids = {""} if ConsumerRecord(consumer, registered_at_ms) in sessions else set()
 
-    if not has_session:
+    if client_id is not None:
+        client_ids &= {client_id}
+    if not client_ids:
         raise ConsumerNotFound(subscription=record.name, consumer=consumer)
+    if len(client_ids) > 1:
+        problem = (
+            f"{len(client_ids)} consumers with this name have joined at that time, so name its clientId too"
+        )
+        raise InvalidParameter(parameter="consumer", value=consumer, problem=problem)
+    return client_ids.pop()
 
 
-def _revoke_claims(locked: SubscriptionRecord, consumer: str) -> None:
+def _revoke_claims(locked: SubscriptionRecord, claimant: str) -> None:
     lock_cursors(locked, subscriptions.read_layout(locked.incarnation))
     segment_ids = get_storage().revoke_claims(
-        incarnation=locked.incarnation, subscription=locked.name, consumer=consumer
+        incarnation=locked.incarnation, subscription=locked.name, consumer=claimant
     )
     for segment_id in segment_ids:
         events.publish(events.QueueChanged(locked.subscription_id, segment_id))

@@ -14,6 +14,7 @@ from scalable.domain.names import TopicName
 from scalable.domain.segments import Segment
 from scalable.domain.subscriptions import dead_letters
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.claimants import to_name
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.subscriptions.pending import Location, PendingKey
 from scalable.domain.trace import MessageState
@@ -250,7 +251,7 @@ class _Deliveries:
 
     def _describe_job(self, message: BrowsedMessage, state: OffsetState) -> Delivery:
         if state.claimant is not None:
-            return Delivery("delivered", state.deliveries, state.claimant, state.due_at_ms)
+            return Delivery("delivered", state.deliveries, to_name(state.claimant), state.due_at_ms)
         due_at_ms = state.due_at_ms or message.header.deliver_at_ms
         if due_at_ms > self._now_ms:
             return Delivery("delayed", state.deliveries, due_at_ms=due_at_ms)

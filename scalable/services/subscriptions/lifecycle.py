@@ -42,6 +42,7 @@ from scalable.domain.ranges import Ranges, intersect_ranges, merge_ranges
 from scalable.domain.replication import Pairing, reject_reserved
 from scalable.domain.subscriptions.assignment import Owned, Ownership, SubscriptionType, find_owned_parts
 from scalable.domain.subscriptions.checkpoint import Checkpoint
+from scalable.domain.subscriptions.claimants import to_claimant, to_name
 from scalable.domain.subscriptions.key_ranges import KeyRange, find_overlapping
 from scalable.domain.subscriptions.resumption import find_drained
 from scalable.metadata import dead_letters, presence, subscriptions, topics
@@ -603,16 +604,20 @@ def describe_clients(
     """Name the clients of a topic or of one of its subscriptions. Return "" if there are none.
 
     A consumer in its session grace period counts, because it is expected to return. Watches do not count.
+    `ignored` has claimants, so that a queue consumer's namesakes still count.
     """
     connected = presence.list_consumers(incarnation, subscription_id=subscription_id)
-    consumers = {consumer.name for group in connected.values() for consumer in group}
+    consumers = {
+        to_claimant(consumer.name, consumer.client_id) for group in connected.values() for consumer in group
+    }
     consumers.update(
         name
         for joined_id, name, _ in subscriptions.registrations(incarnation)
         if subscription_id in {None, joined_id}
     )
 
-    clients = [f"consumer {name}" for name in sorted(consumers.difference(ignored))]
+    names = {to_name(claimant) for claimant in consumers.difference(ignored)}
+    clients = [f"consumer {name}" for name in sorted(names)]
     if subscription_id is None:
         clients += [f"producer {producer.name}" for producer in presence.list_producers(incarnation)]
 

@@ -136,12 +136,14 @@ class ConsumerSegments(ConsumerConnection):
 class ConsumerStats(ConsumerSegments):
     """A consumer, its IP address, and the role that it has authenticated as. Null means unknown.
 
-    Only a Pulsar client has a version, and a port in its address.
+    Only a Pulsar client has a version, and a port in its address. `clientId` tells the consumers of a queue
+    apart, which may share a name.
     """
 
     clientVersion: str | None
     address: str | None
     role: str | None
+    clientId: NotRequired[str | None]
 
 
 class SubscriptionStats(SubscriptionSettings, FigureFlags):

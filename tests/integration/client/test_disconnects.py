@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import pulsar
@@ -21,8 +22,9 @@ from scalable.client import (
     Worker,
 )
 from scalable.client.consumer import base
-from scalable.domain.errors import ConsumerNotFound, ConsumerStalled, TransactionConflict
+from scalable.domain.errors import ConsumerNotFound, ConsumerStalled, InvalidParameter, TransactionConflict
 from scalable.metadata.topics import TopicRecord
+from scalable.models import ClientConnection
 from scalable.pulsar.protocol import commands
 from scalable.services.messages.publish import NewMessage, publish
 from scalable.wire.records.batch import Record
@@ -195,6 +197,46 @@ def test_late_acknowledgements_are_fenced_without_notifications(
         # A repeat of the request leaves the new sessions alone.
         assert {disconnect(kind, sessions_ms[kind]) for kind in KINDS} == {404}
         assert all(list_sessions(admin, topic, kind)["hung"] != sessions_ms[kind] for kind in KINDS)
+
+
+@pytest.mark.parametrize("kind", sorted(UNORDERED))
+def test_disconnect_ends_only_one_of_two_namesakes(live_node, admin, command, kind):
+    topic = make_topic(segments=1)
+    store(topic, range(1))
+
+    def list_consumers():
+        return admin.get_subscription(topic.name, kind)["consumers"]
+
+    with connect(kind, live_node, topic, "worker") as hung:
+        hung.receive(TIMEOUT_SECONDS)
+        with connect(kind, live_node, topic, "worker") as healthy:
+            first, second = list_consumers()
+            assert admin.get_stats_summary(topic.name)["subscriptions"][0]["consumerCount"] == 2
+            (traced,) = admin.trace_key(topic.name, "key-0")["messages"]
+            assert traced["subscriptions"][kind]["consumer"] == "worker"
+
+            # On different nodes, namesakes can join in the same millisecond.
+            ClientConnection.objects.update(connected_at_ms=1)
+            disconnect = partial(admin.disconnect_consumer, topic.name, kind, "worker", registered_at_ms=1)
+            with pytest.raises(InvalidParameter, match="clientId"):
+                disconnect()
+            arguments = ("subscriptions", "disconnect", topic.name.path, "-s", kind, "--consumer", "worker")
+            assert f"--client-id {second['clientId']}" in command(*arguments, "--yes").err
+
+            previews = [disconnect(client_id=row["clientId"], preview=True) for row in (first, second)]
+            assert [(each["unackedMessages"], each["otherConsumers"]) for each in previews] == [
+                (1, 1),
+                (0, 1),
+            ]
+
+            disconnect(client_id=first["clientId"])
+            assert [row["clientId"] for row in list_consumers() if row["registeredAtMs"] == 1] == [
+                second["clientId"]
+            ]
+            if kind == "queue":  # Pulsar's client returns at once, and may get its message again.
+                _, message = healthy.receive(TIMEOUT_SECONDS)
+                healthy.acknowledge(message)
+                wait_until(lambda: not admin.get_subscription(topic.name, kind)["msgBacklog"])
 
 
 @pytest.mark.parametrize("kind", SDK_CONSUMERS)

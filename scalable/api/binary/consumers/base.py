@@ -13,6 +13,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Coroutine, Hashable, Iterable, Sequence
+from contextlib import AsyncExitStack
 from typing import Any
 
 from scalable.api.binary.connection import Connection
@@ -21,7 +22,7 @@ from scalable.api.binary.names import Target
 from scalable.api.sessions.joins import take_turn
 from scalable.api.sessions.lifetime import Lifetime, known_error
 from scalable.domain.commit_order import LogWindow
-from scalable.domain.errors import FeatureUnsupported, FrameInvalid, ScalableError, TopicMoved
+from scalable.domain.errors import ConsumerBusy, FeatureUnsupported, FrameInvalid, ScalableError, TopicMoved
 from scalable.domain.names import segment_suffix
 from scalable.metadata.presence import NO_SUBSCRIPTION
 from scalable.node.limits import SegmentConnection
@@ -84,6 +85,8 @@ class Consumer(Lifetime):
 
         self._opening = asyncio.Lock()
         """Makes `_close` wait until `subscribe` has finished opening the consumer."""
+        self._turn = AsyncExitStack()
+        """Holds the consumer's turn to join while it opens."""
         self._is_open = False
         self._closing: asyncio.Task[None] | None = None
 
@@ -109,6 +112,30 @@ class Consumer(Lifetime):
         """Close the consumer and delete its subscription, if it has one."""
         await self.close()
 
+    async def displace(self, holder: Consumer) -> None:
+        """Close the consumer that has this one's place. Raises ConsumerBusy if its client is still there.
+
+        Call this only from `open`. The holder stores its last acknowledgements before this returns.
+        """
+        await self._turn.aclose()  # Other clients must not wait for the holder's.
+
+        if not holder.is_closing:
+            is_connected = holder.connection is self.connection or await holder.connection.probe()
+            if is_connected and holder._closing is None:
+                raise ConsumerBusy(subscription=self.command.subscription)
+
+        await holder.close()
+        await self._take_turn()
+
+    async def _take_turn(self) -> None:
+        """Wait, because the node lets only a few clients join at a time."""
+        turn = take_turn(
+            is_abandoned=lambda: self.is_closing or self.connection.is_closed,
+            is_follow_up=self.is_follow_up,
+            group=self.join_group,
+        )
+        await self._turn.enter_async_context(turn)
+
     @property
     def is_closing(self) -> bool:
         return self._closing is not None
@@ -119,6 +146,11 @@ class Consumer(Lifetime):
         if self.segment_id is None:
             return self.name
         return self.name.removesuffix(segment_suffix(self.segment_id))
+
+    @property
+    def client_id(self) -> str:
+        """Tells a queue's consumer from its namesakes, once it has joined. Other consumers have none."""
+        return ""
 
     async def announce(self, incarnation: int, subscription_id: int = NO_SUBSCRIPTION) -> None:
         """List the consumer, or a reader without a subscription, in the statistics until it closes."""
@@ -133,6 +165,7 @@ class Consumer(Lifetime):
             client_version=self.connection.client_version,
             address=self.connection.address,
             role=self.subject.role,
+            client_id=self.client_id,
             reader_group="" if subscription_id else _printable(self.command.subscription),
             segment_ids=() if self.segment_id is None else [self.segment_id],
             is_key_shared=self.command.sub_type == commands.SubType.KEY_SHARED,
@@ -218,12 +251,8 @@ class Consumer(Lifetime):
                 if self.command.read_compacted:
                     raise FeatureUnsupported(feature="compaction", remedy="Do not set readCompacted.")
 
-                # The node lets only a few clients join at a time.
-                async with take_turn(
-                    is_abandoned=lambda: self.is_closing or self.connection.is_closed,
-                    is_follow_up=self.is_follow_up,
-                    group=self.join_group,
-                ):
+                async with self._turn:
+                    await self._take_turn()
                     await self.open()
                 # A task that `open` has started may already have called `fail`.
                 if self.error is not None:

@@ -35,7 +35,7 @@ from scalable.api.binary.consumers.outcomes import OutcomeWatcher
 from scalable.api.binary.entries import Entry, batch_entries, encode_remainder
 from scalable.api.binary.names import Target, transaction_id
 from scalable.api.binary.topics import topic_scope
-from scalable.api.sessions.commit_order import CommitOrderReader, SoleMember
+from scalable.api.sessions.commit_order import CommitOrderReader, SoleMember, find_rival
 from scalable.api.sessions.lifetime import known_error
 from scalable.domain.access import Permission
 from scalable.domain.commit_order import LogWindow
@@ -239,6 +239,7 @@ class Reader(CommitOrderConsumer):
 
 # Exclusive and Failover consumers
 
+_by_member: dict[SoleMember, SoleConsumer] = {}
 _use_ack_sets: OrderedDict[int, None] = OrderedDict()
 """The ids of the subscriptions whose clients have acknowledged a part of an entry."""
 
@@ -360,6 +361,10 @@ class SoleConsumer(CommitOrderConsumer):
         self.reader = CommitOrderReader(
             self.topic, incarnation, subscription=self.subscription, subject=self.subject
         )
+        # A loop, because a standby or another new consumer can take the place while the holder closes.
+        while rival := find_rival(self.subscription, accepts_standbys=self._is_failover):
+            await self.displace(_by_member[rival])
+
         member = self._member = SoleMember(
             self.topic,
             self.subscription,
@@ -367,6 +372,7 @@ class SoleConsumer(CommitOrderConsumer):
             self.fail,
             accepts_standbys=self._is_failover,
         )
+        _by_member[member] = self
 
         # A standby's SUBSCRIBE succeeds at once, although it can join only after the active consumer has
         # left.
@@ -404,8 +410,13 @@ class SoleConsumer(CommitOrderConsumer):
         )
 
     async def closed(self) -> None:
-        if self._member is not None:
+        if self._member is None:
+            return
+
+        try:
             await self._member.leave()
+        finally:
+            del _by_member[self._member]
 
     async def unsubscribe(self, *, force: bool) -> None:
         if not force and self._member is not None and not self._member.is_alone:

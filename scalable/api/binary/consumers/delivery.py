@@ -35,6 +35,7 @@ from scalable.api.sessions.transactions import ReservationSession
 from scalable.domain.entries import MAX_UNACKNOWLEDGED_ENTRIES, EntryId, bit_ranges
 from scalable.domain.errors import FeatureUnsupported, ReaderTooSlow, ScalableError, SubscriptionInUse
 from scalable.domain.ranges import Range, Ranges, has_offset, merge_ranges
+from scalable.domain.subscriptions.claimants import to_claimant
 from scalable.domain.subscriptions.key_ranges import KeyRange
 from scalable.domain.transactions import conflict_error, partial_entry_error
 from scalable.node import memory
@@ -244,10 +245,11 @@ class SessionConsumer(Consumer, Generic[S]):
             return entry_id.as_part()
         return entry_id
 
-    async def start_session(self, subscription_id: int, incarnation: int) -> None:
+    async def start_session(self, subscription_id: int, incarnation: int, *, session_id: str = "") -> None:
         """Open the session, list the consumer in the statistics, and start the tasks that serve both."""
         self._hello = Hello(
             protocol=PROTOCOL_VERSION,
+            session_id=session_id,
             consumer=self.member_name,
             incarnation=incarnation,
             subscription_id=subscription_id,
@@ -385,7 +387,7 @@ class SessionConsumer(Consumer, Generic[S]):
     async def unsubscribe(self, *, force: bool) -> None:
         """Close the consumer and delete its subscription.
 
-        Without `force`, raises SubscriptionInUse if a consumer with another name is connected.
+        Without `force`, raises SubscriptionInUse if another consumer is connected.
         """
         subscription = self.session.subscription
         if not force:
@@ -394,8 +396,8 @@ class SessionConsumer(Consumer, Generic[S]):
                 raise SubscriptionInUse(subscription=subscription.name, clients=other_clients)
 
         await self.close()
-        # The check above ignores this consumer's name, under which a V5 client has further consumers. The
-        # service's own check would count those, so it is turned off.
+        # The check above ignores the V5 client's consumers of the other segments. The service's own check
+        # would count those, so it is turned off.
         await node.call(
             subscriptions.delete_subscription,
             name=self.topic,
@@ -409,7 +411,7 @@ class SessionConsumer(Consumer, Generic[S]):
         return subscriptions.describe_clients(
             subscription.incarnation,
             subscription_id=subscription.subscription_id,
-            ignored={self.member_name},
+            ignored={to_claimant(self.member_name, self.client_id)},
         )
 
     # Sink

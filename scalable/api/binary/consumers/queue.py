@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from sys import maxsize
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from scalable.api.binary import schemas
 from scalable.api.binary.connection import Connection
@@ -28,7 +28,7 @@ from scalable.api.binary.consumers.delivery import (
 )
 from scalable.api.binary.entries import Entry, batch_entries, encode_entries, transcode, transcoding_cost
 from scalable.api.binary.names import Target
-from scalable.api.binary.topics import find_topic
+from scalable.api.binary.topics import find_topic, identify_client
 from scalable.api.sessions.base import error_from_frame
 from scalable.api.sessions.queue.reader import LOST_RETRY_SECONDS
 from scalable.api.sessions.queue.session import QueueSession, default_ack_timeout_ms
@@ -107,7 +107,7 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             joining=True,
         )
 
-        await self.start_session(subscription.subscription_id, incarnation)
+        await self.start_session(subscription.subscription_id, incarnation, session_id=self._identify())
         # The type of a subscription without consumers can change, and this consumer has only now been listed.
         await self.session.confirm_type()
         self.refill()
@@ -121,6 +121,16 @@ class QueueConsumer(SessionConsumer[QueueSession]):
             self._feed = feeds.join_incarnation(self, incarnation)
         else:
             self._attach({self.segment_id} - self._segment_ids)
+
+    def _identify(self) -> str:
+        """Return what a V5 consumer's segments share on all nodes. A classic consumer is on its own."""
+        if self.segment_id is None:
+            return uuid4().hex
+        return repr(identify_client(self.connection, self.command.request_id) or self.connection.address)
+
+    @property
+    def client_id(self) -> str:
+        return self.session.client_id
 
     async def closed(self) -> None:
         if self._feed is not None:

@@ -56,7 +56,7 @@ from scalable.api.binary.entries import batch_entries
 from scalable.api.binary.names import Target
 from scalable.api.binary.topics import identify_client
 from scalable.domain.entries import EntryId
-from scalable.domain.errors import ConsumerBusy, ConsumerClosed, FeatureUnsupported
+from scalable.domain.errors import ConsumerClosed, FeatureUnsupported
 from scalable.domain.names import TopicName
 from scalable.domain.subscriptions.assignment import SubscriptionType
 from scalable.domain.subscriptions.key_ranges import KeyRange
@@ -174,9 +174,7 @@ class SegmentConsumer(StreamConsumer):
 
         # A loop, because another new consumer can take the name while the previous one closes.
         while previous := _by_name.get(self._registry_key):
-            if not previous.is_closing and not previous.connection.is_closed:
-                raise ConsumerBusy(subscription=subscription.name)
-            await previous.close()  # It stores its last acknowledgements.
+            await self.displace(previous)
         _by_name[self._registry_key] = self
 
         self._opened_at = time.monotonic()

@@ -46,6 +46,7 @@ from scalable.domain.errors import (
 from scalable.domain.names import TopicName, validate_part
 from scalable.domain.ranges import Range, Ranges, clip_ranges, count_offsets, expand_ranges, merge_ranges
 from scalable.domain.subscriptions.assignment import SubscriptionType
+from scalable.domain.subscriptions.claimants import derive_client_id, to_claimant
 from scalable.metadata.subscriptions import SubscriptionRecord, confirm_type
 from scalable.node.notifier import notifier, pause_key
 from scalable.node.runtime import node
@@ -96,6 +97,7 @@ class QueueSession(SubscriptionSession):
 
     sink: QueueSink
     subscription: SubscriptionRecord
+    client_id: str
     _dispatcher: QueueDispatcher
     _reader: QueueReader
 
@@ -148,7 +150,8 @@ class QueueSession(SubscriptionSession):
                 subject=self.subject,
             )
 
-        self._dispatcher, self._reader = queue_dispatchers.join(self, consumer)
+        self.client_id = derive_client_id(hello.session_id or self._session_id)
+        self._dispatcher, self._reader = queue_dispatchers.join(self, to_claimant(consumer, self.client_id))
         self._reader.window.set_limit(hello.window_bytes)
         self._writer = self.spawn_detached(self._flush_loop())
 
@@ -160,6 +163,7 @@ class QueueSession(SubscriptionSession):
                 subscription_id=self.subscription.subscription_id,
                 address=self.address,
                 role=self.subject.role,
+                client_id=self.client_id,
             )
             await self.confirm_type()
 

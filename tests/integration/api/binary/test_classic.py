@@ -336,3 +336,13 @@ def test_unsupported_consumers_are_refused_with_a_reason(client: RawClient, topi
     assert "sticky" in refusal(sub_type=SubType.KEY_SHARED, key_shared_meta=sticky)
     assert "readers that share" in refusal(durable=False, key_shared_meta=sticky)
     assert "readers that share" in refusal(durable=False, sub_type=SubType.SHARED)
+
+
+def test_shared_consumer_cannot_unsubscribe_beside_its_namesake(client, topic):
+    for consumer_id in (1, 2):
+        subscribe(client, topic, sub_type=SubType.SHARED, consumer_name="worker", consumer_id=consumer_id)
+
+    unsubscribe = commands.Unsubscribe(consumer_id=1, request_id=6)
+    assert client.request(unsubscribe, commands.Error).error == ServerError.CONSUMER_BUSY
+    client.request(commands.CloseConsumer(consumer_id=2, request_id=7), commands.Success)
+    client.request(unsubscribe, commands.Success)

@@ -339,7 +339,7 @@ def test_second_member_with_the_same_name_is_refused(
     live_node: LiveNode, client: V5Client, topic: TopicRecord
 ) -> None:
     client.join()
-    with V5Client(live_node.binary_url, topic) as twin:
+    with V5Client(live_node.binary_url, topic) as twin, client.answering_pings():
         assert twin.join().error == ServerError.CONSUMER_BUSY
 
 

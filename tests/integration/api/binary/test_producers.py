@@ -272,7 +272,7 @@ def test_other_clients_are_fenced_after_a_bad_entry(
     assert read_all(topic) == []
 
 
-def test_paused_producer_gets_its_lost_receipts_before_it_is_blocked(
+def test_paused_producer_gets_its_lost_receipts_before_it_waits(
     live_node: LiveNode, client: RawClient, admin: Admin, topic: TopicRecord
 ) -> None:
     name = open_producer(client, CLASSIC).producer_name
@@ -287,13 +287,35 @@ def test_paused_producer_gets_its_lost_receipts_before_it_is_blocked(
 
         assert second.expect(commands.SendReceipt).sequence_id == 0
         second.expect(commands.CloseProducer)
-        assert refusal(second, CLASSIC, **returning).error == ServerError.PRODUCER_BLOCKED
+        assert not open_producer(second, CLASSIC, **returning).producer_ready
+        assert refusal(second, CLASSIC, producer_id=2).error == ServerError.PRODUCER_BLOCKED
 
         admin.resume_writes(topic.name)
-        open_producer(second, CLASSIC, **returning)
+        assert second.expect(commands.ProducerSuccess).producer_ready
         send(second, single_entry(b"new", 1), 1)
 
     assert read_all(topic) == ["stored", "new"]
+
+
+@pytest.mark.core
+def test_producer_that_sends_while_it_should_wait_must_send_everything_again(client, admin, topic):
+    """Otherwise its next entry would be stored first, and the earlier one dropped as a duplicate."""
+    admin.set_deduplication(NAMESPACE, True)
+    open_producer(client, CLASSIC, producer_name="p")
+    admin.pause_writes(topic.name)
+    client.request(send_command(0), commands.CloseProducer, single_entry(b"first", 0))
+
+    assert not open_producer(client, CLASSIC, producer_name="p", epoch=1).producer_ready
+    client.send(send_command(0), single_entry(b"first", 0))
+    client.request(commands.Ping(), commands.Pong)
+    admin.resume_writes(topic.name)
+    client.expect(commands.ProducerSuccess)
+    client.request(send_command(1), commands.CloseProducer, single_entry(b"second", 1))
+
+    open_producer(client, CLASSIC, producer_name="p", epoch=2)
+    send(client, single_entry(b"first", 0), 0)
+    send(client, single_entry(b"second", 1), 1)
+    assert read_all(topic) == ["first", "second"]
 
 
 def test_full_quota_closes_the_producer_and_refuses_it(

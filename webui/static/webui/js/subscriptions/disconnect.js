@@ -2,7 +2,7 @@
 
 import { actionDialog, api, banner, button, format, h, toast } from "../kit/index.js";
 
-/** @typedef {{topic: string, subscription: string, consumer: string, registeredAtMs?: number}} Target */
+/** @typedef {{topic: string, subscription: string, consumer: string, registeredAtMs?: number, clientId?: ?string}} Target */
 
 /** @param {Target} target @param {Parameters<typeof button>[1]} [options] */
 export function disconnectButton(target, options) {
@@ -18,9 +18,10 @@ export function disconnectButton(target, options) {
 /** A problem names only the consumer. @param {Target} target */
 async function findSession({ topic, subscription, consumer }) {
   const { consumers } = await api.get(api.subscriptionPath(topic, subscription));
-  const session = consumers.find((row) => row.consumerName === consumer);
+  const [session, namesake] = consumers.filter((row) => row.consumerName === consumer);
+  if (namesake) throw new Error(`Several consumers are named ${consumer}. Choose one in the subscription.`);
   if (!session) throw new Error(`${consumer} has already left.`);
-  return session.registeredAtMs;
+  return session;
 }
 
 /** @param {Api.DisconnectPreview} preview */
@@ -39,12 +40,14 @@ function describeEffect({ unackedMessages, otherConsumers, warnings }) {
 /** The request names the session that was shown, so that it cannot end a later one. @param {Target} target */
 async function openDisconnect(target) {
   const { topic, subscription, consumer } = target;
-  const registeredAtMs = target.registeredAtMs ?? (await findSession(target));
+  const session = target.registeredAtMs === undefined ? await findSession(target) : target;
+  const registeredAtMs = Number(session.registeredAtMs);
+  const clientId = session.clientId ?? undefined;
   /** @param {boolean} [preview] @returns {Api.Request} */
   const request = (preview) => ({
     method: "POST",
     path: api.subscriptionPath(topic, subscription, "disconnect"),
-    query: { consumer, registeredAtMs, preview },
+    query: { consumer, registeredAtMs, clientId, preview },
   });
 
   actionDialog({
@@ -59,6 +62,7 @@ async function openDisconnect(target) {
     cli: () => [
       ...["subscriptions", "disconnect", topic, "--subscription", subscription],
       ...["--consumer", consumer, "--registered-at-ms", registeredAtMs],
+      ...(clientId ? ["--client-id", clientId] : []),
     ],
     successMessage: `Disconnected ${consumer}.`,
   });

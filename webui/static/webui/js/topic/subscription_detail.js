@@ -70,8 +70,8 @@ export function mountSubscriptionDetail() {
 }
 
 /** @param {Api.ConsumerStats} row */
-function consumerAction({ consumerName: consumer, registeredAtMs }) {
-  const target = { topic: topic.name, subscription: shownSummary.name, consumer, registeredAtMs };
+function consumerAction({ consumerName: consumer, registeredAtMs, clientId }) {
+  const target = { topic: topic.name, subscription: shownSummary.name, consumer, registeredAtMs, clientId };
   return disconnectButton(target, { variant: "quiet", "aria-label": `Disconnect ${consumer}` });
 }
 
@@ -81,15 +81,18 @@ function mountConsumers() {
     prefix: "consumers-",
     pageSize: PAGE_SIZE,
     sort: "-backlog",
-    key: (row) => `${row.consumerName} ${row.role}`,
+    key: (row) => `${row.consumerName} ${row.role} ${row.clientId}`,
     dependsOn: ["consumer"],
     filter: (row) => row.consumerName === params.get("consumer", row.consumerName),
-    /** @type {import("../kit/table.js").Column<Api.ConsumerStats & {assignment: any, backlog?: number}>[]} */
+    /** @type {import("../kit/table.js").Column<Api.ConsumerStats & {assignment: any, backlog?: number, hasNamesake: boolean}>[]} */
     columns: [
       {
         label: "Consumer",
         sort: "consumerName",
-        cell: (row) => (row.backlog === undefined ? row.consumerName : consumerLink(row.consumerName)),
+        cell: (row) => [
+          row.backlog === undefined ? row.consumerName : consumerLink(row.consumerName),
+          row.hasNamesake && h("p", { class: "muted small" }, "Joined ", timestamp(row.registeredAtMs)),
+        ],
       },
       ...(!supports("consume") ? [] : [{ label: "Status", cell: (row) => pill(...SESSIONS[row.session]) }]),
       { label: "Segments", cell: (row) => row.assignment },
@@ -168,9 +171,11 @@ function showStats(name, stats) {
     supports("consume") && [describeLeader(stats), ...describeLosses(stats)].join(" · "),
   );
   const owned = Map.groupBy(stats.keyRanges, (each) => each.owner);
+  const byName = Map.groupBy(stats.consumers, (each) => each.consumerName);
   consumers.update(
     stats.consumers.map((each) => ({
       ...each,
+      hasNamesake: byName.get(each.consumerName)?.length !== 1,
       ...describeConsumer(each, stats, owned.get(each.consumerName)),
     })),
   );
