@@ -441,6 +441,17 @@ def read_pulsar_policies(incarnations: Collection[int] | None = None) -> dict[in
     return {incarnation: pulsar_policy(fields or {}) for incarnation, fields in policies}
 
 
+def is_scaled_by_pulsar(name: TopicName) -> bool:
+    """Return whether a topic is attached, and not scaled by this server. A local one needs no query."""
+    if not is_attached(name.tenant):
+        return False
+
+    topic = Topic.objects.filter(
+        namespace__tenant=name.tenant, namespace__name=name.namespace, name=name.name
+    )
+    return any(attachment.is_scaled_by_pulsar for attachment in _select(pk__in=topic.values("pk")))
+
+
 def select_stale() -> QuerySet[AttachedTopic, Any]:
     """Return a subquery for the incarnations of the stale topics."""
     return AttachedTopic.objects.exclude(_is_fresh()).values("pk")

@@ -14,8 +14,8 @@ from scalable.domain.access import Subject
 from scalable.domain.autoscale import window_effects
 from scalable.domain.autoscale.policy import AutoScalePolicy, read_one_time_schedules
 from scalable.domain.autoscale.schedules import Schedule, parse_schedules
-from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound, SubscriptionNotFound, TopicNotFound
-from scalable.domain.names import NamespaceName, SettingScope, TopicName, is_attached
+from scalable.domain.errors import AlreadyExists, ScalingWindowNotFound, SubscriptionNotFound
+from scalable.domain.names import NamespaceName, SettingScope, TopicName
 from scalable.metadata import attached, audit, scaling_windows, subscriptions
 from scalable.metadata.access import TopicSelector
 from scalable.metadata.audit import AuditRecord
@@ -126,7 +126,7 @@ def _describe(
 
 def _explain(scope: SettingScope | None, schedule: Schedule, policy: AutoScalePolicy) -> Iterator[str]:
     """Say why the window does less than it asks for. `policy` is that of the scope."""
-    if isinstance(scope, TopicName) and _is_scaled_by_pulsar(scope):
+    if isinstance(scope, TopicName) and attached.is_scaled_by_pulsar(scope):
         yield "The window adds no segments, because Pulsar scales this topic."
     else:
         yield from window_effects.explain_segments(
@@ -136,14 +136,6 @@ def _explain(scope: SettingScope | None, schedule: Schedule, policy: AutoScalePo
     if scope is not None and schedule.min_consumers:
         limits = scaling_windows.read_consumer_limits(scope, list(schedule.min_consumers))
         yield from window_effects.explain_consumers(schedule, limits)
-
-
-def _is_scaled_by_pulsar(name: TopicName) -> bool:
-    with suppress(TopicNotFound):
-        return is_attached(name.tenant) and bool(
-            attached.read_pulsar_policies([subscriptions.get_incarnation(name)])
-        )
-    return False
 
 
 def set_window(

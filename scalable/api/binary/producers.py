@@ -221,10 +221,11 @@ class Producer:
 
         if not is_shared:
             await self._turn.aclose()  # The lease may take long, and other clients must not wait for that.
-            # Without the epoch of its lease, a producer could not resume the lease of its dead connection.
-            namesake = _by_name.get((incarnation, stored_name))
-            if namesake and not command.HasField("topic_epoch") and await self._is_gone(namesake):
-                await namesake.close()
+            # Without an epoch, the lease of its own dead connection would fence the producer for good.
+            if command.producer_access_mode == AccessMode.EXCLUSIVE and not command.HasField("topic_epoch"):
+                namesake = _by_name.get((incarnation, stored_name))
+                if namesake and await self._is_gone(namesake):
+                    await namesake.close()
 
             access = self._access = ExclusiveAccess(connection, command, incarnation, stored_name)
             session.lease_id, reply.topic_epoch = await access.acquire(is_abandoned=self._is_abandoned)
