@@ -355,3 +355,10 @@ def test_cluster_at_its_limit_or_overrun_is_a_problem(
     del cluster.backlogs["payments"]
     cluster.poll(0)
     assert not cluster.causes()
+
+
+def test_window_says_that_pulsar_scales_its_topic(rest, cluster):
+    cluster.poll(0)
+    window = {"cron": "0 7 * * *", "durationSeconds": 600, "minSegments": 4}
+    preview = rest.call("POST", f"{ORDERS}/scalingWindows?preview=true", window).json()
+    assert preview["warnings"] == ["The window adds no segments, because Pulsar scales this topic."]
