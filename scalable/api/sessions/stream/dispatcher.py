@@ -593,6 +593,7 @@ class Dispatcher:
             # The round that found the batch has since moved the reader past it, because it is acknowledged.
             return
 
+        rate_limit = self.stages.rate_limit
         max_records = self._limit_records(batch, _Round(self.window, self.stages))
         try:
             selection = await decoding.run(
@@ -603,7 +604,8 @@ class Dispatcher:
             self._postpone_until_whole(reader)
             return
 
-        if reader.active and not self.stages.is_paused:
+        # After a change of the rate limit, the next round selects as many records as the new one allows.
+        if reader.active and not self.stages.is_paused and self.stages.rate_limit == rate_limit:
             this_round = _Round(self.window, self.stages)
             self._add_batch(reader, batch, selection, this_round)
             self._send_round(this_round, [reader])
