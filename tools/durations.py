@@ -12,8 +12,8 @@ from xml.etree import ElementTree
 
 from launch.subjects import SUBJECTS, find_subject
 
-BUDGET_MINUTES = 55
-"""For the checks with the default and extended tiers, on two cores."""
+BUDGET_MINUTES = 53
+"""For the checks with the default and extended tiers, on two slow cores."""
 
 
 class Group(NamedTuple):

@@ -72,12 +72,16 @@ class MigratedSandbox(Sandbox):
         self.template = "migrated" if self._embeds_postgres else f"migrated_{os.getpid()}"
 
     def _start_postgres(self) -> None:
-        if self._embeds_postgres:
-            with cached_template("test-templates", self._fingerprint(), self._build) as template:
-                copy_postgres(source=template / "postgres", directory=self.directory / "postgres")
-        else:
+        if not self._embeds_postgres:
             self._migrate()
+            return
+
+        with cached_template("test-templates", self._fingerprint(), self._build) as template:
+            copy_postgres(source=template / "postgres", directory=self.directory / "postgres")
         super()._start_postgres()
+
+        # Each test's node opens a dozen connections, and would hash the password 4,096 times for each.
+        self.execute(f"SET scram_iterations = 1; ALTER ROLE CURRENT_USER PASSWORD '{self._password}'")
 
     def stop(self) -> None:
         if self._watchdog is not None and not self._embeds_postgres:

@@ -22,6 +22,7 @@ import warnings
 from typing import Any, NoReturn
 
 import django
+from celery.utils.imports import load_extension_class_names
 from django.conf import settings
 from django.db import connections
 from django.urls import get_resolver
@@ -40,6 +41,7 @@ LIBRARIES = (
     *("uvicorn.main", "uvicorn.protocols.http.httptools_impl", "uvloop", "whitenoise.middleware", "yaml"),
     *("channels_redis.pubsub", "environs", "httpx", "limits", "zoneinfo"),
     *("django.test", "jinja2", "numpy", "websockets.server"),
+    *("celery.app.events", "celery.backends.base", "celery.events", "uvicorn.lifespan.on"),
 )
 PURE = ("scalable.domain", "scalable.wire")
 SETTINGS_MODULE = "scalable.settings"
@@ -113,6 +115,8 @@ def _preload() -> None:
         warnings.simplefilter("ignore", DeprecationWarning)
         for name in LIBRARIES:
             importlib.import_module(name)
+    load_extension_class_names("celery.result_backends")  # It reads the metadata of every installed package.
+
     for name in PURE:
         package = importlib.import_module(name)
         for found in pkgutil.walk_packages(package.__path__, f"{name}."):

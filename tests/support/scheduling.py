@@ -1,5 +1,6 @@
 """Distribute the tests over xdist workers so that the workers finish at about the same time."""
 
+import re
 from collections import defaultdict
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from xdist.scheduler import LoadFileScheduling
 
 SPARK = "tests/system/spark/"
 SPARK_BATCH = f"{SPARK}batch/"
-PULSAR = "pulsar"
+NEEDS_BROKER = re.compile(r"(?i)pulsar|/services/test_attached_|/test_in_place_migration")
 INSTALLATIONS = tuple(f"tests/system/{name}/" for name in ("docs", "faults", "journeys", "launch", "model"))
 """These files have few tests, but each slow test runs a whole installation for a minute or more."""
 
@@ -18,12 +19,12 @@ def group_of(nodeid: str) -> str:
     """Name the group of tests that one worker runs together, because they share something expensive.
 
     The Spark tests form two groups, each of which shares a session. As one group, they would outlast all
-    other tests. All tests with "pulsar" in their id share a broker.
+    other tests. The tests of Pulsar share a broker, which uses CPU time even while it is idle.
     """
     if nodeid.startswith(SPARK):
         return SPARK_BATCH if nodeid.startswith(SPARK_BATCH) else SPARK
-    if PULSAR in nodeid.lower():
-        return PULSAR
+    if NEEDS_BROKER.search(nodeid):
+        return "pulsar"
     return nodeid.partition("::")[0]
 
 

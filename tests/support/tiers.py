@@ -34,8 +34,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker("pulsar")
     if "sites" in fixtures or "processes" in fixtures:
         item.add_marker("slow")
-    if item.get_closest_marker("sweep") and next(sweep_cases[item.nodeid.partition("[")[0]]) % SWEEP_STEP:
-        item.add_marker("slow")
+    sweep = item.get_closest_marker("sweep")
+    if sweep and next(sweep_cases[item.nodeid.partition("[")[0]]) % SWEEP_STEP:
+        item.add_marker(sweep.kwargs.get("rest", "slow"))
     marker = item.get_closest_marker("core") or item.get_closest_marker("essential")
     if marker and not _can_have_default_tests(item.path):
         raise pytest.UsageError(f"No tier runs {item.nodeid}. Write pytest.mark.{marker.name} in its module.")
