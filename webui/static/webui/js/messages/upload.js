@@ -114,7 +114,7 @@ export function openUpload(onSent, cancelledFile) {
   form.append(h("div", { class: "stack upload-footer" }, [...footer]));
   form.prepend(reminders);
   dialog.addEventListener("close", cancel);
-  dialog.addEventListener("cancel", (event) => {
+  dialog.addEventListener("cancel", (/** @type {Event} */ event) => {
     if (fields.inert) event.preventDefault(); // A stray Escape must not stop the upload.
   });
   remind();
