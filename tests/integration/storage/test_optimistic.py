@@ -91,6 +91,18 @@ async def add_segment(key: SegmentKey, segment_id: int, **options: Any) -> None:
     await run_sync(create_store, get_storage(), SegmentKey(key.incarnation, segment_id), **options)
 
 
+async def test_plain_batches_call_no_check_of_schemas(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def call_in_transaction(_: LoopConnection, function: str, *arguments: str | bytes | None) -> Any:
+        return node.execute(f"SELECT {function}(%s, %s, %s, %s)", arguments).fetchone()[0]
+
+    monkeypatch.setattr(LoopConnection, "call", call_in_transaction)
+    node.execute("BEGIN")
+    node.execute("SET LOCAL track_functions = 'pl'")
+
+    assert await node.append(batch(4, 5), batch(5, 6)) == new(4, 5)
+    assert node.execute("SELECT funcname FROM pg_stat_xact_user_functions").fetchall() == [(OPTIMISTIC,)]
+
+
 async def test_both_functions_store_the_same_rows(node: Node) -> None:
     twin, keyless = fresh_key(), encode_batch([Record(None, b"keyless")], published_at_ms=0)
     await add_segment(twin, 0)

@@ -143,7 +143,8 @@ CREATE FUNCTION segment_admit_batch(
         CASE WHEN pause IS NOT NULL THEN 'paused:' || pause::text END,
         CASE WHEN checks_leases AND segment_is_fenced(log, lease_id) THEN 'fenced' END,
         CASE WHEN stated_version <> coalesce(schema_version, -1) THEN segment_use_schema(log.incarnation, stated_version, may_wait) END,
-        CASE WHEN lacks_version AND schema_version IS NOT NULL AND segment_requires_version(log.incarnation) THEN 'version_required' END,
+        CASE WHEN lacks_version IS TRUE AND schema_version IS NOT NULL AND segment_requires_version(log.incarnation)
+            THEN 'version_required' END,
         'new')
 $$;
 

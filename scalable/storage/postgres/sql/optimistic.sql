@@ -52,6 +52,7 @@ BEGIN
     END IF;
 
     -- Insert nothing if another writer has appended at a remembered offset, a schema has changed, or a role is paused.
+    -- An omitted field is NULL, and `NULL AND x` evaluates x. `IS TRUE` spares each batch the checks that it does not need.
     INSERT INTO segment_batch (
         log_id, base_offset, count, hash_min, hash_max, producer_id, first_sequence, last_sequence, end_bytes,
         end_entry_bytes, deliver_at_ms, payload, appended_at)
@@ -66,12 +67,12 @@ BEGIN
         SELECT FROM jsonb_to_recordset(batches) AS k (
             log_id bigint, base_offset bigint, starts_log boolean, incarnation bigint, schema_version integer, stated_version bigint,
             lacks_version boolean, role text, mapped_roles text[])
-        WHERE k.starts_log AND (
+        WHERE k.starts_log IS TRUE AND (
             (SELECT true FROM segment_batch b WHERE b.log_id = k.log_id AND b.base_offset = k.base_offset)
             OR k.schema_version IS DISTINCT FROM (
                 SELECT max(s.version) FROM scalable_topicschema s WHERE s.topic_id = k.incarnation AND s.deleted_at IS NULL))
-           OR k.stated_version <> coalesce(k.schema_version, -1) AND segment_is_marked_version(k.incarnation, k.stated_version)
-           OR k.lacks_version AND segment_requires_version(k.incarnation)
+           OR (k.stated_version <> coalesce(k.schema_version, -1)) IS TRUE AND segment_is_marked_version(k.incarnation, k.stated_version)
+           OR k.lacks_version IS TRUE AND segment_requires_version(k.incarnation)
            OR (SELECT true FROM segment_write_pauses(k.incarnation, k.role, k.mapped_roles) LIMIT 1));
     IF NOT FOUND THEN
         RETURN 0;
