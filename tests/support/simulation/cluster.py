@@ -267,6 +267,7 @@ class _Stages:
     """Replaces `DeliveryStages`, without pauses, rate limits and statistics."""
 
     is_filtered = is_paused = is_limited = False
+    rate_limit = None
     __init__ = record = _ignore
     wait_for_room = _skip
 
