@@ -150,7 +150,7 @@ def test_fuzzed_requests_conform_to_schema(
     call(node, "PUT", "public/default/orders", params={"numInitialSegments": 4})
     call(node, "PUT", "public/default/orders/subscriptions/s")
     # On a busy machine, generating the schema takes longer than Schemathesis waits.
-    httpx.get(f"{node.url}/openapi.json", timeout=120).raise_for_status()
+    httpx.get(f"{node.url}/openapi.json", headers=node.headers, timeout=120).raise_for_status()
     (tmp_path / "schemathesis.toml").write_text(CONFIGURATION)
     token = {"admin": node.admin_token, "system": node.system_token}[role]
     checks = (
