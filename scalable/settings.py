@@ -674,7 +674,7 @@ SECURE_REDIRECT_EXEMPT = ["^" + re.escape(f"{_node.path}/"[1:]) + "(livez|readyz
 # HSTS for subdomains and HSTS preloading are decisions for the domain's owner.
 SILENCED_SYSTEM_CHECKS = ["security.W005", "security.W021"]
 X_FRAME_OPTIONS = "DENY"
-SECURE_CSP = {
+SECURE_CSP: dict[str, list[str]] = {
     "default-src": [CSP.NONE],
     "script-src": [CSP.SELF],
     "style-src": [CSP.SELF],

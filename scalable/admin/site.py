@@ -23,7 +23,10 @@ else:
     from unfold.sites import UnfoldAdminSite as AdminSite
 
 SAFE_METHODS = frozenset({"GET", "HEAD"})
-THEME_CSP = {"script-src": [CSP.SELF, CSP.UNSAFE_EVAL], "style-src": [CSP.SELF, CSP.UNSAFE_INLINE]}
+THEME_CSP: dict[str, list[str]] = {
+    "script-src": [CSP.SELF, CSP.UNSAFE_EVAL],
+    "style-src": [CSP.SELF, CSP.UNSAFE_INLINE],
+}
 """Unfold evaluates Alpine.js expressions and uses inline styles. Inline scripts stay forbidden."""
 
 

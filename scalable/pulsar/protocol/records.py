@@ -275,8 +275,11 @@ def _inflate(codec: int, payload: bytes, max_bytes: int) -> bytes:
     if codec == Compression.ZLIB:  # Java does not finish its stream, which `zlib.decompress` would reject.
         return zlib.decompressobj().decompress(payload, max_bytes)
     if codec == Compression.ZSTD:
-        options = {zstd.DecompressionParameter.window_log_max: MAX_UNCOMPRESSED_BYTES.bit_length() - 1}
-        return zstd.ZstdDecompressor(options=options).decompress(payload, max_bytes)
+        window_bits = MAX_UNCOMPRESSED_BYTES.bit_length() - 1
+        decompressor = zstd.ZstdDecompressor(
+            options={zstd.DecompressionParameter.window_log_max: window_bits}
+        )
+        return decompressor.decompress(payload, max_bytes)
 
     buffer = bytearray(max_bytes)
     if codec == Compression.LZ4:

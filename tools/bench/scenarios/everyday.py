@@ -303,6 +303,7 @@ def _compare_record(bench: Bench, kind: str, schema: dict[str, Any], value: obje
             unit="µs",
             baseline=partial(measure_us, library, argument),
             product=partial(measure_us, own, argument),
-            required="<= 1.1",
+            required=required,
+            goal=goal,
             sides=("Library alone", "Now"),
         )
